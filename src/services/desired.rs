@@ -13,7 +13,7 @@ use crate::model::service::{
     MountSource, Placement, Replicas, RestartCondition, RestartPolicy, Runtime, SECRET_REFERENCE,
     ServiceSpec, UpdateOrder, UpdatePolicy, VolumeSpec,
 };
-use crate::services::plan::{Condition, HostResource, Need, ServiceTarget};
+use crate::services::plan::{Condition, HostResource, Need, ServiceTarget, revision_of};
 
 /// Docker's defaults for a health check without numbers.
 const INTERVAL_MS: u64 = 30_000;
@@ -36,6 +36,14 @@ pub fn parse_revision(json: &str) -> Result<AppSpec, serde_json::Error> {
     let mut spec: AppSpec = serde_json::from_str(json)?;
     add_jobs(&mut spec);
     Ok(spec)
+}
+
+/// The revisions that run or must run, with their JSON.
+pub fn current_revisions(record: &AppRecord) -> impl Iterator<Item = (&str, &str)> {
+    let desired = revision_of(&record.desired);
+    let good = record.last_good.as_deref().filter(|good| *good != desired);
+    let revisions = std::iter::once(desired).chain(good);
+    revisions.filter_map(|revision| Some((revision, record.revisions.get(revision)?.as_str())))
 }
 
 /// Turns the commands that run before a service into services that run once.

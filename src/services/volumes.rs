@@ -2,8 +2,7 @@
 
 use crate::model::service::{MountSource, Runtime};
 use crate::model::{AppRecord, AppRecords, AppSpec, NodeId};
-use crate::services::desired::volume_name;
-use crate::services::plan::revision_of;
+use crate::services::desired::{current_revisions, volume_name};
 
 /// A volume that an app uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,9 +55,8 @@ pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
 
 /// Service and key of each volume that is mounted, with the revision.
 fn mounts(record: &AppRecord) -> Vec<(String, String, AppSpec)> {
-    let wanted = [Some(revision_of(&record.desired)), record.last_good.as_deref()];
-    let texts = wanted.into_iter().flatten().filter_map(|revision| record.revisions.get(revision));
-    let specs = texts.filter_map(|json| serde_json::from_str::<AppSpec>(json).ok());
+    let specs = current_revisions(record)
+        .filter_map(|(_, json)| serde_json::from_str::<AppSpec>(json).ok());
     let mut found = Vec::new();
     for spec in specs {
         for (name, service) in &spec.services {

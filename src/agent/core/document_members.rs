@@ -65,6 +65,8 @@ pub(super) struct FleetRecords {
     pub(super) apps: Arc<AppRecords>,
     /// The members whose tasks must go to others.
     pub(super) drained: BTreeSet<NodeId>,
+    /// The members that have data of services, and the name of some of it.
+    pub(super) data: BTreeMap<NodeId, String>,
     /// The settings and orders of certificates.
     pub(super) certificates: CertificateState,
 }
@@ -90,18 +92,17 @@ impl FleetRecords {
             records: document.certificates(),
         };
         let (machines, tombstones) = (document.machines(), document.retired());
-        let drained = document.drained();
-        Self { machines, tombstones, config, backups, artefacts, apps, drained, certificates }
+        let (drained, data) = (document.drained(), data_of(&apps));
+        Self { machines, tombstones, config, backups, artefacts, apps, drained, data, certificates }
     }
+}
 
-    /// The members that have data of services, and the name of some of it.
-    pub(super) fn data(&self) -> BTreeMap<NodeId, String> {
-        let of_app = |(app, record): (&String, &AppRecord)| {
-            let volumes = record.volumes.iter();
-            volumes.map(|(key, node)| (*node, format!("{key} of {app}"))).collect::<Vec<_>>()
-        };
-        self.apps.iter().flat_map(of_app).collect()
-    }
+fn data_of(apps: &AppRecords) -> BTreeMap<NodeId, String> {
+    let of_app = |(app, record): (&String, &AppRecord)| {
+        let volumes = record.volumes.iter();
+        volumes.map(|(key, node)| (*node, format!("{key} of {app}"))).collect::<Vec<_>>()
+    };
+    apps.iter().flat_map(of_app).collect()
 }
 
 /// The files that travel with the apps' revisions. All members keep them, so that each can run the apps.

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -12,6 +11,7 @@ use crate::agent::controller::{FleetObservation, initial_sync};
 use crate::agent::core::duplicate_key::INSTANCE;
 use crate::agent::core::{Core, not_synced};
 use crate::agent::member_overview::RecoveryForecast;
+use crate::agent::services::RESTART_MAX;
 use crate::agent::{certificates, member_overview};
 use crate::api::AgentError;
 use crate::config::usable::of_document;
@@ -20,9 +20,6 @@ use crate::reconcile::SeenMember;
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
 const DRIVES: &str = "drives";
-
-/// How long connections to the tasks of a member wait for a restart that it has announced.
-const RESTART_MAX: Duration = Duration::from_secs(15);
 
 /// Key in the facts: the agent stops, and its init system starts it again.
 const IS_RESTARTING: &str = "is_restarting";
@@ -68,7 +65,7 @@ impl Core {
             half_knowledge,
             is_settled,
             drained: records.drained.clone(),
-            data: records.data(),
+            data: records.data.clone(),
             started_now,
             clocks,
         }

@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::service::{PullPolicy, Runtime};
 use crate::model::{AppRecord, AppRecords, AppSpec, ServiceSpec};
-use crate::services::plan::revision_of;
+use crate::services::desired::current_revisions;
 
 fn specs(record: &AppRecord, with_old: bool) -> impl Iterator<Item = AppSpec> {
-    let current = [Some(revision_of(&record.desired)), record.last_good.as_deref()];
-    let is_wanted = move |revision: &str| with_old || current.contains(&Some(revision));
-    let texts = record.revisions.iter().filter(move |(revision, _)| is_wanted(revision));
-    texts.filter_map(|(_, json)| serde_json::from_str(json).ok())
+    let texts: Vec<&str> = if with_old {
+        record.revisions.values().map(String::as_str).collect()
+    } else {
+        current_revisions(record).map(|(_, json)| json).collect()
+    };
+    texts.into_iter().filter_map(|json| serde_json::from_str(json).ok())
 }
 
 fn of_service(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)> {

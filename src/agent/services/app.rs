@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::agent::services::publish::Endpoint;
 use crate::agent::services::tasks::KnownTasks;
-use crate::model::{AppRecord, AppSpec, Moment};
+use crate::model::{AppRecord, AppSpec, Moment, ServiceSpec, TaskId};
 use crate::services::plan::revision_of;
 use crate::services::{ServiceTarget, desired};
 
@@ -23,11 +23,11 @@ impl KnownApp {
         secret_version: &dyn Fn(&str) -> String,
         earlier: Option<&Self>,
     ) -> Self {
-        let wanted = [Some(revision_of(&record.desired)), record.last_good.as_deref()];
         let (mut specs, mut targets) = (BTreeMap::new(), BTreeMap::new());
-        for revision in wanted.into_iter().flatten() {
-            let Some(json) = record.revisions.get(revision) else { continue };
-            let known = earlier.filter(|it| it.record.revisions.get(revision) == Some(json));
+        for (revision, json) in desired::current_revisions(record) {
+            let is_same =
+                |it: &&Self| it.record.revisions.get(revision).is_some_and(|it| it == json);
+            let known = earlier.filter(is_same);
             let known = known.and_then(|it| it.specs.get(revision)).cloned();
             match known.map_or_else(|| desired::parse_revision(json).map(Arc::new), Ok) {
                 Ok(spec) => {
@@ -41,6 +41,11 @@ impl KnownApp {
             }
         }
         Self { record: record.clone(), specs, targets }
+    }
+
+    /// The service with which a task was started. None if this version does not know the revision any more.
+    pub(super) fn service(&self, id: &TaskId, revision: &str) -> Option<&ServiceSpec> {
+        self.specs.get(revision)?.services.get(id.service())
     }
 
     /// What a task of a service runs in a revision.

@@ -17,11 +17,11 @@ use crate::agent::clock::Clock;
 use crate::agent::controller::FleetObservation;
 use crate::agent::handle::Command;
 use crate::agent::secrets::Vault;
-use crate::agent::services::AppsHandle;
 use crate::agent::services::app::KnownApp;
 use crate::agent::services::app_report::{KnownReport, KnownReports, apps_with_tasks, removed_app};
 use crate::agent::services::hooks::AppHooks;
 use crate::agent::services::member_link::{MemberLink, Serials, watch_member};
+use crate::agent::services::{AppsHandle, RESTART_MAX};
 use crate::api::{AppReport, MemberReport};
 use crate::model::service::Runtime;
 use crate::model::{AppRecords, Moment, NodeId, Role, ServiceSpec, Status, TaskId};
@@ -39,9 +39,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long to wait for the first report of a member that answers others.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The tasks of a member that announced a restart stay where they are for this long.
-const RESTART_MAX: Duration = Duration::from_secs(15);
 
 /// After a member was lost, no deploy is called failed for this long: what it needs may be away.
 const DISTURBANCE: Duration = Duration::from_secs(60);

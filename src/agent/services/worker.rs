@@ -128,8 +128,7 @@ impl TaskWorker {
     async fn observe(&mut self, now: Moment) {
         self.list_tasks(now).await;
         for (id, task) in &mut self.tasks.tasks {
-            let spec = self.known.get(id.app()).and_then(|app| app.specs.get(&task.revision));
-            let service = spec.and_then(|spec| spec.services.get(id.service()));
+            let service = self.known.get(id.app()).and_then(|app| app.service(id, &task.revision));
             let policy = service.map(|service| &service.restart);
             let policy = policy.filter(|policy| policy.max_attempts.is_none());
             task.comes_back = policy.map_or(RestartCondition::Never, |policy| policy.condition);
@@ -230,8 +229,8 @@ impl TaskWorker {
         if self.tasks.tasks.values().any(|task| task.traffic() == Traffic::Draining) {
             let open = self.gateway.open_requests().await;
             for (id, task) in &mut self.tasks.tasks {
-                let spec = self.known.get(id.app()).and_then(|app| app.specs.get(&task.revision));
-                let service = spec.and_then(|spec| spec.services.get(id.service()));
+                let app = self.known.get(id.app());
+                let service = app.and_then(|app| app.service(id, &task.revision));
                 let order = service.map(ServiceSpec::update_order);
                 let open = open.as_ref().map(|open| open.open(&id.to_string()));
                 task.note_open(now, open, order == Some(UpdateOrder::StopFirst));
@@ -353,8 +352,7 @@ impl TaskWorker {
         }
         task.is_stopping = true;
         let (is_docker, revision) = (task.is_docker, task.revision.clone());
-        let spec = self.known.get(id.app()).and_then(|app| app.specs.get(&revision));
-        let service = spec.and_then(|spec| spec.services.get(id.service()));
+        let service = self.known.get(id.app()).and_then(|app| app.service(&id, &revision));
         let pre_stop = service.map(|service| service.pre_stop.clone()).unwrap_or_default();
         let grace = service.and_then(|service| service.stop_grace_ms);
         let grace = grace.map_or(STOP_GRACE, Duration::from_millis);

@@ -64,7 +64,18 @@ impl MemberView {
     }
 }
 
-type IsMet<'a> = &'a dyn Fn(NodeId, &MemberView) -> bool;
+/// Members that may run a task, while conditions are checked one after the other.
+type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
+
+/// Keeps those that meet a condition. If there is none, `why` is the error.
+fn keep(
+    candidates: &mut Candidates<'_>,
+    is_met: impl Fn(NodeId, &MemberView) -> bool,
+    why: impl FnOnce() -> String,
+) -> Result<(), String> {
+    candidates.retain(|(node, member)| is_met(*node, member));
+    if candidates.is_empty() { Err(why()) } else { Ok(()) }
+}
 
 /// The members that answer and can run a service, if nothing else runs there.
 ///
@@ -73,32 +84,28 @@ type IsMet<'a> = &'a dyn Fn(NodeId, &MemberView) -> bool;
 pub(super) fn able_members<'a>(
     members: &'a MemberViews,
     target: &ServiceTarget,
-) -> Result<Vec<(NodeId, &'a MemberView)>, String> {
-    let mut able: Vec<(NodeId, &MemberView)> =
-        members.iter().map(|(node, member)| (*node, member)).collect();
-    let megabytes = target.reserved_memory_bytes / 1_000_000;
-    let needs: [(IsMet<'_>, String); 4] = [
-        (&|_, it| it.is_alive, "no member answers".to_owned()),
-        (
-            &|_, it| it.has_docker || !target.needs_docker,
+) -> Result<Candidates<'a>, String> {
+    let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
+    keep(&mut able, |_, it| it.is_alive, || "no member answers".to_owned())?;
+    keep(
+        &mut able,
+        |_, it| it.has_docker || !target.needs_docker,
+        || {
             "no member has Docker; `raptor slave USER@HOST --server-type docker` adds one"
-                .to_owned(),
-        ),
-        (
-            &|node, it| it.may_run(node, target),
-            "no member is one that its `placement` allows".to_owned(),
-        ),
-        (
-            &|_, it| it.is_large_enough(target),
-            format!("no member has the {megabytes} MB that it reserves"),
-        ),
-    ];
-    for (is_met, why) in needs {
-        able.retain(|(node, member)| is_met(*node, member));
-        if able.is_empty() {
-            return Err(why);
-        }
-    }
+                .to_owned()
+        },
+    )?;
+    keep(
+        &mut able,
+        |node, it| it.may_run(node, target),
+        || "no member is one that its `placement` allows".to_owned(),
+    )?;
+    let megabytes = target.reserved_memory_bytes / 1_000_000;
+    keep(
+        &mut able,
+        |_, it| it.is_large_enough(target),
+        || format!("no member has the {megabytes} MB that it reserves"),
+    )?;
     Ok(able)
 }
 
@@ -213,29 +220,32 @@ impl<'a> Placer<'a> {
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> Result<NodeId, String> {
-        let keep = |candidates: Vec<(NodeId, &'a MemberView)>,
-                    is_fit: &dyn Fn(NodeId, &MemberView) -> bool,
-                    why: &dyn Fn() -> String| {
-            let fit: Vec<_> =
-                candidates.into_iter().filter(|(node, member)| is_fit(*node, member)).collect();
-            if fit.is_empty() { Err(why()) } else { Ok(fit) }
-        };
-        let fit = able_members(self.members, target)?;
-        let fit = keep(fit, &|_, it| !it.is_drained, &|| {
-            "every member that could run it is drained; `raptor drain NODE --undo` ends that"
-                .to_owned()
-        })?;
-        let fit = keep(fit, &|node, it| self.has_room(node, it, target), &|| {
-            let megabytes = target.reserved_memory_bytes / 1_000_000;
-            format!("no member has the {megabytes} MB free that it reserves")
-        })?;
-        let fit = keep(fit, &|node, _| self.is_port_free(node, target, replaced), &|| {
-            "its port is in use on every member that could run it".to_owned()
-        })?;
+        let mut fit = able_members(self.members, target)?;
+        keep(
+            &mut fit,
+            |_, it| !it.is_drained,
+            || {
+                "every member that could run it is drained; `raptor drain NODE --undo` ends that"
+                    .to_owned()
+            },
+        )?;
+        let megabytes = target.reserved_memory_bytes / 1_000_000;
+        keep(
+            &mut fit,
+            |node, it| self.has_room(node, it, target),
+            || format!("no member has the {megabytes} MB free that it reserves"),
+        )?;
+        keep(
+            &mut fit,
+            |node, _| self.is_port_free(node, target, replaced),
+            || "its port is in use on every member that could run it".to_owned(),
+        )?;
         let most = target.placement.max_per_member;
-        let fit = keep(fit, &|node, _| most == 0 || self.count(node, service) < most, &|| {
-            format!("every member that could run it has {most} of its tasks")
-        })?;
+        keep(
+            &mut fit,
+            |node, _| most == 0 || self.count(node, service) < most,
+            || format!("every member that could run it has {most} of its tasks"),
+        )?;
         let rank = |(node, member): &(NodeId, &MemberView)| {
             self.rank(*node, member, service, target, replaced)
         };

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::cli::operations::apps::records;
 use crate::document::CONFIG;
 use crate::model::{AppRecord, AppSpec, FieldPath, Name};
-use crate::services::plan::revision_of;
+use crate::services::desired::current_revisions;
 
 /// What the keys of settings that name a secret end with.
 const KEYS: [&str; 2] = ["secret", "sealed_with"];
@@ -22,9 +22,8 @@ pub fn users(document: &Value, name: &Name) -> Vec<String> {
 
 /// True if the revision that runs, or the one that must run, needs it.
 fn needs(record: &AppRecord, name: &Name) -> bool {
-    let revisions = [Some(revision_of(&record.desired)), record.last_good.as_deref()];
-    let texts = revisions.into_iter().flatten().filter_map(|one| record.revisions.get(one));
-    let mut specs = texts.filter_map(|text| serde_json::from_str::<AppSpec>(text).ok());
+    let mut specs = current_revisions(record)
+        .filter_map(|(_, json)| serde_json::from_str::<AppSpec>(json).ok());
     specs.any(|spec| spec.secrets().contains(name.as_str()))
 }
 
