@@ -194,8 +194,14 @@ fn main() {
     let (new, members) = apps(&nodes);
     let settled: Vec<AppView> = new.iter().map(|app| running(app.clone(), &members)).collect();
     for (name, apps) in [("new", &new), ("all running", &settled)] {
-        let plan_all = || apps.iter().map(|app| raptor::services::plan(app, &members).steps.len());
-        let took = median(|| assert!(std::hint::black_box(plan_all().sum::<usize>()) <= 1_000));
+        let views = apps
+            .iter()
+            .enumerate()
+            .map(|(number, app)| (number.to_string(), app.clone()))
+            .collect();
+        let took = median(|| {
+            drop(std::hint::black_box(raptor::services::plan::plan_all(&views, &members)));
+        });
         println!("plan/1000 services on 100 members, {name}: {took:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! Services: how soon a container is ready beside `docker run`, an update under load, and the memory of an
-//! agent with many tasks. The tasks of the last two are processes: this program itself.
+//! Services: how soon a container is ready beside `docker run`, an update under load, the memory of an
+//! agent with many tasks, and failover. The tasks of the last three are processes: this program itself.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;
@@ -7,18 +7,18 @@ mod support;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fs, io, thread};
 
 use support::hosts::{docker, image};
-use support::process::Memory;
+use support::process::{Memory, kill};
 use support::user::User;
 use support::{Aim, Samples, print_beside, run, time, until, verdict};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// How often a container is started.
+/// How often a container is started, and a member killed.
 const COUNT: usize = 7;
 
 const CONNECTIONS: usize = 50;
@@ -45,6 +45,7 @@ fn main() {
     containers();
     update();
     many_tasks();
+    failover();
 }
 
 /// `raptor run` until it says that the service is ready, beside `docker run` until its port answers.
@@ -79,7 +80,9 @@ fn update() {
     user.spawn_local(1);
     deploy(&user, port, 3, "old");
     let (asked, failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let is_over = || asked.load(Ordering::Relaxed) >= REQUESTS;
+    let is_updated = AtomicBool::new(false);
+    let is_over =
+        || is_updated.load(Ordering::Relaxed) && asked.load(Ordering::Relaxed) >= REQUESTS;
     let mut answers = BTreeMap::<String, usize>::new();
     let took = thread::scope(|scope| {
         let client = || {
@@ -102,7 +105,7 @@ fn update() {
         let clients: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(client)).collect();
         until(LIMIT, "load", || asked.load(Ordering::Relaxed) > REQUESTS / 20);
         let took = time(|| deploy(&user, port, 3, "new"));
-        assert!(!is_over(), "the requests ended before the update");
+        is_updated.store(true, Ordering::Relaxed);
         for client in clients {
             client.join().unwrap().into_iter().for_each(|(answer, count)| {
                 *answers.entry(answer).or_default() += count;
@@ -114,8 +117,8 @@ fn update() {
     run(&mut user.raptor(&["service", "rm", "bench"]));
     println!("update of 3 tasks, {CONNECTIONS} connections: {took:.1?}  {answers:?}");
     println!("{}", verdict(took < UPDATE_LIMIT, &format!("{UPDATE_LIMIT:?}")));
-    let failed = failures.into_inner();
-    println!("{failed} of {REQUESTS} requests failed  {}", verdict(failed == 0, "0"));
+    let (failed, asked) = (failures.into_inner(), asked.into_inner());
+    println!("{failed} of {asked} requests failed  {}", verdict(failed == 0, "0"));
 }
 
 /// What an agent's own memory grows by with many tasks.
@@ -129,6 +132,25 @@ fn many_tasks() {
     let grown = Memory::of(machine.agent()).own - before;
     run(&mut user.raptor(&["service", "rm", "bench"]));
     println!("agent with {TASKS} tasks: {grown:.1} MB more  {}", verdict(grown < 2.0, "2 MB"));
+}
+
+/// Kills the member that has the only task, and waits for an answer from another.
+fn failover() {
+    let mut deploys = Vec::new();
+    let samples = Samples::of(COUNT, || {
+        let (user, port) = (User::new(), free_port());
+        let machines = user.spawn_local(3);
+        thread::sleep(SETTLE);
+        deploys.push(time(|| deploy(&user, port, 1, "alone")));
+        let rows = run(&mut user.raptor(&["services", "-o", "json"])).stdout;
+        let rows: serde_json::Value = serde_json::from_slice(&rows).unwrap();
+        let machine = machines.iter().find(|it| rows[0]["nodes"][0] == it.name()).unwrap();
+        kill(&machine.all_processes());
+        until(LIMIT, "the end of the task", || machine.all_processes().is_empty());
+        until(LIMIT, "an answer", || answer(port).is_ok())
+    });
+    let floor = ("its first deploy", &Samples::from(deploys));
+    print_beside("failover of the only task", &samples, floor, Aim::Median(Duration::from_secs(8)));
 }
 
 /// Deploys this program as a service whose tasks answer `word`.

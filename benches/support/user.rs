@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::api::Api;
-use super::process::processes_of;
+use super::process::{processes_of, processes_with};
 use super::{RAPTOR, in_parallel, run, until};
 
 /// Longest time for any operation before a benchmark fails.
@@ -110,6 +110,18 @@ impl LocalMachine {
     /// The supervisor and the agent, in this order.
     pub fn processes(&self) -> Vec<u32> {
         processes_of(&self.home)
+    }
+
+    /// All that a power cut would end: also its tasks and their supervisors.
+    pub fn all_processes(&self) -> Vec<u32> {
+        let named = processes_with(&[self.home.to_str().unwrap()]);
+        let works_here = |pid: &u32| {
+            fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|it| it.starts_with(&self.home))
+        };
+        processes_with(&[])
+            .into_iter()
+            .filter(|pid| named.contains(pid) || works_here(pid))
+            .collect()
     }
 
     /// The agent's process id.

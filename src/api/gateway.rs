@@ -198,6 +198,14 @@ impl GatewayClient {
         }
     }
 
+    /// Waits until the gateway that runs now has ended.
+    pub async fn ended(&self) {
+        if let Ok(mut connection) = GatewayConnection::open(&self.socket).await {
+            // It says nothing unless it is asked, so only its end makes this return.
+            let _ = connection.stream.read_u8().await;
+        }
+    }
+
     async fn ask(&self, request: &GatewayRequest) -> Result<GatewayAnswer, GatewayClientError> {
         let deadline = Instant::now() + MOVE_TIMEOUT;
         loop {

@@ -1,6 +1,6 @@
 //! Images of apps, as the agent's API shows and moves them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,9 @@ pub struct PinImage {
 pub struct PinnedImage {
     /// The reference with its digest.
     pub image: String,
+    /// The processors for which the registry has it; empty if that is unknown.
+    #[serde(default)]
+    pub architectures: BTreeSet<String>,
     /// Why the digest does not come from the registry.
     pub problem: Option<String>,
 }

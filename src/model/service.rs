@@ -188,6 +188,9 @@ pub struct Placement {
     /// Most tasks of the service on one member; 0: no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_per_member: u32,
+    /// The processors for which its image exists, as Docker names them; empty: any. A deploy finds them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub architectures: BTreeSet<String>,
 }
 
 /// A condition such as `node.labels.zone == home`.
@@ -319,11 +322,15 @@ impl ServiceSpec {
             && command.chain(self.environment.values()).any(|text| text.contains(PORT_VARIABLE))
     }
 
-    /// The order of an update: as written, else the new task first, unless two cannot run side by side.
+    /// The order of an update: the old task stops first if two cannot run side by side. With data, only the
+    /// file can say that they can.
     #[must_use]
     pub fn update_order(&self) -> UpdateOrder {
-        let one_at_a_time = self.exclusive || self.has_local_data() || self.owns_host_port();
-        let default = if one_at_a_time { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
+        if self.exclusive || self.owns_host_port() {
+            return UpdateOrder::StopFirst;
+        }
+        let default =
+            if self.has_local_data() { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
         self.update.order.unwrap_or(default)
     }
 

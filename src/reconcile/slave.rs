@@ -98,8 +98,11 @@ pub fn plan_slave(
                 .next()
                 .ok_or_else(|| SlavePlanError::RequestIdMissing(destination.clone()))?,
         };
-        let reason =
-            if known.is_some() { "already in the cluster: repair it" } else { "named by the user" };
+        let reason = if known.is_some() {
+            "already in the cluster: repair it"
+        } else {
+            "not yet in the cluster"
+        };
         plan.push(
             PlanAction::Slave {
                 request_id,

@@ -180,8 +180,8 @@ fn a_machine_named_twice_is_slaved_once() {
         &slaved(&request, &ClusterState::default()).unwrap(),
         &[
             "create cluster default (there is no cluster yet)",
-            "slave root@a: provision headless, join (named by the user)",
-            "slave b:2222: provision headless, join (named by the user)",
+            "slave root@a: provision headless, join (not yet in the cluster)",
+            "slave b:2222: provision headless, join (not yet in the cluster)",
         ],
     );
     let error = slaved(&slave_request(&["root@a", "me@a"]), &ClusterState::default()).unwrap_err();

@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(listening(table), [80]);
     }
 
-    /// A busy server leaves thousands of closed connections, which the agent must not read ten times a second.
+    /// A busy server leaves thousands of closed connections. Reading them would hold up the agent.
     #[test]
     fn reading_ends_after_the_listening_sockets() {
         use std::io::{BufReader, Read};

@@ -130,7 +130,7 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
 
 /// Why two tasks of a service cannot run side by side.
 fn why_stop_first(service: &ServiceSpec) -> &'static str {
-    if service.update.order.is_some() {
+    if service.update.order == Some(UpdateOrder::StopFirst) {
         "`update_config` says so"
     } else if service.exclusive {
         "it is exclusive"

@@ -2,6 +2,7 @@
 //!
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
+mod cluster;
 mod placement;
 mod rehearsal;
 mod rollout;
@@ -20,6 +21,7 @@ use crate::model::service::FailureAction;
 use crate::services::plan::placement::{Placer, able_members};
 use crate::services::plan::rollout::{Rollout, retire};
 
+pub use cluster::{plan_all, with_load};
 pub use placement::{MemberView, MemberViews, successor};
 pub use rehearsal::rehearse;
 pub use view::{
@@ -32,6 +34,8 @@ const RESTARTS_MAX: u32 = 3;
 
 /// The same for the first revision of an app. Its services often wait for each other by failing.
 const FIRST_RESTARTS_MAX: u32 = 5;
+
+const PAUSED: &str = "its failed update is paused, as the file says; deploy again to go on";
 
 /// One step. The controller performs all steps of a plan and then plans again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,12 +117,6 @@ pub struct ServicePlan {
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let revision = view.target();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };
-    if view.is_paused() {
-        return ServicePlan {
-            revision: revision_of(&view.desired).to_owned(),
-            ..ServicePlan::default()
-        };
-    }
     let none = BTreeMap::new();
     let good = view.last_good.as_ref().and_then(|good| view.revisions.get(good)).unwrap_or(&none);
     let mut plan = ServicePlan {
@@ -129,7 +127,13 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     };
     let mut placer = Placer::new(view, members);
     for (name, target) in services {
-        let missing_need = target.needs.iter().find(|need| !is_met(need, services, &view.tasks));
+        if view.is_paused(name) {
+            plan.waiting.push(Waiting { service: name.clone(), reason: PAUSED.to_owned() });
+            plan.replicas.insert(name.clone(), target.replicas);
+            plan.is_complete = false;
+            continue;
+        }
+        let missing_need = target.needs.iter().find(|need| !is_met(need, view));
         let rollout = Rollout {
             name,
             revision,
@@ -149,8 +153,16 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
         plan.is_settled &= is_complete || rollout.is_stuck(&plan.waiting);
     }
     let may_fail = view.is_attempt() && !view.is_disturbed;
-    let find =
-        || find_failure(view, services, good).or_else(|| find_unplaceable(view, services, members));
+    // Tasks that end may make room.
+    let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
+    plan.is_settled &= !may_fail || placer.shortage.is_none();
+    let find = || {
+        find_failure(view, services, good).or_else(|| {
+            let shortage = placer.shortage.filter(|_| is_at_rest);
+            let reason = find_unplaceable(services, members).or(shortage)?;
+            Some(Step::Fail { attempt: view.desired.clone(), task: None, reason })
+        })
+    };
     if let Some(failure) = may_fail.then(find).flatten() {
         (plan.is_complete, plan.is_settled) = (false, false);
         return ServicePlan { steps: vec![failure], ..plan };
@@ -197,12 +209,16 @@ fn foreign_holders<'a>(
     view.tasks.iter().filter(is_holder).collect()
 }
 
-fn is_met(need: &Need, services: &BTreeMap<String, ServiceTarget>, tasks: &[TaskView]) -> bool {
+fn is_met(need: &Need, view: &AppView) -> bool {
+    if view.is_past_job(&need.service) {
+        return true;
+    }
     // A service that is scaled to zero keeps nobody waiting.
-    let Some(target) = services.get(&need.service).filter(|target| target.replicas > 0) else {
+    let Some(target) = view.service(&need.service).filter(|target| target.replicas > 0) else {
         return true;
     };
-    let mut current = tasks
+    let mut current = view
+        .tasks
         .iter()
         .filter(|task| task.service == need.service && task.fingerprint == target.fingerprint);
     current.any(|task| match need.condition {
@@ -220,19 +236,17 @@ fn is_met(need: &Need, services: &BTreeMap<String, ServiceTarget>, tasks: &[Task
     })
 }
 
-/// The first service that no member can run.
+/// The first service that no member can run, as `SERVICE: WHY`.
 fn find_unplaceable(
-    view: &AppView,
     services: &BTreeMap<String, ServiceTarget>,
     members: &MemberViews,
-) -> Option<Step> {
+) -> Option<String> {
     // A global service runs wherever it can, perhaps nowhere.
     let mut placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
-    let reason = placed.find_map(|(name, target)| {
+    placed.find_map(|(name, target)| {
         let why = able_members(members, target).err()?;
         Some(format!("{name}: {why}"))
-    })?;
-    Some(Step::Fail { attempt: view.desired.clone(), task: None, reason })
+    })
 }
 
 /// The first task that shows that the attempt cannot become ready. Services that are the same in the last

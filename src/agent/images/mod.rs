@@ -186,8 +186,12 @@ impl Images {
         let login = RegistryLogin::of(&self.shared.vault, image).map(|login| login.header());
         let login = login.as_ref().map(|login| login.as_str());
         let cause = match self.shared.docker.registry_digest(image, login).await {
-            Ok(digest) => {
-                return Ok(PinnedImage { image: reference.pinned(&digest), problem: None });
+            Ok((digest, architectures)) => {
+                return Ok(PinnedImage {
+                    image: reference.pinned(&digest),
+                    architectures,
+                    problem: None,
+                });
             }
             Err(cause) => cause,
         };
@@ -206,7 +210,9 @@ impl Images {
             None => self.pinned_by_members(image).await,
         };
         match known {
-            Some(image) => Ok(PinnedImage { image, problem: Some(why) }),
+            Some(image) => {
+                Ok(PinnedImage { image, architectures: BTreeSet::new(), problem: Some(why) })
+            }
             None => Err(AgentError::NotFound(format!("no member has the image {image}: {why}"))),
         }
     }

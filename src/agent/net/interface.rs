@@ -5,6 +5,8 @@ use std::net::Ipv6Addr;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use rustix::thread::{CapabilitySet, capabilities};
+
 use crate::agent::clock::Clock;
 use crate::api::error::chain;
 use crate::mesh::tun::icmp::unreachable;
@@ -76,7 +78,7 @@ impl Interface {
         socket: &mut MeshSocket,
         clock: Clock,
     ) -> Self {
-        let is_wanted = settings.choice == InterfaceChoice::On;
+        let mut is_wanted = settings.choice == InterfaceChoice::On;
         let parts = match settings.choice {
             InterfaceChoice::Off => Err("switched off (mesh.interface.enabled)".to_owned()),
             InterfaceChoice::External => {
@@ -86,7 +88,12 @@ impl Interface {
                 Err("not used by machines that share a computer (mesh.interface.enabled)"
                     .to_owned())
             }
-            InterfaceChoice::Auto | InterfaceChoice::On => make(settings, plane, socket, clock),
+            InterfaceChoice::Auto | InterfaceChoice::On => {
+                // Without the right, such as in a plain container, nobody expects an interface.
+                is_wanted |= capabilities(None)
+                    .is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN));
+                make(settings, plane, socket, clock)
+            }
         };
         match &parts {
             Ok(_) => tracing::info!(interface = settings.name, "the network interface is up"),

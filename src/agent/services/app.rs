@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::agent::services::publish::Endpoint;
 use crate::agent::services::tasks::KnownTasks;
-use crate::model::{AppRecord, AppSpec, Moment, ServiceSpec, TaskId};
+use crate::model::{AppRecord, AppSpec, Moment};
 use crate::services::plan::revision_of;
 use crate::services::{ServiceTarget, desired};
 
@@ -43,9 +43,13 @@ impl KnownApp {
         Self { record: record.clone(), specs, targets }
     }
 
-    /// The service with which a task was started. None if this version does not know the revision any more.
-    pub(super) fn service(&self, id: &TaskId, revision: &str) -> Option<&ServiceSpec> {
-        self.specs.get(revision)?.services.get(id.service())
+    /// The revision that describes a task which was started with `revision`. A task outlives its revision
+    /// while later deploys do not change its service.
+    pub(super) fn revision_of_task<'a>(&'a self, revision: &'a str) -> &'a str {
+        if self.specs.contains_key(revision) {
+            return revision;
+        }
+        self.record.last_good.as_deref().unwrap_or_else(|| revision_of(&self.record.desired))
     }
 
     /// What a task of a service runs in a revision.
@@ -71,7 +75,8 @@ pub(super) fn endpoints<'a>(
 ) -> Vec<Endpoint<'a>> {
     let tasks = known.of(name).filter_map(|(id, task)| {
         let addresses = &task.status.as_ref()?.addresses;
-        Some(Endpoint { id, state: task.state(now), traffic: task.traffic(), addresses })
+        let ports = task.service(id).map_or(&[][..], |service| &service.ports);
+        Some(Endpoint { id, ports, state: task.state(now), traffic: task.traffic(), addresses })
     });
     tasks.collect()
 }

@@ -88,6 +88,7 @@ impl KnownApp {
 
     fn task(&self, node: NodeId, member: &KnownReport, task: &MemberTask) -> TaskView {
         let TaskReport { id, revision, problem, .. } = &task.report;
+        let revision = self.revision_of_task(revision);
         let target = self.targets.get(revision).and_then(|it| it.get(id.service()));
         TaskView {
             id: id.to_string(),

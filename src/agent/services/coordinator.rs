@@ -27,8 +27,8 @@ use crate::model::service::Runtime;
 use crate::model::{AppRecords, Moment, NodeId, Role, ServiceSpec, Status, TaskId};
 use crate::reconcile::SeenMember;
 use crate::reconcile::fleet::assign::choose;
-use crate::services::plan::{MemberView, MemberViews, successor};
-use crate::services::{AppView, ServicePlan, TaskState, TaskView, Traffic, plan};
+use crate::services::plan::{MemberView, MemberViews, plan_all, successor, with_load};
+use crate::services::{AppView, ServicePlan, TaskView};
 
 /// What the coordinator is chosen for.
 const SUBJECT: &str = "apps";
@@ -130,6 +130,8 @@ impl Coordinator {
                 }
                 (seen, _) => {
                     round = None;
+                    // A dry run must not go by members that have changed since.
+                    self.apps.views.send_replace(Arc::default());
                     self.apps.reports.send_replace(is_chosen.then(Arc::default));
                     let is_settled = seen.is_some_and(|seen| seen.is_settled);
                     if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL }
@@ -182,20 +184,20 @@ impl Coordinator {
         let removed = removed.filter(|app| !records.contains_key(*app));
         let mut results: BTreeMap<String, AppReport> =
             removed.map(|app| (app.to_owned(), removed_app(app, &reports))).collect();
-        let (mut views, mut plans) = (BTreeMap::new(), BTreeMap::new());
+        let view = |(name, app): (&String, &KnownApp)| {
+            (name.clone(), app.view(name, &reports, is_disturbed(app, seen)))
+        };
+        let views: BTreeMap<String, AppView> = round.known.iter().map(view).collect();
+        let plans = plan_all(&views, &members);
         let mut wait = IDLE_INTERVAL;
-        for (name, app) in &round.known {
-            let view = app.view(name, &reports, is_disturbed(app, seen));
-            let plan = plan(&view, &members);
-            wait = wait.min(interval(&view, &plan));
-            let mut report = app.report(name, &plan, &reports);
+        for (name, plan) in &plans {
+            wait = wait.min(interval(&views[name], plan));
+            let mut report = round.known[name].report(name, plan, &reports);
             report.log = round.failure_logs.get(name).cloned().unwrap_or_default();
             for step in &plan.steps {
                 tracing::info!(app = name, ?step, "app: step");
             }
             results.insert(name.clone(), report);
-            views.insert(name.clone(), view);
-            plans.insert(name.clone(), plan);
         }
         self.apps.reports.send_if_modified(|known| {
             let is_new = known.as_deref() != Some(&results);
@@ -235,7 +237,8 @@ impl Coordinator {
                 continue;
             }
             round.prefetched.insert(name.clone(), state);
-            for (node, image) in successor_images(&round.known[name], view, members) {
+            let members = with_load(members, views.values().filter(|other| other.name != *name));
+            for (node, image) in successor_images(&round.known[name], view, &members) {
                 tokio::spawn(prefetch(self.services.clone(), self.me, node, image));
             }
         }
@@ -352,11 +355,10 @@ pub(super) fn possible_members(seen: &FleetObservation) -> MemberViews {
     members
 }
 
-/// All members as places for tasks.
+/// All members as places for tasks. The planner adds their load.
 fn member_views(reports: &KnownReports, seen: &FleetObservation) -> MemberViews {
     let view = |(node, member): (&NodeId, &SeenMember)| {
         let report = reports.get(node).map(|known| &known.report);
-        let tasks = report.map_or(0, |report| report.tasks.len());
         let view = MemberView {
             name: member.name.clone(),
             labels: member.labels.clone(),
@@ -366,7 +368,7 @@ fn member_views(reports: &KnownReports, seen: &FleetObservation) -> MemberViews 
             architecture: report.map(|it| it.architecture.clone()).unwrap_or_default(),
             memory_bytes: report.map_or(0, |report| report.memory_bytes),
             reserved_bytes: 0,
-            tasks: u32::try_from(tasks).unwrap_or(u32::MAX),
+            tasks: 0,
         };
         (*node, view)
     };
@@ -384,12 +386,13 @@ fn is_disturbed(app: &KnownApp, seen: &FleetObservation) -> bool {
 
 /// The longest time until the app must be looked at again. Members report what changes.
 fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
-    let is_moving =
-        |task: &TaskView| task.traffic != Traffic::Open || task.state == TaskState::Stopping;
     if plan.revision.is_empty() {
         // The revision is missing, or this version cannot read it.
         IDLE_INTERVAL
-    } else if !plan.steps.is_empty() || view.is_attempt() || view.tasks.iter().any(is_moving) {
+    } else if !plan.steps.is_empty()
+        || view.is_attempt()
+        || view.tasks.iter().any(TaskView::is_ending)
+    {
         BUSY_INTERVAL
     } else {
         IDLE_INTERVAL

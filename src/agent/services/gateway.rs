@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::BUILD;
 use crate::agent::exec::is_systemd_unit;
@@ -24,6 +24,12 @@ use crate::model::{ClusterId, NodeId};
 /// How long a new gateway may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Pause before a gateway that has ended is started again.
+const RESTART_DELAY: Duration = Duration::from_millis(50);
+
+/// How often to ask whether a taken port has become free.
+const TAKEN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Its unit, if systemd runs the agent: the gateway outlives it.
 const UNIT: &str = "raptor-gateway";
@@ -107,6 +113,20 @@ impl GatewayLink {
                 answer => return answer,
             }
         }
+    }
+
+    /// Waits until the ports must be published again: the gateway has ended, or a taken port may be free.
+    pub(super) async fn outdated(&mut self) {
+        if self.reports().is_empty() {
+            return std::future::pending().await;
+        }
+        let mut both = self.part.listeners.iter().zip(self.reports());
+        let is_taken =
+            both.any(|(listener, report)| listener.network.is_none() && report.error.is_some());
+        let limit = if is_taken { TAKEN_INTERVAL } else { Duration::MAX };
+        let _ = timeout(limit, self.client.ended()).await;
+        self.reports = None;
+        sleep(RESTART_DELAY).await;
     }
 
     /// True if the gateway does not have the published ports yet.

@@ -206,6 +206,7 @@ impl AppController {
                 }
                 _ = process.changed() => {}
                 _ = docker.changed() => {}
+                () = worker.gateway.outdated() => {}
                 // Clients wait for this; the look at the tasks takes longer.
                 _ = deaths.changed() => worker.publish(clock.now()).await,
                 Some((actions, done)) = orders.recv() => {

@@ -24,6 +24,8 @@ pub(super) struct Endpoint<'a> {
     pub(super) id: &'a TaskId,
     pub(super) state: TaskState,
     pub(super) traffic: Traffic,
+    /// The ports in its own revision.
+    pub(super) ports: &'a [PublishedPort],
     /// Where it listens, by port.
     pub(super) addresses: &'a BTreeMap<u16, SocketAddr>,
 }
@@ -93,11 +95,12 @@ impl Publisher<'_> {
     /// The way to the tasks of this member.
     fn own_route(&self, service: &str, port: u16) -> Route {
         let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
+        let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
         Route {
             host: None,
             path: "/".to_owned(),
             service: format!("{}/{service}", self.app.name),
-            backends: tasks.filter_map(|task| task.backend(port)).collect(),
+            backends: tasks.filter_map(|task| task.backend(task.own_port(ports, port))).collect(),
         }
     }
 
@@ -162,6 +165,16 @@ fn member(node: NodeId, port: &str, socket: &Path) -> Backend {
 }
 
 impl Endpoint<'_> {
+    /// Its port for what `published` leads to `port`. While an update changes `80:8000` to `80:9000`, the old
+    /// task answers on 8000.
+    fn own_port(&self, published: &[PublishedPort], port: u16) -> u16 {
+        let is_changed = |own: &&PublishedPort| {
+            published.contains(&PublishedPort { target: port, ..(*own).clone() })
+        };
+        let same = self.ports.iter().find(|own| own.target == port);
+        same.or_else(|| self.ports.iter().find(is_changed)).map_or(port, |own| own.target)
+    }
+
     fn backend(&self, port: u16) -> Option<Backend> {
         let is_ready = matches!(self.state, TaskState::Ready { .. });
         let state = match self.traffic {
@@ -241,7 +254,7 @@ mod tests {
         let id = "shop.web.1.1".parse().unwrap();
         let addresses = BTreeMap::from([(8000, ([127, 0, 0, 1], 9).into())]);
         let (state, traffic) = (TaskState::Ready { lasted: Duration::ZERO }, Traffic::Open);
-        let tasks = [Endpoint { id: &id, state, traffic, addresses: &addresses }];
+        let tasks = [Endpoint { id: &id, state, traffic, ports: &[], addresses: &addresses }];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
         let record = &AppRecord { nodes, ..AppRecord::default() };
         let (app, socket) = (&app(port), Path::new("/agent.sock"));

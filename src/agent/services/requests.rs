@@ -18,7 +18,7 @@ use crate::api::{AgentError, CommandRequest, MemberReport, PlanRequest, TaskActi
 use crate::model::gateway::GatewayPart;
 use crate::model::{AppRecord, NodeId, TaskId};
 use crate::runtime::{STOP_GRACE, TaskRuntime};
-use crate::services::plan::MemberViews;
+use crate::services::plan::{MemberViews, with_load};
 use crate::services::{AppView, Step, TaskState, rehearse};
 
 /// The apps and members as the planner saw them last.
@@ -53,7 +53,11 @@ impl AppsHandle {
         let (views, members) = views.as_ref();
         let mut view = known.view(app, &BTreeMap::new(), false);
         view.tasks = views.get(app).map(|view| view.tasks.clone()).unwrap_or_default();
-        let possible = if members.is_empty() { possible_members(seen) } else { members.clone() };
+        let possible = if members.is_empty() {
+            possible_members(seen)
+        } else {
+            with_load(members, views.values().filter(|other| other.name != app))
+        };
         Ok(rehearse(view, &possible))
     }
 

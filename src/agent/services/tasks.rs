@@ -1,10 +1,11 @@
 //! What the controller remembers about each task: since when it is ready, and whether it drains.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::service::RestartCondition;
-use crate::model::{Health, Moment, TaskExit, TaskId, TaskPhase, TaskStatus};
+use crate::model::service::{DependencyCondition, HealthTest, RestartCondition};
+use crate::model::{AppSpec, Health, Moment, ServiceSpec, TaskExit, TaskId, TaskPhase, TaskStatus};
 use crate::services::{TaskState, Traffic};
 
 /// A task that could not be started is tried again after this time.
@@ -35,10 +36,12 @@ pub(super) struct KnownTask {
     pub(super) revision: String,
     /// What it runs. See [`crate::services::ServiceTarget::fingerprint`].
     pub(super) fingerprint: String,
+    /// Its app. The task needs it until it has stopped, when the document may have another or none.
+    app: Option<Arc<AppSpec>>,
     /// The port that shows that it is ready, if its service names no other check.
-    pub(super) readiness_port: Option<u16>,
+    readiness_port: Option<u16>,
     /// When its runtime starts it again, without a limit.
-    pub(super) comes_back: RestartCondition,
+    comes_back: RestartCondition,
     /// What its start does now, such as pulling the image.
     pub(super) stage: String,
     /// Why it could not be started, and when.
@@ -72,6 +75,7 @@ impl KnownTask {
             is_docker,
             revision: revision.to_owned(),
             fingerprint: fingerprint.to_owned(),
+            app: None,
             readiness_port: None,
             comes_back: RestartCondition::Never,
             stage: String::new(),
@@ -87,6 +91,26 @@ impl KnownTask {
             is_told: false,
             since: now,
         }
+    }
+
+    /// Notes what its app says about it.
+    pub(super) fn set_app(&mut self, id: &TaskId, app: &Arc<AppSpec>) {
+        let Some(service) = app.services.get(id.service()) else { return };
+        let mut waits =
+            app.services.values().filter_map(|other| other.depends_on.get(id.service()));
+        let runs_once =
+            waits.any(|wait| wait.condition == DependencyCondition::CompletedSuccessfully);
+        if service.restart.max_attempts.is_none() && !runs_once {
+            self.comes_back = service.restart.condition;
+        }
+        self.readiness_port =
+            service.readiness_port().filter(|_| service.healthcheck.test == HealthTest::Default);
+        self.app = Some(Arc::clone(app));
+    }
+
+    /// Its service; `id` is its own.
+    pub(super) fn service(&self, id: &TaskId) -> Option<&ServiceSpec> {
+        self.app.as_ref()?.services.get(id.service())
     }
 
     fn observe(&mut self, now: Moment, status: TaskStatus) {
@@ -132,7 +156,9 @@ impl KnownTask {
             // Nobody saw how it ended: it has failed.
             let exit_code = exit.code.unwrap_or(255);
             return match self.comes_back {
-                RestartCondition::OnFailure if exit_code == 0 => TaskState::Ended { exit_code },
+                RestartCondition::OnFailure if exit_code == 0 && exit.reason.is_none() => {
+                    TaskState::Ended { exit_code }
+                }
                 RestartCondition::Never => TaskState::Ended { exit_code },
                 // The engine gave up, such as when it could not start the container after a reboot.
                 _ => TaskState::Unready { lasted, was_ready: true, is_hopeless: true },

@@ -19,7 +19,7 @@ use crate::agent::services::tasks::{KnownTask, KnownTasks};
 use crate::agent::services::{AppsHandle, StepResult, lifecycle};
 use crate::api::TaskAction;
 use crate::api::error::chain;
-use crate::model::service::{HealthTest, RestartCondition, Runtime, UpdateOrder};
+use crate::model::service::{Runtime, UpdateOrder};
 use crate::model::{AppRecords, HookEvent, Moment, NodeId, Progress, ServiceSpec, TaskId};
 use crate::runtime::{STOP_GRACE, TaskError, TaskRuntime};
 use crate::services::{TaskState, Traffic};
@@ -55,7 +55,7 @@ pub(super) struct TaskWorker {
     apps: AppsHandle,
     hooks: AppHooks,
     preparer: TaskPreparer,
-    gateway: GatewayLink,
+    pub(super) gateway: GatewayLink,
     names: ServiceNames,
     results: mpsc::Sender<StepResult>,
     /// Tasks that start as soon as the gateway answers under the names that they know.
@@ -128,12 +128,12 @@ impl TaskWorker {
     async fn observe(&mut self, now: Moment) {
         self.list_tasks(now).await;
         for (id, task) in &mut self.tasks.tasks {
-            let service = self.known.get(id.app()).and_then(|app| app.service(id, &task.revision));
-            let policy = service.map(|service| &service.restart);
-            let policy = policy.filter(|policy| policy.max_attempts.is_none());
-            task.comes_back = policy.map_or(RestartCondition::Never, |policy| policy.condition);
-            let service = service.filter(|it| it.healthcheck.test == HealthTest::Default);
-            task.readiness_port = service.and_then(ServiceSpec::readiness_port);
+            let Some(app) = self.known.get(id.app()).filter(|_| task.service(id).is_none()) else {
+                continue;
+            };
+            if let Some(spec) = app.specs.get(app.revision_of_task(&task.revision)) {
+                task.set_app(id, spec);
+            }
         }
     }
 
@@ -229,9 +229,7 @@ impl TaskWorker {
         if self.tasks.tasks.values().any(|task| task.traffic() == Traffic::Draining) {
             let open = self.gateway.open_requests().await;
             for (id, task) in &mut self.tasks.tasks {
-                let app = self.known.get(id.app());
-                let service = app.and_then(|app| app.service(id, &task.revision));
-                let order = service.map(ServiceSpec::update_order);
+                let order = task.service(id).map(ServiceSpec::update_order);
                 let open = open.as_ref().map(|open| open.open(&id.to_string()));
                 task.note_open(now, open, order == Some(UpdateOrder::StopFirst));
             }
@@ -351,8 +349,7 @@ impl TaskWorker {
             return;
         }
         task.is_stopping = true;
-        let (is_docker, revision) = (task.is_docker, task.revision.clone());
-        let service = self.known.get(id.app()).and_then(|app| app.service(&id, &revision));
+        let (is_docker, service) = (task.is_docker, task.service(&id));
         let pre_stop = service.map(|service| service.pre_stop.clone()).unwrap_or_default();
         let grace = service.and_then(|service| service.stop_grace_ms);
         let grace = grace.map_or(STOP_GRACE, Duration::from_millis);

@@ -1,5 +1,7 @@
 //! `raptor deploy`: runs the services of a Compose file.
 
+mod existing_volumes;
+mod file_secrets;
 mod plan_text;
 
 use std::collections::BTreeMap;
@@ -9,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::api::{AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
+use crate::cli::commands::deploy::existing_volumes::existing_volumes;
+use crate::cli::commands::deploy::file_secrets::file_secrets;
 use crate::cli::commands::deploy::plan_text::{describe, summary};
-use crate::cli::commands::secret;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -27,8 +30,7 @@ use crate::cli::operations::apps::{
 use crate::cli::operations::confirm::confirm_unless_no;
 use crate::cli::output::progress::progress;
 use crate::cli::output::{print, print_json, print_message, unless_closed};
-use crate::cli::secret_decryption;
-use crate::model::{AppRecord, AppSpec, Name, NodeId, SecretRecord};
+use crate::model::{AppRecord, AppSpec, NodeId};
 use crate::services::compose::{Content, Reading, Request, read};
 use crate::services::plan::revision_of;
 use crate::services::{ServiceChange, Step, changes};
@@ -194,7 +196,7 @@ struct Deploy<'a> {
 impl Deploy<'_> {
     async fn run(
         &self,
-        reading: Reading,
+        mut reading: Reading,
         only: &[String],
         interrupt: Interrupt,
     ) -> Result<ExitStatus, CliError> {
@@ -204,10 +206,12 @@ impl Deploy<'_> {
         let known = records(&document);
         let record = known.get(&reading.app.name);
         let old = record.and_then(running_spec);
+        let mut writes =
+            file_secrets(self.invocation, &self.connection, &document, old.as_ref(), &mut reading)
+                .await?;
         let mut spec = choose_services(old.as_ref(), &reading.app, only)?;
         let images = pin_images(self.invocation, client, &mut spec, old.as_ref()).await?;
         let (app, revision) = (spec.name.clone(), spec.revision());
-        let mut writes = self.new_secrets(&reading, &document).await?;
         let node = self.node(record).await?;
         let (attempt, own) = deploy_changes(record, &spec, node);
         // A number that was set by hand ends with a file that names one.
@@ -229,6 +233,7 @@ impl Deploy<'_> {
         if !self.invocation.format.is_json() {
             self.invocation.note(summary(&app, &revision, &changes).trim_end());
         }
+        writes.extend(existing_volumes(self.invocation, client, record, &spec).await?);
         if std::io::stdin().is_terminal() {
             confirm_unless_no(self.invocation, "deploy").await?;
         }
@@ -270,35 +275,6 @@ impl Deploy<'_> {
             self.connection.client.put_artefact(sha256, bytes).await?;
         }
         Ok(())
-    }
-
-    /// The changes for secrets whose values come from the person's files or variables. A value that the
-    /// cluster has stays, because a new one restarts the tasks that use it.
-    async fn new_secrets(
-        &self,
-        reading: &Reading,
-        document: &Value,
-    ) -> Result<Vec<DocumentChange>, CliError> {
-        let mut changes = Vec::new();
-        if reading.secrets.is_empty() {
-            return Ok(changes);
-        }
-        let open =
-            secret_decryption::open(self.invocation, document, self.connection.status.cluster_id)?;
-        for new in &reading.secrets {
-            if open(&new.name).is_ok_and(|value| value == new.value) {
-                continue;
-            }
-            let name =
-                new.name.parse::<Name>().map_err(|error| CliError::usage(error.to_string()))?;
-            let note = format!("of the app {}", reading.app.name);
-            let record = SecretRecord { note, ..SecretRecord::default() };
-            let value = || Ok(new.value.clone());
-            let change =
-                secret::sealed(self.invocation, &self.connection, document, &name, record, value);
-            changes.push(change.await?);
-        }
-        Ok(changes)
     }
 
     fn print_plan(

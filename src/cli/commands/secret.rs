@@ -1,7 +1,7 @@
 //! `raptor secret`: values that only selected members can read.
 
 mod recovery;
-mod usage;
+pub(super) mod usage;
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

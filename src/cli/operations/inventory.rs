@@ -45,7 +45,8 @@ pub fn read(path: &Path) -> Result<Vec<SlaveTarget>, CliError> {
     let is_toml = path.extension().is_some_and(|extension| extension == "toml");
     parse(&text, is_toml).map_err(|why| {
         CliError::config(format!("{}: {why}", path.display())).with_hint(
-            "expected a list of {dst, port?, via?, server_type?, name?, labels?}, in TOML below [[hosts]]",
+            "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?}, \
+             in TOML below [[hosts]]",
         )
     })
 }

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use crate::compute::docker::client::{Client, DockerCommand};
 use crate::compute::error::ComputeCause;
 use crate::files::SocketPath;
+use crate::model::Timestamp;
 
 /// An engine that takes longer hangs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,6 +72,14 @@ impl Engine {
     /// Its address for `DOCKER_HOST`.
     pub(super) fn host(&self) -> String {
         format!("unix://{}", self.socket.display())
+    }
+
+    /// When it started. Its API does not tell, but it writes its process id beside its socket then. With
+    /// systemd, the socket is as old as the boot.
+    pub(super) fn started_at(&self) -> Option<Timestamp> {
+        let files = [self.socket.with_extension("pid"), self.socket.clone()];
+        let times = files.iter().filter_map(|file| file.metadata().ok()?.modified().ok());
+        times.max().map(Timestamp::from)
     }
 
     /// Sends a request. The path has its query, encoded.

@@ -268,8 +268,8 @@ impl DockerImages {
         self.shared.client.run_with_lines(call, on_line).await
     }
 
-    /// The digest that the registry gives an image now: `sha256:DIGITS`. `login` is the header
-    /// `X-Registry-Auth`.
+    /// The digest that the registry gives an image now, as `sha256:DIGITS`, and the processors for which it
+    /// has the image. `login` is the header `X-Registry-Auth`.
     ///
     /// # Errors
     /// The registry does not answer or does not have the image.
@@ -277,11 +277,19 @@ impl DockerImages {
         &self,
         image: &str,
         login: Option<&str>,
-    ) -> Result<String, ComputeCause> {
+    ) -> Result<(String, BTreeSet<String>), ComputeCause> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Distribution {
             descriptor: Descriptor,
+            platforms: Option<Vec<Platform>>,
+        }
+        #[derive(Deserialize)]
+        struct Platform {
+            #[serde(default)]
+            architecture: String,
+            #[serde(default)]
+            os: String,
         }
         #[derive(Deserialize)]
         struct Descriptor {
@@ -289,7 +297,9 @@ impl DockerImages {
         }
         let path = format!("/distribution/{image}/json");
         let answer = self.engine().await?.call_with_login(DIGEST_TIMEOUT, &path, login).await?;
-        Ok(answer.json::<Distribution>(&path).await?.descriptor.digest)
+        let Distribution { descriptor, platforms } = answer.json(&path).await?;
+        let platforms = platforms.into_iter().flatten().filter(|platform| platform.os == "linux");
+        Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
     }
 
     /// The processor of the engine's machine, such as `amd64`.

@@ -315,7 +315,12 @@ impl DockerRuntime {
             .buffer_unordered(LOOKS_AT_ONCE)
             .try_collect()
             .await?;
-        let containers: Vec<Container> = containers.into_iter().flatten().collect();
+        let mut containers: Vec<Container> = containers.into_iter().flatten().collect();
+        if let Some(started_at) = engine.started_at() {
+            for container in &mut containers {
+                container.note_engine_start(started_at);
+            }
+        }
         shared.health.update(engine, &containers, &shared.changes);
         if !shared.has_adopted.swap(true, Ordering::Relaxed) {
             shared.health.adopt().await;

@@ -173,6 +173,15 @@ impl Container {
         listening.filter(|socket| !socket.is_loopback).map(|socket| socket.port).collect()
     }
 
+    /// Notes that its end may not be its own. Servers end with status 0 when their machine shuts down, and
+    /// the engine takes that for finished work.
+    pub(super) fn note_engine_start(&mut self, started_at: Timestamp) {
+        let is_earlier = time(&self.state.finished_at).is_some_and(|end| end < started_at);
+        if self.state.status == "exited" && self.state.exit_code == 0 && is_earlier {
+            "exited 0 before Docker was restarted".clone_into(&mut self.state.error);
+        }
+    }
+
     fn exit(&self) -> TaskExit {
         let State { exit_code, out_of_memory, error, finished_at, .. } = &self.state;
         let reason = if *out_of_memory {

@@ -179,7 +179,13 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Option<Mo
         Kind::Tmpfs => MountSource::Tmpfs { size_bytes: written.size_bytes, mode: written.mode },
         Kind::Volume => {
             let is_declared = reader.reading.app.volumes.contains_key(&written.source);
-            if !written.source.is_empty() && !is_declared {
+            if written.source.is_empty() {
+                let reason = format!(
+                    "the volume at {} has no name, so each update deletes its data",
+                    written.target
+                );
+                reader.notes.warn(place, reason, "Write NAME:TARGET to keep the data");
+            } else if !is_declared {
                 let reason = format!("the volume {} is not declared", written.source);
                 let advice = "Add it below `volumes:` at the top level";
                 reader.notes.refuse(place, reason, advice);

@@ -13,7 +13,7 @@ use super::{
 use crate::model::ServiceSpec;
 use crate::model::service::{
     Dependency, DependencyCondition, LifecycleCommand, NetworkMode, PullPolicy, Runtime,
-    SECRET_REFERENCE,
+    SECRET_REFERENCE, UpdateOrder,
 };
 
 /// Keys that cannot work here, and what to do instead.
@@ -78,6 +78,10 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     }
     deploy::read(map, &mut spec, &mut reader.notes);
     x_raptor::read_service(map, &mut spec, &mut reader.notes);
+    if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
+        let reason = format!("two tasks of {name} write the same data during an update");
+        reader.notes.warn(node.place, reason, "Remove `order: start-first` if it is a database");
+    }
     spec
 }
 

@@ -20,13 +20,13 @@ pub struct MemberView {
     pub is_drained: bool,
     /// Whether it has a Docker engine.
     pub has_docker: bool,
-    /// Its processor, as Docker names it: `amd64`, `arm64`.
+    /// Its processor, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
     pub architecture: String,
     /// Its memory; 0 if unknown.
     pub memory_bytes: u64,
-    /// Memory that its tasks have reserved.
+    /// Memory that the tasks of other apps have reserved.
     pub reserved_bytes: u64,
-    /// Number of its tasks.
+    /// Number of the tasks of other apps.
     pub tasks: u32,
 }
 
@@ -38,6 +38,7 @@ impl MemberView {
         let value = match &constraint.subject {
             ConstraintSubject::Name => self.name.to_string(),
             ConstraintSubject::Id => node.to_string(),
+            ConstraintSubject::Architecture if self.architecture.is_empty() => return true,
             ConstraintSubject::Architecture => self.architecture.clone(),
             ConstraintSubject::OperatingSystem => "linux".to_owned(),
             ConstraintSubject::Label(key) => self.labels.get(key).cloned().unwrap_or_default(),
@@ -49,8 +50,18 @@ impl MemberView {
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
         let placement = &target.placement;
         (self.has_docker || !target.needs_docker)
+            && self.can_execute(target)
             && (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
             && placement.constraints.iter().all(|constraint| self.satisfies(node, constraint))
+    }
+
+    /// Whether the image exists for its processor. A 64-bit one also runs the programs of its 32-bit form.
+    fn can_execute(&self, target: &ServiceTarget) -> bool {
+        let (own, wanted) = (self.architecture.as_str(), &target.placement.architectures);
+        let fits = |it: &String| {
+            it == own || matches!((own, it.as_str()), ("amd64", "386") | ("arm64", "arm"))
+        };
+        own.is_empty() || wanted.is_empty() || wanted.iter().any(fits)
     }
 
     /// Whether it has the memory that a task reserves, if nothing else runs.
@@ -97,6 +108,18 @@ pub(super) fn able_members<'a>(
     )?;
     keep(
         &mut able,
+        |_, it| it.can_execute(target),
+        || {
+            let names: Vec<&str> =
+                target.placement.architectures.iter().map(String::as_str).collect();
+            format!(
+                "its image is for {}, and no member has such a processor; use or build an image for theirs",
+                names.join(", ")
+            )
+        },
+    )?;
+    keep(
+        &mut able,
         |node, it| it.may_run(node, target),
         || "no member is one that its `placement` allows".to_owned(),
     )?;
@@ -118,7 +141,7 @@ pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
 /// The member that would run a service if all its members died. None if its data binds it, or nobody fits.
 #[must_use]
 pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
-    let target = view.revisions.get(view.target())?.get(service)?;
+    let target = view.service(service)?;
     if !target.binds.is_empty() || target.is_global || target.beside.is_some() {
         return None;
     }
@@ -129,19 +152,49 @@ pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option
     Placer::new(view, &others).best(service, target, &[]).ok()
 }
 
+/// The member of each replica, by service and slot. A task and its successor are one replica, so that an
+/// update needs no spare room. Tasks that the revision has no place for are about to end, and do not count.
+pub(super) fn replicas(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
+    let mut replicas = BTreeMap::new();
+    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
+        let has_place = |target: &&ServiceTarget| target.is_global || task.slot <= target.replicas;
+        let Some(target) = view.service(&task.service).filter(has_place) else { continue };
+        let node = replicas.entry((task.service.as_str(), task.slot)).or_insert(task.node);
+        if task.fingerprint == target.fingerprint {
+            *node = task.node;
+        }
+    }
+    replicas
+}
+
 /// The members for the new tasks of one plan.
 pub(super) struct Placer<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
-    /// What this plan adds: member, service and memory.
-    added: Vec<(NodeId, String, u64)>,
+    /// What this plan adds: member and service.
+    added: Vec<(NodeId, &'a str)>,
+    /// The service and slot of the [`replicas`] on each member, with those that this plan adds.
+    replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
+    /// The first service for which no member had room, as `SERVICE: WHY`.
+    pub(super) shortage: Option<String>,
     /// Where this plan creates data.
     pub(super) volumes: BTreeMap<String, NodeId>,
 }
 
 impl<'a> Placer<'a> {
     pub(super) fn new(view: &'a AppView, members: &'a MemberViews) -> Self {
-        Self { view, members, added: Vec::new(), volumes: BTreeMap::new() }
+        let mut by_member = BTreeMap::<NodeId, Vec<_>>::new();
+        for (replica, node) in replicas(view) {
+            by_member.entry(node).or_default().push(replica);
+        }
+        Self {
+            view,
+            members,
+            added: Vec::new(),
+            replicas: by_member,
+            shortage: None,
+            volumes: BTreeMap::new(),
+        }
     }
 
     /// Chooses the member for a task that takes the place of `replaced`.
@@ -150,25 +203,41 @@ impl<'a> Placer<'a> {
     /// No member can run it. The text says why.
     pub(super) fn place(
         &mut self,
-        service: &str,
+        (service, slot): (&'a str, u32),
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> Result<NodeId, String> {
+        self.release((service, slot));
         let node = match (&target.beside, self.place_of_data(target)?) {
             (Some(other), _) => {
                 let node = member_of(self.view, other);
                 node.ok_or_else(|| format!("waits until {other} starts"))?
             }
             (None, Some(node)) => node,
-            (None, None) => self.best(service, target, replaced)?,
+            (None, None) => self.best(service, target, replaced).inspect_err(|why| {
+                if !self.view.is_unchanged(service) {
+                    self.shortage.get_or_insert_with(|| format!("{service}: {why}"));
+                }
+            })?,
         };
-        self.take(service, target, node);
+        self.take((service, slot), target, node);
         Ok(node)
     }
 
+    /// Frees the room of a replica that gets a new task.
+    fn release(&mut self, replica: (&str, u32)) {
+        for replicas in self.replicas.values_mut() {
+            replicas.retain(|other| *other != replica);
+        }
+    }
+
     /// Notes a task that this plan starts.
-    pub(super) fn take(&mut self, service: &str, target: &ServiceTarget, node: NodeId) {
-        self.added.push((node, service.to_owned(), target.reserved_memory_bytes));
+    pub(super) fn take(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
+        self.added.push((node, replica.0));
+        let replicas = self.replicas.entry(node).or_default();
+        if !replicas.contains(&replica) {
+            replicas.push(replica);
+        }
         // On each member, a global service has data of its own.
         for resource in target.binds.iter().filter(|_| !target.is_global) {
             if self.view.volumes.get(&resource.key()) != Some(&node) {
@@ -254,11 +323,17 @@ impl<'a> Placer<'a> {
     }
 
     fn has_room(&self, node: NodeId, member: &MemberView, target: &ServiceTarget) -> bool {
-        let added = self.added.iter().filter(|(other, ..)| *other == node).map(|it| it.2);
-        let reserved = member.reserved_bytes + added.sum::<u64>();
-        target.reserved_memory_bytes == 0
-            || member.memory_bytes == 0
-            || reserved + target.reserved_memory_bytes <= member.memory_bytes
+        if target.reserved_memory_bytes == 0 || member.memory_bytes == 0 {
+            return true;
+        }
+        let own = self.services_on(node).map(|service| self.view.reserved_bytes(service));
+        let reserved = own.fold(member.reserved_bytes, u64::saturating_add);
+        target.reserved_memory_bytes <= member.memory_bytes.saturating_sub(reserved)
+    }
+
+    /// The service of each replica on a member.
+    fn services_on(&self, node: NodeId) -> impl Iterator<Item = &'a str> {
+        self.replicas.get(&node).into_iter().flatten().map(|(service, _)| *service)
     }
 
     fn is_port_free(&self, node: NodeId, target: &ServiceTarget, replaced: &[&TaskView]) -> bool {
@@ -271,22 +346,18 @@ impl<'a> Placer<'a> {
                 && !self
                     .added
                     .iter()
-                    .any(|(other, service, _)| *other == node && self.uses_port(service, &ports)))
+                    .any(|(other, service)| *other == node && self.uses_port(service, &ports)))
     }
 
     fn uses_port(&self, service: &str, ports: &BTreeSet<&HostResource>) -> bool {
-        let services = self.view.revisions.get(self.view.target());
-        let target = services.and_then(|services| services.get(service));
+        let target = self.view.service(service);
         target.is_some_and(|target| target.holds.iter().any(|it| ports.contains(it)))
     }
 
-    /// Tasks of a service on a member.
+    /// Replicas of a service on a member.
     fn count(&self, node: NodeId, service: &str) -> u32 {
-        let running = self.view.tasks.iter();
-        let running =
-            running.filter(|it| it.node == node && it.service == service && it.is_alive());
-        let added = self.added.iter().filter(|it| it.0 == node && it.1 == service);
-        u32::try_from(running.count() + added.count()).unwrap_or(u32::MAX)
+        u32::try_from(self.services_on(node).filter(|it| *it == service).count())
+            .unwrap_or(u32::MAX)
     }
 
     /// The least is the best: the member to which it moves; that of the replaced task; then one whose zone,
@@ -317,10 +388,10 @@ impl<'a> Placer<'a> {
         let neighbours = others.count() + self.added.iter().filter(|it| it.0 == node).count();
         let has_folder = target.binds.iter().any(|it| matches!(it, HostResource::Folder(_)));
         let is_home = self.view.home == Some(node);
-        let is_wished = self.view.moves.get(service) == Some(&node);
+        let is_destination = self.view.moves.get(service) == Some(&node);
         let load = (member.reserved_bytes, member.tasks);
         (
-            (!is_wished, has_failed, !is_same_place, has_folder && !is_home),
+            (!is_destination, has_failed, !is_same_place, has_folder && !is_home),
             zones,
             self.count(node, service),
             Reverse(neighbours),

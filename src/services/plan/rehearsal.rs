@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::model::NodeId;
-use crate::services::plan::view::{AppView, TaskState, TaskView, Traffic};
+use crate::services::desired::is_job;
+use crate::services::plan::view::{AppView, Condition, TaskState, TaskView, Traffic};
 use crate::services::plan::{MemberViews, Step, plan};
 
 /// Longer than any new task is watched.
@@ -71,13 +72,19 @@ fn pass_time(view: &mut AppView) -> bool {
     let count = view.tasks.len();
     view.tasks.retain(|task| task.state != TaskState::Stopping);
     let mut has_changed = view.tasks.len() < count;
+    let services = view.revisions.get(view.target()).into_iter().flat_map(|it| it.values());
+    let needs = services.flat_map(|service| &service.needs);
+    let awaited: Vec<&String> = needs
+        .filter(|need| need.condition == Condition::Completed)
+        .map(|need| &need.service)
+        .collect();
     for task in &mut view.tasks {
         if task.traffic == Traffic::Draining {
             task.traffic = Traffic::Drained;
             has_changed = true;
         }
         // A job that others wait for has succeeded.
-        let is_done = crate::services::desired::is_job(&task.service);
+        let is_done = is_job(&task.service) || awaited.contains(&&task.service);
         let next = if is_done {
             TaskState::Ended { exit_code: 0 }
         } else {

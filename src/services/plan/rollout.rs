@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::model::NodeId;
-use crate::services::desired::is_job;
+use crate::model::service::FailureAction;
 use crate::services::plan::placement::{MemberView, MemberViews, Placer, member_of};
 use crate::services::plan::view::{AppView, ServiceTarget, TaskState, TaskView, Traffic};
 use crate::services::plan::{ServicePlan, Step, Waiting};
@@ -55,7 +55,7 @@ pub(super) fn retire(task: &TaskView) -> Option<Step> {
 
 impl<'a> Rollout<'a> {
     /// Adds the steps that are due. Returns true if all tasks are there and no other one takes requests.
-    pub(super) fn plan(&self, placer: &mut Placer<'_>, plan: &mut ServicePlan) -> bool {
+    pub(super) fn plan(&self, placer: &mut Placer<'a>, plan: &mut ServicePlan) -> bool {
         let wanted = self.places();
         let replicas = u32::try_from(wanted.len()).unwrap_or(u32::MAX);
         plan.replicas.insert(self.name.to_owned(), replicas);
@@ -78,7 +78,9 @@ impl<'a> Rollout<'a> {
         let has_place = self.start(&starts, &others, placer, plan);
         plan.steps.extend(ends);
         let is_unhealthy = |task: &&&TaskView| match task.state {
-            TaskState::Unready { lasted, was_ready, .. } => was_ready && lasted >= UNHEALTHY_MAX,
+            TaskState::Unready { lasted, was_ready, is_hopeless } => {
+                was_ready && (is_hopeless || lasted >= UNHEALTHY_MAX)
+            }
             _ => false,
         };
         let is_accepted = self.good == Some(self.target.fingerprint.as_str());
@@ -93,9 +95,7 @@ impl<'a> Rollout<'a> {
 
     /// The tasks that the service must have: a number, or one on each member that may run it.
     fn places(&self) -> Vec<Place> {
-        let is_done = is_job(self.name) && self.good == Some(self.target.fingerprint.as_str());
-        if is_done && self.tasks.is_empty() {
-            // The job has run. Its member or its record has gone since.
+        if self.view.is_past_job(self.name) {
             return Vec::new();
         }
         if !self.target.is_global || self.target.replicas == 0 {
@@ -140,7 +140,10 @@ impl<'a> Rollout<'a> {
             return member_of(self.view, other).is_some_and(|node| node != task.node);
         }
         if !self.target.binds.is_empty() {
-            return false;
+            // Its data was restored elsewhere while its member was away.
+            let mut places =
+                self.target.binds.iter().filter_map(|it| self.view.volumes.get(&it.key()));
+            return !self.target.is_global && places.any(|node| *node != task.node);
         }
         let moves_to = self.view.moves.get(self.name).filter(|node| **node != task.node);
         if moves_to.is_some_and(|node| self.members.get(node).is_some_and(MemberView::is_open)) {
@@ -160,13 +163,23 @@ impl<'a> Rollout<'a> {
             && self.members.iter().any(other)
     }
 
-    /// True if the last good revision has the same service, and it cannot become ready now: it keeps failing,
-    /// or no member can run it. A deploy that does not change it does not wait for it.
+    /// True if the service cannot become ready now, and the deploy does not wait for it: the last good
+    /// revision has the same service, or its file says `failure_action: continue`.
     pub(super) fn is_stuck(&self, waiting: &[Waiting]) -> bool {
         let is_current = |task: &&&TaskView| task.fingerprint == self.target.fingerprint;
-        self.good == Some(self.target.fingerprint.as_str())
-            && (waiting.iter().any(|waiting| waiting.service == self.name)
-                || self.tasks.iter().filter(is_current).any(|task| task.is_failing()))
+        let has_failed = |task: &&TaskView| {
+            task.is_failing()
+                || match task.state {
+                    TaskState::Unready { lasted, .. } => lasted >= self.target.ready_timeout,
+                    _ => !task.is_alive(),
+                }
+        };
+        let has_failed = self.tasks.iter().filter(is_current).any(has_failed);
+        if self.good == Some(self.target.fingerprint.as_str()) {
+            has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
+        } else {
+            has_failed && self.target.on_failure == FailureAction::Continue
+        }
     }
 
     /// How many tasks do their work: ready, and watched for a moment if no other proves the revision.
@@ -200,7 +213,7 @@ impl<'a> Rollout<'a> {
         &self,
         missing: &[Place],
         others: &[&TaskView],
-        placer: &mut Placer<'_>,
+        placer: &mut Placer<'a>,
         plan: &mut ServicePlan,
     ) -> bool {
         for place in missing {
@@ -208,10 +221,10 @@ impl<'a> Rollout<'a> {
                 others.iter().copied().filter(|task| place.has(task)).collect();
             let node = match place.node {
                 Some(node) => {
-                    placer.take(self.name, self.target, node);
+                    placer.take((self.name, place.slot), self.target, node);
                     Ok(node)
                 }
-                None => placer.place(self.name, self.target, &replaced),
+                None => placer.place((self.name, place.slot), self.target, &replaced),
             };
             match node {
                 Ok(node) => plan.steps.push(Step::Start {
@@ -285,7 +298,7 @@ impl<'a> Rollout<'a> {
         let is_held = |place: &Place| others.iter().any(|task| place.has(task) && task.is_alive());
         let is_going = |place: &&Place| {
             let mut alive = others.iter().filter(|task| place.has(task) && task.is_alive());
-            alive.all(|task| task.traffic != Traffic::Open || task.state == TaskState::Stopping)
+            alive.all(|task| task.is_ending())
         };
         let in_progress =
             current.len() - self.in_place(current) + missing.iter().filter(is_going).count();

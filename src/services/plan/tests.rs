@@ -247,3 +247,27 @@ fn update_does_not_wait_for_a_service_that_failed_before_it() {
     assert_eq!(update.steps, [Step::Accept { revision: "b".to_owned() }]);
     assert_eq!((update.is_complete, update.is_settled), (false, true));
 }
+
+fn ended(fingerprint: &str) -> TaskView {
+    task(1, fingerprint, TaskState::Ended { exit_code: 1 })
+}
+
+#[test]
+fn paused_update_ends_its_deploy_and_holds_up_no_other_service() {
+    let new = ServiceTarget { on_failure: FailureAction::Pause, ..target(1, "2") };
+    let mut view = update(target(1, "1"), new, vec![ready(1, "1"), ended("2")]);
+    view.failed.insert("b".to_owned());
+    view.revisions.get_mut("a").unwrap().insert("db".to_owned(), target(1, "db"));
+    assert!(matches!(&plan(&view).steps[..], [Step::Start { service, .. }] if service == "db"));
+    view.tasks.push(TaskView { service: "db".to_owned(), ..ready(1, "db") });
+    assert!(plan(&view).is_settled);
+}
+
+#[test]
+fn deploy_ends_beside_a_service_that_may_fail_or_ended_before() {
+    let tolerant = ServiceTarget { on_failure: FailureAction::Continue, ..target(1, "2") };
+    for (new, task) in [(tolerant, ended("2")), (target(1, "1"), ended("1"))] {
+        let view = update(target(1, "1"), new, vec![task]);
+        assert_eq!(plan(&view).steps, [Step::Accept { revision: "b".to_owned() }]);
+    }
+}

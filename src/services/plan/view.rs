@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::NodeId;
 use crate::model::service::{FailureAction, Placement};
+use crate::services::desired::is_job;
 
 /// A task that ended so often since it last stayed ready is tried on another member.
 const FAILING_RESTARTS: u32 = 5;
@@ -55,14 +56,43 @@ impl AppView {
         }
     }
 
-    /// True if a failed update stays as it is, because its file says so.
-    #[must_use]
-    pub fn is_paused(&self) -> bool {
-        let services = self.revisions.get(revision_of(&self.desired));
-        let mut services = services.into_iter().flat_map(BTreeMap::values);
+    /// A service of the revision that must run.
+    pub(super) fn service(&self, name: &str) -> Option<&ServiceTarget> {
+        self.revisions.get(self.target())?.get(name)
+    }
+
+    /// The memory that each task of a service reserves.
+    pub(super) fn reserved_bytes(&self, service: &str) -> u64 {
+        self.service(service).map_or(0, |target| target.reserved_memory_bytes)
+    }
+
+    /// True if the last good revision asks the same of a service.
+    pub(super) fn is_unchanged(&self, service: &str) -> bool {
+        self.good_service(service) == self.service(service)
+    }
+
+    fn good_service(&self, name: &str) -> Option<&ServiceTarget> {
+        self.revisions.get(self.last_good.as_ref()?)?.get(name)
+    }
+
+    /// True for a job that ran for the last good revision, and whose member or task has gone since.
+    pub(super) fn is_past_job(&self, service: &str) -> bool {
+        let good = self.good_service(service).map(|it| &it.fingerprint);
+        is_job(service)
+            && good == self.service(service).map(|it| &it.fingerprint)
+            && !self.tasks.iter().any(|task| task.service == service)
+    }
+
+    /// True if a service keeps the tasks of a failed update, because its file says so.
+    pub(super) fn is_paused(&self, service: &str) -> bool {
+        let desired = self.revisions.get(revision_of(&self.desired)).and_then(|it| it.get(service));
+        let (Some(new), Some(good)) = (desired, self.good_service(service)) else { return false };
+        let is_new =
+            |task: &TaskView| task.service == service && task.fingerprint == new.fingerprint;
         self.failed.contains(&self.desired)
-            && self.last_good.is_some()
-            && services.any(|service| service.on_failure == FailureAction::Pause)
+            && new.on_failure == FailureAction::Pause
+            && new.fingerprint != good.fingerprint
+            && self.tasks.iter().any(is_new)
     }
 
     /// True while it is open whether the desired revision becomes ready.
@@ -199,6 +229,12 @@ impl TaskView {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, TaskState::Ended { .. })
+    }
+
+    /// True if it drains or stops.
+    #[must_use]
+    pub fn is_ending(&self) -> bool {
+        self.traffic != Traffic::Open || self.state == TaskState::Stopping
     }
 
     /// True if it has been tried often enough on its member.

@@ -143,6 +143,10 @@ fn new_members_that_only_know_dead_members_are_found_by_the_others() {
     });
     cut_off(&sandbox, "local-1");
     let started = Instant::now();
+    // The others call it alive for some seconds more.
+    wait_until(MENDED, "the dead machine destroyed", || {
+        if sandbox.folders().contains("local-1") { Err("it exists") } else { Ok(()) }
+    });
     let after = wait_for_exactly(&sandbox, COUNT);
     eprintln!("{after:?} without the founder after {:?}", started.elapsed());
     assert!(!after.contains("local-1"), "{after:?}");

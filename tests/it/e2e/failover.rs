@@ -220,11 +220,16 @@ fn logs_and_programs_reach_the_tasks_of_all_members() {
 #[ignore = "end to end: run by ./runtests.sh"]
 fn port_that_another_program_has_makes_the_deploy_fail() {
     let shop = Shop::new(1);
-    let _taken = std::net::TcpListener::bind(("0.0.0.0", shop.port)).unwrap();
+    let taken = std::net::TcpListener::bind(("0.0.0.0", shop.port)).unwrap();
     shop.write_web("one", 1, "");
     let failed = shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
     assert_eq!(failed["error"]["kind"], "port_taken", "{failed}");
     shop.sandbox.raptor(["status"]).success().stdout_contains("is taken");
+    drop(taken);
+    wait_until(LIMIT, "the port", || {
+        let status = shop.sandbox.raptor(["status"]).success().stdout;
+        if status.contains("is taken") { Err(status) } else { get(shop.port) }
+    });
 }
 
 #[test]
@@ -274,4 +279,15 @@ fn service_moves_to_another_member_without_a_failed_request() {
     assert_eq!(nodes(&shop, "web"), BTreeSet::from([other.to_owned()]));
     let report = load.stop();
     assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn killed_gateway_is_started_again() {
+    let shop = Shop::new(1);
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    let before = get(shop.port).unwrap();
+    shop.sandbox.processes_with(&["agent gateway"]).pop().unwrap().kill();
+    assert_eq!(wait_until(FAILOVER_MAX, "an answer", || get(shop.port)), before);
 }

@@ -6,6 +6,8 @@ mod deploys_at_once;
 mod hopeless_deploys;
 mod logs;
 mod other_member;
+mod stopping;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::e2e::text;
-use crate::support::load::{Load, get};
+use crate::support::load::{Load, free_port, get};
 use crate::support::process::MARK;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::{stays, wait_until};
@@ -65,9 +67,7 @@ impl Shop {
         let sandbox = Sandbox::new();
         sandbox.spawn(members);
         fs::create_dir(sandbox.path().join("shop")).unwrap();
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = free.local_addr().unwrap().port();
-        let shop = Self { sandbox, port };
+        let shop = Self { sandbox, port: free_port() };
         shop.write("server.pl", SERVER);
         shop
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -11,6 +11,13 @@ use std::time::Duration;
 
 /// Longest time for one answer.
 const LIMIT: Duration = Duration::from_secs(10);
+
+/// A port that is free, and that stays so: Linux gives clients ports from 32768 on, and the load of another
+/// test uses thousands of them each second.
+pub fn free_port() -> u16 {
+    let mut ports = std::iter::repeat_with(|| rand::random_range(15_000..30_000)).take(100);
+    ports.find(|port| TcpListener::bind(("0.0.0.0", *port)).is_ok()).unwrap()
+}
 
 /// The body that `GET /` on this port of the loopback interface gives. An error for everything that is not a
 /// whole answer with status 200.
@@ -86,7 +93,7 @@ impl Load {
 
 #[test]
 fn every_kind_of_broken_answer_counts_as_a_failure() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let answers = [
         ("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", true),

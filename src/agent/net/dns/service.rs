@@ -125,7 +125,7 @@ impl DnsService {
             Ok(server) => server,
             Err(error) => {
                 let why = format!("cannot answer names at {}: {error}", settings.listen);
-                let is_problem = settings.mode == DnsMode::On;
+                let is_problem = settings.mode == DnsMode::On || interface.is_some();
                 handle.set_report(format!("off: {why}"), problem.or(is_problem.then_some(why)));
                 return (Self::default(), handle);
             }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::cli::operations::apps::records;
-use crate::document::CONFIG;
+use crate::document::{CONFIG, SECRETS};
 use crate::model::{AppRecord, AppSpec, FieldPath, Name};
 use crate::services::desired::current_revisions;
 
@@ -18,6 +18,22 @@ pub fn users(document: &Value, name: &Name) -> Vec<String> {
         search(config, &FieldPath::root(), name, &mut users);
     }
     users
+}
+
+/// The note of the secrets that a deploy of `app` stores.
+pub fn note_of_app(app: &str) -> String {
+    format!("of the app {app}")
+}
+
+/// The paths of the secrets that deploys of `app` have stored, and that nothing else needs.
+pub fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
+    let (note, user) = (note_of_app(app), format!("the app {app}"));
+    let secrets = document.get(SECRETS).and_then(Value::as_object).into_iter().flatten();
+    let own = secrets.filter(|(_, record)| record["note"] == note);
+    own.filter_map(|(name, _)| name.parse::<Name>().ok())
+        .filter(|name| users(document, name).iter().all(|other| *other == user))
+        .map(|name| FieldPath::root().join(SECRETS).join(name.as_str()))
+        .collect()
 }
 
 /// True if the revision that runs, or the one that must run, needs it.

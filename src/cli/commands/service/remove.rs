@@ -5,6 +5,7 @@ use std::time::Instant;
 use serde_json::json;
 
 use crate::api::{DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
+use crate::cli::commands::secret::usage::only_of_app;
 use crate::cli::commands::service::{CHANGE_TIMEOUT, INTERVAL, Service};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -22,12 +23,15 @@ impl Service<'_> {
     ) -> Result<ExitStatus, CliError> {
         let app = self.app(name)?.app.clone();
         let client = &self.connection.client;
-        let volumes = own_volumes(&client.document().await?, &app, &client.volumes().await?);
+        let document = client.document().await?;
+        let volumes = own_volumes(&document, &app, &client.volumes().await?);
         let names: Vec<&String> = volumes.iter().map(|volume| &volume.name).collect();
         let key = if with_volumes { "deleted_volumes" } else { "volumes" };
         let has_data = !volumes.is_empty();
-        let change = DocumentChange::Unset { path: app_path(&app, &[]) };
-        let request = WriteRequest { note: format!("remove app {app}"), changes: vec![change] };
+        let secrets = only_of_app(&document, &app).into_iter().map(|path| path.to_string());
+        let paths = std::iter::once(app_path(&app, &[])).chain(secrets);
+        let changes = paths.map(|path| DocumentChange::Unset { path }).collect();
+        let request = WriteRequest { note: format!("remove app {app}"), changes };
         if self.invocation.dry_run {
             let verb = if with_volumes { "delete" } else { "keep" };
             let data = has_data.then(|| format!("{verb} its data: {}\n", describe(&volumes)));

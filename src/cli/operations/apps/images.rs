@@ -1,6 +1,6 @@
 //! Pins the images of an app to their digests, and copies images of this computer to the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::try_join_all;
 use tempfile::TempDir;
@@ -34,6 +34,8 @@ struct Pinned {
     reference: String,
     policy: PullPolicy,
     local: Option<Image>,
+    /// The processors for which it exists; empty if that is unknown.
+    architectures: BTreeSet<String>,
 }
 
 fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
@@ -69,7 +71,7 @@ pub async fn pin_images(
     app: &mut AppSpec,
     last: Option<&AppSpec>,
 ) -> Result<Vec<LocalImage>, CliError> {
-    let last = last_pins(last);
+    let (before, last) = (last, last_pins(last));
     let mut wanted = BTreeMap::new();
     for (image, policy) in app.services.values_mut().flat_map(references) {
         if !image.is_empty() && ImageReference::parse(image).digest.is_none() {
@@ -86,6 +88,7 @@ pub async fn pin_images(
                     reference: reference.clone(),
                     policy: *policy,
                     local: None,
+                    architectures: BTreeSet::new(),
                 })
             } else {
                 let last = last.map(|(reference, _)| reference.clone());
@@ -102,11 +105,35 @@ pub async fn pin_images(
             *policy = pinned.policy;
         }
     }
+    let known = pins.values().flatten().map(|it| (it.reference.as_str(), &it.architectures));
+    set_architectures(app, before, &known.collect());
     let local = pins.into_values().flatten();
     let local = local.filter_map(|Pinned { reference, local, .. }| {
         local.map(|image| LocalImage { reference, image })
     });
     Ok(local.collect())
+}
+
+/// Keeps each service away from members that cannot execute its image. `found` has the processors by pinned
+/// reference; where the registry was not asked or did not answer, those of the `last` revision hold.
+fn set_architectures(
+    app: &mut AppSpec,
+    last: Option<&AppSpec>,
+    found: &BTreeMap<&str, &BTreeSet<String>>,
+) {
+    for (name, service) in &mut app.services {
+        let Runtime::Docker { image, .. } = &service.runtime else { continue };
+        // Whoever names a platform may have an emulator for it.
+        if service.engine_options.iter().any(|option| option.starts_with("--platform=")) {
+            continue;
+        }
+        let last = last.and_then(|last| last.services.get(name));
+        let last = last
+            .filter(|last| last.runtime == service.runtime)
+            .map(|last| &last.placement.architectures);
+        let found = found.get(image.as_str()).copied().filter(|found| !found.is_empty());
+        service.placement.architectures = found.or(last).cloned().unwrap_or_default();
+    }
 }
 
 async fn pin(
@@ -126,10 +153,17 @@ async fn pin(
         && (policy == PullPolicy::Never || (is_only_here && policy != PullPolicy::Always))
     {
         let reference = reference.clone();
-        return Ok(Pinned { reference, policy: PullPolicy::Never, local: here });
+        let names = here.iter().map(|here| here.architecture.clone());
+        let architectures = names.filter(|name| !name.is_empty()).collect();
+        return Ok(Pinned { reference, policy: PullPolicy::Never, local: here, architectures });
     }
     if policy == PullPolicy::Never {
-        return Ok(Pinned { reference: image.to_owned(), policy, local: None });
+        return Ok(Pinned {
+            reference: image.to_owned(),
+            policy,
+            local: None,
+            architectures: BTreeSet::new(),
+        });
     }
     let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
     let pinned = match client.pin_image(&request).await {
@@ -148,7 +182,12 @@ async fn pin(
     }
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
     let local = here.filter(|_| is_local);
-    Ok(Pinned { reference: pinned.image, policy: PullPolicy::Missing, local })
+    Ok(Pinned {
+        reference: pinned.image,
+        policy: PullPolicy::Missing,
+        local,
+        architectures: pinned.architectures,
+    })
 }
 
 /// Copies an image of this computer to the member that `client` talks to. Only layers that are missing there
@@ -247,6 +286,24 @@ impl SavedImage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn processors_of_an_image_stay_known_while_its_registry_is_away() {
+        let app = |image: &str| {
+            let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
+            let web = ServiceSpec { runtime, ..ServiceSpec::default() };
+            AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() }
+        };
+        let arm = BTreeSet::from(["arm64".to_owned()]);
+        let (mut first, mut again, mut other) =
+            (app("a@sha256:0"), app("a@sha256:0"), app("a@sha256:1"));
+        set_architectures(&mut first, None, &[("a@sha256:0", &arm)].into());
+        assert_eq!(first.services["web"].placement.architectures, arm);
+        set_architectures(&mut again, Some(&first), &[("a@sha256:0", &BTreeSet::new())].into());
+        assert_eq!(again.revision(), first.revision());
+        set_architectures(&mut other, Some(&first), &BTreeMap::new());
+        assert_eq!(other.services["web"].placement.architectures, BTreeSet::new());
+    }
 
     #[test]
     fn last_digests_are_found_by_name() {

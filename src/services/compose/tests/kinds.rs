@@ -132,7 +132,8 @@ fn placement_restart_routes_and_schedules_are_read() {
     assert_eq!(web.restart.condition, RestartCondition::OnFailure);
     assert_eq!(web.restart.max_attempts, Some(3));
     assert_eq!(web.replicas, Replicas::Global);
-    assert_eq!(web.update_order(), UpdateOrder::StartFirst);
+    assert_eq!(web.update.order, Some(UpdateOrder::StartFirst));
+    assert_eq!(web.update_order(), UpdateOrder::StopFirst, "it is exclusive");
     let [zone, architecture] = &web.placement.constraints[..] else { panic!() };
     assert_eq!(zone.subject, ConstraintSubject::Label("zone".to_owned()));
     assert_eq!((architecture.negated, architecture.value.as_str()), (true, "amd64"));
@@ -177,4 +178,14 @@ services:
     assert_eq!(web.command.as_ref().unwrap(), &["a", "b"]);
     assert_eq!(web.environment["A"], "1");
     assert_eq!(web.engine_options, ["--user=root"]);
+}
+
+#[test]
+fn settings_that_endanger_data_get_a_warning() {
+    let text = "services:
+  db: {image: x, volumes: [/srv/db:/db, /cache], deploy: {update_config: {order: start-first}}}";
+    let warnings = format!("{:?}", Project::new(&[("compose.yaml", text)]).read().warnings);
+    for part in ["/cache has no name", "two tasks of db write"] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
 }

@@ -2,7 +2,9 @@ use std::time::Duration;
 
 use super::testing::{members, node};
 use super::*;
-use crate::services::plan::{ServicePlan, Step, TaskState, plan};
+use crate::services::plan::{
+    Condition, Need, ServicePlan, Step, TaskState, plan, plan_all, rehearse,
+};
 
 fn target(replicas: u32) -> ServiceTarget {
     ServiceTarget { replicas, fingerprint: "1".to_owned(), ..ServiceTarget::default() }
@@ -160,7 +162,8 @@ fn task_that_cannot_run_here_is_tried_on_another_member() {
 #[test]
 fn reason_is_told_when_no_member_fits() {
     type Change = (&'static str, fn(&mut ServiceTarget), fn(&mut MemberView));
-    let cases: [Change; 4] = [
+    let cases: [Change; 5] = [
+        ("is for arm64", |it| it.placement.architectures = ["arm64".to_owned()].into(), |_| {}),
         ("Docker", |it| it.needs_docker = true, |it| it.has_docker = false),
         ("placement", |it| it.placement.members = BTreeSet::from(["x".to_owned()]), |_| {}),
         ("drained", |_| {}, |it| it.is_drained = true),
@@ -173,4 +176,113 @@ fn reason_is_told_when_no_member_fits() {
         let plan = plan(&view(&[("web", web)]), &members);
         assert!(plan.waiting[0].reason.contains(text), "{:?}", plan.waiting);
     }
+}
+
+/// A service of which one task fits on each member.
+fn large(replicas: u32) -> ServiceTarget {
+    ServiceTarget { reserved_memory_bytes: 5_000_000_000, ..target(replicas) }
+}
+
+/// Makes `web` the only service of a new revision.
+fn deploy(view: &mut AppView, web: ServiceTarget) {
+    view.revisions.insert("b".to_owned(), BTreeMap::from([("web".to_owned(), web)]));
+    view.desired = "b".to_owned();
+}
+
+#[test]
+fn memory_of_running_tasks_is_not_given_twice() {
+    let mut shop = view(&[("db", large(1)), ("web", large(1))]);
+    shop.tasks = vec![task("db", 1, node(1))];
+    assert_eq!(starts(&plan(&shop, &members(2))), [node(2)]);
+
+    let other = view(&[("web", large(2))]);
+    let apps = BTreeMap::from([("blog".to_owned(), other), ("shop".to_owned(), shop)]);
+    let plans = plan_all(&apps, &members(3));
+    assert_eq!(BTreeSet::from_iter(starts(&plans["blog"])), [node(2), node(3)].into());
+    assert_eq!(plans["shop"].waiting[0].reason, "no member has the 5000 MB free that it reserves");
+}
+
+#[test]
+fn apps_of_a_dead_member_do_not_all_go_to_the_same_one() {
+    let apps = (0..3).map(|number| (number.to_string(), view(&[("web", target(1))]))).collect();
+    let found: Vec<NodeId> = plan_all(&apps, &members(3)).values().flat_map(starts).collect();
+    assert_eq!(distinct(&found), 3);
+}
+
+#[test]
+fn update_needs_no_spare_room() {
+    let mut one_each = target(2);
+    one_each.placement.max_per_member = 1;
+    for old in [one_each, large(2)] {
+        for parallelism in [0, 1] {
+            let mut view = view(&[("web", old.clone())]);
+            view.tasks = vec![task("web", 1, node(1)), task("web", 2, node(2))];
+            deploy(
+                &mut view,
+                ServiceTarget { fingerprint: "2".to_owned(), parallelism, ..old.clone() },
+            );
+            let steps = rehearse(view, &members(2));
+            assert!(steps.contains(&Step::Accept { revision: "b".to_owned() }), "{steps:?}");
+        }
+    }
+}
+
+#[test]
+fn deploy_without_room_for_all_replicas_fails() {
+    for fingerprint in ["1", "2"] {
+        let mut view = view(&[("web", large(1))]);
+        view.tasks = vec![task("web", 1, node(1))];
+        deploy(&mut view, ServiceTarget { fingerprint: fingerprint.to_owned(), ..large(3) });
+        let reason = "web: no member has the 5000 MB free that it reserves".to_owned();
+        let steps = rehearse(view, &members(2));
+        assert!(
+            steps.contains(&Step::Fail { attempt: "b".to_owned(), task: None, reason }),
+            "{steps:?}"
+        );
+    }
+}
+
+#[test]
+fn image_runs_only_on_processors_that_it_exists_for() {
+    let mut members = members(2);
+    members.get_mut(&node(1)).unwrap().architecture = "arm64".to_owned();
+    for (architecture, member) in [("amd64", 2), ("386", 2), ("arm64", 1), ("arm", 1)] {
+        let mut web = target(2);
+        web.placement.architectures = [architecture.to_owned()].into();
+        assert_eq!(starts(&plan(&view(&[("web", web)]), &members)), [node(member); 2]);
+    }
+}
+
+#[test]
+fn dry_run_goes_on_after_a_service_that_must_complete() {
+    let needs = vec![Need { service: "migrate".to_owned(), condition: Condition::Completed }];
+    let view = view(&[("migrate", target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
+    assert_eq!(rehearse(view, &members(1)).len(), 2);
+}
+
+#[test]
+fn service_fails_over_without_the_job_that_ran_before_it() {
+    let job = "web.pre-start-1";
+    let needs = vec![Need { service: job.to_owned(), condition: Condition::Completed }];
+    let view = view(&[(job, target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
+    let steps = plan(&view, &members(1)).steps;
+    assert!(matches!(&steps[..], [Step::Start { service, .. }] if service == "web"), "{steps:?}");
+}
+
+#[test]
+fn restored_data_wins_over_the_member_that_comes_back() {
+    let db = ServiceTarget {
+        binds: volume("db"),
+        holds: volume("db"),
+        is_stop_first: true,
+        ..target(1)
+    };
+    let mut view = view(&[("db", db)]);
+    view.volumes = BTreeMap::from([("db".to_owned(), node(2))]);
+    let state = TaskState::Ready { lasted: Duration::from_secs(60) };
+    view.tasks = vec![task("db", 1, node(1)), TaskView { state, ..task("db", 1, node(2)) }];
+    assert_eq!(
+        plan(&view, &members(2)).steps,
+        [Step::Drain { task: "db.1".to_owned(), node: node(1) }]
+    );
 }

@@ -102,7 +102,7 @@ impl<'a> BuiltApp<'a> {
 services:
   web:
     build: .
-    command: sleep 1000
+    command: sh -c 'trap \"exit 0\" TERM; sleep 1000 & wait'
     init: true
     secrets: [password]
 secrets: {{password: {{file: ./password}}}}
@@ -256,7 +256,9 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     let nobody = prefetch(last, "no/such:image").unwrap_err();
     assert!(nobody.contains("no other member that answers has it"), "{nobody}");
 
-    // The secret is there after a reboot, also without a network.
+    // The secret is there after a reboot, also without a network. A server ends with status 0 when its
+    // machine shuts down.
+    last.sh("docker stop $(docker ps --quiet --filter label=raptor.service=web)");
     last.kill();
     last.disconnect(&site.network);
     last.boot();

@@ -4,8 +4,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use crate::e2e::services::Shop;
-use crate::support::docker::{LABEL, docker, image, run_name};
+use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
 use crate::support::load::{Load, get};
+use crate::support::sandbox::CONVERGENCE_LIMIT;
+use crate::support::wait::wait_until;
 
 /// An app whose containers and networks are removed with it.
 struct Containers {
@@ -54,16 +56,17 @@ impl Drop for Containers {
     fn drop(&mut self) {
         // Its member would replace the containers. The test may have removed the app itself.
         let _removed = self.shop.sandbox.raptor(["service", "rm", &self.name]).run();
+        // The member may be removing the same things. A panic here would abort a test that fails.
         for container in self.list(&["ps", "--all"]) {
-            docker(&["rm", "--force", "--volumes", &container]);
+            let _ = try_docker(&["rm", "--force", "--volumes", &container]);
         }
         for network in self.list(&["network", "ls"]) {
-            docker(&["network", "rm", &network]);
+            let _ = try_docker(&["network", "rm", &network]);
         }
         let built = format!("reference={}-web", self.name);
         let format = "{{.Repository}}:{{.Tag}}";
         for image in docker(&["image", "ls", "--format", format, "--filter", &built]).lines() {
-            docker(&["image", "rm", image]);
+            let _ = try_docker(&["image", "rm", image]);
         }
     }
 }
@@ -322,4 +325,53 @@ services:
     let own = app.list(&["network", "ls"]).remove(0);
     assert_eq!(knock(&["--network", &own]).trim(), "open");
     assert_eq!(knock(&[]).trim(), "closed");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn wrong_secret_is_rolled_back_with_its_old_value() {
+    let app = Containers::new("rotate");
+    let more = format!(
+        "  db:
+    image: {}
+    command: sh -c 'grep -q right /run/secrets/key && exec sleep 1000'
+    labels: {{{LABEL}: {}}}
+    stop_grace_period: 1s
+    secrets: [key]
+    x-raptor: {{exclusive: true}}
+secrets: {{key: {{file: ./key}}}}
+",
+        image(),
+        run_name()
+    );
+    app.write("one", 0, &more);
+    let read = ["service", "exec", &format!("{}/db", app.name), "--", "cat", "/run/secrets/key"];
+    for (value, result, running) in [
+        ("right 1", "deployed", "right 1"),
+        ("wrong", "rolled_back", "right 1"),
+        ("right 2", "deployed", "right 2"),
+        ("right 2", "already_deployed", "right 2"),
+    ] {
+        app.shop.write("key", value);
+        assert_eq!(app.shop.deploy(&["-o", "json"]).run().stdout_json()["result"], result);
+        app.shop.sandbox.raptor(read).success().stdout_is(running);
+    }
+    app.shop.sandbox.raptor(["service", "rm", &app.name]).success();
+    let secrets = app.shop.sandbox.raptor(["secret", "ls"]).success().stdout;
+    assert!(!secrets.contains(&app.name), "{secrets}");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn old_task_answers_while_an_update_names_a_wrong_port() {
+    let app = Containers::new("port");
+    app.write("one", 1, "");
+    app.shop.deploy(&[]).success();
+    let text = fs::read_to_string(app.shop.sandbox.path().join("shop/compose.yaml")).unwrap();
+    app.shop.write("compose.yaml", &text.replace(":8000'", ":8001'").replace("500ms", "1m"));
+    app.shop.deploy(&["--detach"]).success();
+    wait_until(CONVERGENCE_LIMIT, "the new container", || {
+        app.list(&["ps"]).get(1).cloned().ok_or("none")
+    });
+    assert!(get(app.shop.port).unwrap().starts_with("one "));
 }

@@ -96,6 +96,9 @@ fn resolv_conf_lists_the_agent_and_is_restored_when_it_stops() {
     };
     place.wait_for("a resolv.conf with the agent first", is_wired);
     let address = text(&place.sandbox.members()[0]["address"]);
+    // The machine's own name server can still start.
+    let bind = "IO::Socket::INET->new(LocalPort => 53, Proto => $_) or die $! for qw(udp tcp)";
+    place.enter("perl").args(["-MIO::Socket::INET", "-e", bind]).success();
     // Use the C library's resolver, as most programs do.
     let found = place.enter("getent").args(["ahostsv6", "ann.raptor"]).success();
     assert!(found.stdout.starts_with(&format!("{address} ")), "{found:?}");

@@ -55,3 +55,27 @@ fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
         if job["ready"] == 1 { Ok(()) } else { Err(job.to_string()) }
     });
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn memory_that_one_app_reserves_is_not_there_for_another() {
+    let shop = Shop::new(1);
+    let bytes = rustix::system::sysinfo().totalram / 3 * 2;
+    let write = |seconds: u32| {
+        let text = format!(
+            "services:
+  job:
+    provider: {{type: process, options: {{command: sleep {seconds}}}}}
+    environment: [RAPTOR_TEST_SANDBOX]
+    deploy: {{resources: {{reservations: {{memory: '{bytes}'}}}}}}
+"
+        );
+        shop.write("compose.yaml", &text);
+    };
+    write(1000);
+    shop.deploy(&["--app", "first"]).success();
+    shop.deploy(&["--app", "second"]).run().status(1).stderr_contains("MB free that it reserves");
+    // The successor of a task takes over its reservation.
+    write(2000);
+    shop.deploy(&["--app", "first"]).success();
+}
