@@ -56,13 +56,10 @@ pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
     tasks.map(|task| task.report.id.app()).collect()
 }
 
-/// The state `age` later.
+/// The state `age` later. How long a task is not ready, only its member can say.
 fn aged(state: TaskState, age: Duration) -> TaskState {
     match state {
         TaskState::Ready { lasted } => TaskState::Ready { lasted: lasted + age },
-        TaskState::Unready { lasted, was_ready, is_hopeless } => {
-            TaskState::Unready { lasted: lasted + age, was_ready, is_hopeless }
-        }
         other => other,
     }
 }

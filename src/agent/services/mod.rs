@@ -195,7 +195,7 @@ impl AppController {
             process.borrow_and_update();
             docker.borrow_and_update();
             let wait = match wanted {
-                Some(wanted) => worker.run(clock.now(), &wanted).await,
+                Some(wanted) => worker.run(&wanted).await,
                 None => RETRY_INTERVAL,
             };
             tokio::select! {

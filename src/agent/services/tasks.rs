@@ -60,6 +60,8 @@ pub(super) struct KnownTask {
     is_told: bool,
     /// Since when it is ready or not.
     since: Moment,
+    /// How long it was seen not to be ready, in whole seconds.
+    unready_for: Duration,
 }
 
 impl KnownTask {
@@ -90,6 +92,7 @@ impl KnownTask {
             restarts_when_ready: 0,
             is_told: false,
             since: now,
+            unready_for: Duration::ZERO,
         }
     }
 
@@ -116,8 +119,10 @@ impl KnownTask {
     fn observe(&mut self, now: Moment, status: TaskStatus) {
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
+        let was_new = self.status.as_ref().is_some_and(|known| known.phase == TaskPhase::Starting);
+        let has_begun = was_new && status.phase != TaskPhase::Starting;
         // It may have ended and started between two looks.
-        if is_ready != self.is_ready || restarts != Some(status.restarts) {
+        if is_ready != self.is_ready || restarts != Some(status.restarts) || has_begun {
             self.since = now;
         }
         self.is_ready = is_ready;
@@ -130,6 +135,15 @@ impl KnownTask {
             self.last_exit = Some(exit.clone());
         }
         self.status = Some(status);
+    }
+
+    /// Notes that its runtime was asked just now. Only this makes the time of an unready task pass: a busy
+    /// engine is silent for seconds, and the task may have become ready meanwhile.
+    pub(super) fn note_look(&mut self, now: Moment) {
+        let seconds = if self.is_ready { 0 } else { now.since(self.since).as_secs() };
+        if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
+            self.unready_for = Duration::from_secs(seconds);
+        }
     }
 
     /// How often its program was started again since it last stayed ready.
@@ -147,7 +161,7 @@ impl KnownTask {
 
     /// Its state for the planner.
     pub(super) fn state(&self, now: Moment) -> TaskState {
-        let lasted = now.since(self.since);
+        let lasted = if self.is_ready { now.since(self.since) } else { self.unready_for };
         let phase = self.status.as_ref().map(|status| &status.phase);
         if self.is_stopping {
             return TaskState::Stopping;
@@ -167,7 +181,8 @@ impl KnownTask {
         if self.is_ready {
             return TaskState::Ready { lasted };
         }
-        if self.status.is_none() && self.start_error.is_none() {
+        let is_created = self.is_starting && phase == Some(&TaskPhase::Starting);
+        if is_created || (self.status.is_none() && self.start_error.is_none()) {
             return TaskState::Starting;
         }
         let is_unhealthy = self.status.as_ref().is_some_and(|it| it.health == Health::Unhealthy);
@@ -323,6 +338,25 @@ mod tests {
             restarts,
             started_at: None,
         }
+    }
+
+    #[test]
+    fn slow_engine_does_not_use_up_the_time_of_a_new_task() {
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        let unready = |seconds| TaskState::Unready {
+            lasted: Duration::from_secs(seconds),
+            was_ready: false,
+            is_hopeless: false,
+        };
+        let mut task = KnownTask::starting(at(0), true, "", "");
+        let mut look = |seconds, phase| {
+            task.observe(at(seconds), TaskStatus { health: Health::Starting, ..status(0, phase) });
+            task.note_look(at(seconds));
+            task.state(at(seconds + 7))
+        };
+        assert_eq!(look(1, TaskPhase::Starting), TaskState::Starting);
+        assert_eq!(look(9, TaskPhase::Running), unready(0));
+        assert_eq!(look(19, TaskPhase::Running), unready(10));
     }
 
     #[test]

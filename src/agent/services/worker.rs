@@ -96,9 +96,9 @@ impl TaskWorker {
     }
 
     /// Looks at the tasks and publishes the ports. Returns the longest time until the next look.
-    pub(super) async fn run(&mut self, now: Moment, records: &Arc<AppRecords>) -> Duration {
+    pub(super) async fn run(&mut self, records: &Arc<AppRecords>) -> Duration {
         self.read_apps(records);
-        self.observe(now).await;
+        let now = self.observe().await;
         for (id, task) in &mut self.tasks.tasks {
             if task.begins_to_fail() {
                 let (app, service, reason) = (id.app(), id.service(), task.problem());
@@ -125,9 +125,12 @@ impl TaskWorker {
         self.known = records.iter().map(read).collect();
     }
 
-    async fn observe(&mut self, now: Moment) {
-        self.list_tasks(now).await;
+    /// Returns the time after the look, which takes seconds if Docker is busy.
+    async fn observe(&mut self) -> Moment {
+        self.list_tasks().await;
+        let now = self.apps.clock.now();
         for (id, task) in &mut self.tasks.tasks {
+            task.note_look(now);
             let Some(app) = self.known.get(id.app()).filter(|_| task.service(id).is_none()) else {
                 continue;
             };
@@ -135,12 +138,13 @@ impl TaskWorker {
                 task.set_app(id, spec);
             }
         }
+        now
     }
 
-    async fn list_tasks(&mut self, now: Moment) {
+    async fn list_tasks(&mut self) {
         let Some(runtimes) = self.apps.runtimes() else { return };
         match runtimes.process.list().await {
-            Ok(statuses) => self.tasks.observe(now, false, statuses),
+            Ok(statuses) => self.tasks.observe(self.apps.clock.now(), false, statuses),
             Err(error) => tracing::warn!(error = %chain(&error), "cannot list the processes"),
         }
         let mut services = self
@@ -156,7 +160,7 @@ impl TaskWorker {
         match runtimes.docker.list().await {
             Ok(statuses) => {
                 self.has_docker = true;
-                self.tasks.observe(now, true, statuses);
+                self.tasks.observe(self.apps.clock.now(), true, statuses);
             }
             Err(error) => {
                 self.has_docker = false;

@@ -12,6 +12,7 @@ mod image;
 mod images;
 mod logs;
 mod networks;
+mod open_ports;
 mod status;
 
 use std::path::PathBuf;
@@ -36,6 +37,7 @@ use crate::model::{
 use crate::runtime::docker::arguments::{ContainerArguments, container_name};
 use crate::runtime::docker::engine::{Engine, encode};
 use crate::runtime::docker::health::HealthMonitors;
+use crate::runtime::docker::open_ports::OpenPorts;
 use crate::runtime::docker::status::{Container, NODE_LABEL};
 use crate::runtime::{LOG_QUEUE, TaskError, TaskFuture, TaskRuntime};
 
@@ -76,6 +78,7 @@ struct Shared {
     home: PathBuf,
     engine: OnceCell<Engine>,
     health: HealthMonitors,
+    open_ports: Mutex<OpenPorts>,
     has_adopted: AtomicBool,
     changes: watch::Sender<()>,
     /// Locked while networks are created: the engine takes two of the same name at once.
@@ -104,6 +107,7 @@ impl DockerRuntime {
             home: settings.home.clone(),
             engine: OnceCell::new(),
             health: HealthMonitors::default(),
+            open_ports: Mutex::default(),
             has_adopted: AtomicBool::new(false),
             networks: Mutex::default(),
             changes: watch::channel(()).0,
@@ -315,18 +319,22 @@ impl DockerRuntime {
             .buffer_unordered(LOOKS_AT_ONCE)
             .try_collect()
             .await?;
-        let mut containers: Vec<Container> = containers.into_iter().flatten().collect();
-        if let Some(started_at) = engine.started_at() {
-            for container in &mut containers {
-                container.note_engine_start(started_at);
-            }
-        }
+        let containers: Vec<Container> = containers.into_iter().flatten().collect();
         shared.health.update(engine, &containers, &shared.changes);
         if !shared.has_adopted.swap(true, Ordering::Relaxed) {
             shared.health.adopt().await;
         }
-        let status = |container: &Container| container.status(shared.health.health(container));
-        let mut tasks: Vec<TaskStatus> = containers.iter().filter_map(status).collect();
+        let (mut tasks, started_at) = (Vec::new(), engine.started_at());
+        for mut container in containers {
+            let health = shared.health.health(&container);
+            if let Some(pid) = container.network_process() {
+                container.open_ports = shared.open_ports.lock().await.of(pid, health).await;
+            }
+            if let Some(started_at) = started_at {
+                container.note_engine_start(started_at);
+            }
+            tasks.extend(container.status(health));
+        }
         tasks.sort_by(|one, other| one.id.cmp(&other.id));
         Ok(tasks)
     }

@@ -1,15 +1,12 @@
 //! Containers as the engine describes them, and the labels that identify a task.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Deserializer};
 
 use crate::model::service::Healthcheck;
 use crate::model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
-use crate::runtime::sockets;
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
@@ -40,6 +37,9 @@ pub(super) struct Container {
     host_config: HostConfig,
     #[serde(default)]
     network_settings: NetworkSettings,
+    /// The ports on which it listens. The engine does not know them.
+    #[serde(skip)]
+    pub(super) open_ports: Vec<u16>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -159,18 +159,15 @@ impl Container {
         // `8080/tcp`
         let named = self.config.exposed_ports.keys();
         let named = named.filter_map(|port| port.split('/').next()?.parse().ok());
-        named.chain(self.open_ports()).map(|port| (port, SocketAddr::new(address, port))).collect()
+        named
+            .chain(self.open_ports.iter().copied())
+            .map(|port| (port, SocketAddr::new(address, port)))
+            .collect()
     }
 
-    /// The ports that are open in the container's own network. Images need not name theirs.
-    fn open_ports(&self) -> Vec<u16> {
-        let has_network = self.host_config.network_mode != "host" && self.state.pid != 0;
-        let tables = ["tcp", "tcp6"].into_iter().filter(|_| has_network);
-        // The process may have ended.
-        let open = |table| fs::File::open(format!("/proc/{}/net/{table}", self.state.pid)).ok();
-        let listening =
-            tables.filter_map(open).flat_map(|table| sockets::listening(BufReader::new(table)));
-        listening.filter(|socket| !socket.is_loopback).map(|socket| socket.port).collect()
+    /// A process in its network; none if it does not run, or uses the machine's network.
+    pub(super) fn network_process(&self) -> Option<u32> {
+        Some(self.state.pid).filter(|pid| *pid != 0 && self.host_config.network_mode != "host")
     }
 
     /// Notes that its end may not be its own. Servers end with status 0 when their machine shuts down, and

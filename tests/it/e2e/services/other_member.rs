@@ -1,6 +1,6 @@
 //! Requests from the gateway of another computer, through both agents and the mesh.
 
-use raptor::api::{ApiClient, DocumentChange, GatewayClient, WriteRequest};
+use raptor::api::{ApiClient, GatewayClient};
 use raptor::gateway;
 use raptor::model::gateway::GatewayPart;
 use serde_json::json;
@@ -13,17 +13,13 @@ use crate::support::wait::wait_until;
 #[ignore = "end to end: run by ./runtests.sh"]
 fn gateway_reaches_the_tasks_of_another_member() {
     let shop = Shop::new(2);
-    shop.write_web("far", 1, "");
+    shop.write_web("far", 1, "    x-machines: [local-1]\n");
     shop.deploy(&[]).success();
     let socket = |name| shop.sandbox.machine(name).join("agent/agent.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let node = runtime.block_on(async {
         let owner = ApiClient::new(&socket("local-1")).unwrap();
-        let node = owner.status().await.unwrap().node;
-        let path = "apps.shop.nodes.web".to_owned();
-        let changes = vec![DocumentChange::Set { path, value: json!([node]) }];
-        owner.write(&WriteRequest { note: "a test".to_owned(), changes }).await.unwrap();
-        node
+        owner.status().await.unwrap().node
     });
 
     // Members of one computer share a gateway, so this one plays another computer.
