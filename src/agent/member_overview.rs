@@ -146,7 +146,7 @@ pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<String> {
         }
         Status::Failed => Some(format!(
             "{name} failed: no member can reach it; `raptor start` on that machine starts its agent, \
-             `raptor prune` removes it"
+             `raptor prune` removes it; if UDP is blocked there, see `raptor help relay`"
         )),
         Status::Suspect => Some(format!("{name} does not answer; checking through other members")),
         Status::Left => Some(format!(

@@ -116,7 +116,9 @@ impl SshCause {
             Self::CommandTimeout { .. } => format!("check the load of {machine}"),
             Self::OutputTooLong { .. } => "make the command print less".to_owned(),
             Self::DiskFull { .. } => format!("free some disk space on {machine} and try again"),
-            Self::NotWritable { .. } => format!("check the folder's permissions on {machine}"),
+            Self::NotWritable { .. } => format!(
+                "check the folder's permissions on {machine}, and that its disk is not read-only"
+            ),
             Self::Damaged { .. } => "try again".to_owned(),
             _ => return None,
         })

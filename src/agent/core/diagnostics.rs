@@ -51,7 +51,7 @@ impl Core {
         self.document_members().members.iter().map(known).collect()
     }
 
-    /// Updates the members in the DNS zone.
+    /// Updates the members and services in the DNS zone.
     pub(super) fn publish_names(&self) {
         let mut zone = DnsZone::new(self.parts.genesis.name.clone());
         for (node, admission) in &self.document_members().members {
@@ -63,6 +63,10 @@ impl Core {
                 vec![node.address().into()]
             };
             zone.add(&admission.name, node.address(), at);
+        }
+        for (app, record) in self.fleet_records().apps.iter() {
+            let services = record.nodes.keys().map(|name| name.to_ascii_lowercase());
+            zone.services.insert(app.clone(), services.collect());
         }
         self.parts.names.zone.replace(zone);
     }

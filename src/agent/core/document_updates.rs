@@ -205,7 +205,10 @@ impl Core {
                     self.forget_document_records();
                     self.refresh_soon();
                 }
-                Err(AgentError::Unavailable(format!("not on disk: {reason}")))
+                Err(AgentError::Unavailable(format!(
+                    "{} cannot save the change: {reason}",
+                    self.own_name()
+                )))
             }
         };
         if is_rewrite_due {

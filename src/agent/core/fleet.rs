@@ -11,7 +11,6 @@ use crate::agent::controller::{FleetObservation, initial_sync};
 use crate::agent::core::duplicate_key::INSTANCE;
 use crate::agent::core::{Core, not_synced};
 use crate::agent::member_overview::RecoveryForecast;
-use crate::agent::services::RESTART_MAX;
 use crate::agent::{certificates, member_overview};
 use crate::api::AgentError;
 use crate::config::usable::of_document;
@@ -95,20 +94,12 @@ impl Core {
         problems
     }
 
-    /// Tells the gateway which members have died. One that announced a restart gets some time for it: its
-    /// tasks go on.
-    pub(super) fn tell_deaths(&mut self) {
-        let now = self.now();
-        let mut dead = BTreeSet::new();
-        for (node, (status, since)) in self.parts.gossip.statuses() {
-            let restarts = self.parts.gossip.facts(node).is_some_and(is_restarting);
-            let until = since + RESTART_MAX;
-            if status == Status::Failed && restarts && now < until {
-                self.refresh_at = Some(self.refresh_at.map_or(until, |due| due.min(until)));
-            } else if status == Status::Failed {
-                dead.insert(node);
-            }
-        }
+    /// Tells the gateway which members have died. An announced restart makes no difference: other members
+    /// reach its tasks only through its agent.
+    pub(super) fn tell_deaths(&self) {
+        let statuses = self.parts.gossip.statuses().into_iter();
+        let failed = statuses.filter(|(_, (status, _))| *status == Status::Failed);
+        let dead: BTreeSet<NodeId> = failed.map(|(node, _)| node).collect();
         let told = &self.parts.controller.apps.dead_members;
         told.send_if_modified(|known| {
             let is_new = *known != dead;

@@ -17,11 +17,11 @@ use crate::agent::clock::Clock;
 use crate::agent::controller::FleetObservation;
 use crate::agent::handle::Command;
 use crate::agent::secrets::Vault;
+use crate::agent::services::AppsHandle;
 use crate::agent::services::app::KnownApp;
 use crate::agent::services::app_report::{KnownReport, KnownReports, apps_with_tasks, removed_app};
 use crate::agent::services::hooks::AppHooks;
 use crate::agent::services::member_link::{MemberLink, Serials, watch_member};
-use crate::agent::services::{AppsHandle, RESTART_MAX};
 use crate::api::{AppReport, MemberReport};
 use crate::model::service::Runtime;
 use crate::model::{AppRecords, Moment, NodeId, Role, ServiceSpec, Status, TaskId};
@@ -246,10 +246,7 @@ impl Coordinator {
 
     /// Keeps a watch on each member that answers, and forgets the others.
     fn watch_members(&self, now: Moment, round: &mut Round, seen: &FleetObservation) {
-        round.members.retain(|node, _| {
-            let member = seen.members.get(node);
-            member.is_some_and(|member| is_there(member) || is_restarting(member))
-        });
+        round.members.retain(|node, _| seen.members.get(node).is_some_and(is_there));
         for (node, member) in &seen.members {
             if !is_there(member) || round.members.contains_key(node) {
                 continue;
@@ -329,11 +326,6 @@ fn has_work(records: &AppRecords, round: Option<&Round>) -> bool {
 
 fn is_there(member: &SeenMember) -> bool {
     matches!(member.status, Status::Alive | Status::Suspect)
-}
-
-/// Its agent is away for a moment, and its tasks go on.
-fn is_restarting(member: &SeenMember) -> bool {
-    member.is_restarting && member.status_for < RESTART_MAX
 }
 
 fn known_reports(now: Moment, round: &Round, seen: &FleetObservation) -> KnownReports {

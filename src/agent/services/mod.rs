@@ -56,9 +56,6 @@ pub(crate) use coordinator::coordinator;
 pub(crate) use gateway::start_gateway;
 pub use logs::{LogEvent, MergedLogs};
 
-/// The tasks of a member that announced a restart, and the connections to them, stay for this long.
-pub(crate) const RESTART_MAX: Duration = Duration::from_secs(15);
-
 /// Minimum time between two rounds, so that changes are batched.
 const ROUND_DELAY: Duration = Duration::from_millis(10);
 

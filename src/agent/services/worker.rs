@@ -163,8 +163,7 @@ impl TaskWorker {
                 self.tasks.observe(self.apps.clock.now(), true, statuses);
             }
             Err(error) => {
-                self.has_docker = false;
-                if has_containers {
+                if std::mem::take(&mut self.has_docker) && has_containers {
                     tracing::warn!(error = %chain(&error), "cannot list the containers");
                 }
             }

@@ -207,7 +207,7 @@ impl Deploy<'_> {
         let record = known.get(&reading.app.name);
         let old = record.and_then(running_spec);
         let mut writes =
-            file_secrets(self.invocation, &self.connection, &document, old.as_ref(), &mut reading)
+            file_secrets(self.invocation, &self.connection, &document, record, &mut reading)
                 .await?;
         let mut spec = choose_services(old.as_ref(), &reading.app, only)?;
         let images = pin_images(self.invocation, client, &mut spec, old.as_ref()).await?;
@@ -221,13 +221,12 @@ impl Deploy<'_> {
         if let Some(status) = status.filter(|status| is_same && is_running(status, &revision)) {
             let result = DeployResult::AlreadyDeployed;
             let outcome = DeployOutcome { result, status: Some(status), error: None };
-            return self.finish(&app, &revision, started, &outcome);
+            return self.finish(&app, &revision, started, &outcome, false);
         }
         let changes = changes(old.as_ref(), &spec);
+        let plan = PlanRequest { revision: revision.clone(), json: spec.to_canonical_json() };
         if self.invocation.dry_run {
-            let request =
-                PlanRequest { revision: revision.clone(), json: spec.to_canonical_json() };
-            let steps = client.plan_app(&app, &request).await?;
+            let steps = client.plan_app(&app, &plan).await?;
             return self.print_plan(&app, &revision, &changes, &steps);
         }
         if !self.invocation.format.is_json() {
@@ -246,11 +245,17 @@ impl Deploy<'_> {
         if self.detach {
             let outcome =
                 DeployOutcome { result: DeployResult::Started, status: None, error: None };
-            return self.finish(&app, &revision, started, &outcome);
+            return self.finish(&app, &revision, started, &outcome, false);
         }
         let progress = progress(self.invocation);
         let outcome = follow(client, &app, &attempt, &progress, &interrupt).await?;
-        self.finish(&app, &revision, started, &outcome)
+        // A plan assumes that every task works, so it fails only if no member can run one.
+        let has_no_member =
+            matches!(outcome.result, DeployResult::NotReady | DeployResult::RolledBack)
+                && client.plan_app(&app, &plan).await.is_ok_and(|steps| {
+                    steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
+                });
+        self.finish(&app, &revision, started, &outcome, has_no_member)
     }
 
     /// The member that this command talks to, or did when the app was deployed first: folders of the machine
@@ -299,6 +304,7 @@ impl Deploy<'_> {
         revision: &str,
         started: Instant,
         outcome: &DeployOutcome,
+        has_no_member: bool,
     ) -> Result<ExitStatus, CliError> {
         let closed = outcome.status.as_ref().and_then(closed_port);
         let mut outcome = match closed.filter(|_| outcome.error.is_none()) {
@@ -325,6 +331,7 @@ impl Deploy<'_> {
                 let kind = match outcome.result {
                     DeployResult::Superseded => "superseded",
                     DeployResult::PortTaken => "port_taken",
+                    _ if has_no_member => "no_nodes",
                     _ => "not_ready",
                 };
                 json!({"kind": kind, "message": message, "log": log})
@@ -340,19 +347,7 @@ impl Deploy<'_> {
                 print_message(&format!("  | {line}"));
             }
             let error = CliError::user(format!("{app} {revision}: {error}"));
-            return Err(match outcome.result {
-                DeployResult::RolledBack => {
-                    let running = outcome.status.as_ref().map_or("", |status| &status.revision);
-                    error.with_hint(format!("{running} runs as before; `raptor logs {app}` shows more"))
-                }
-                DeployResult::NotReady => error.with_hint(format!(
-                    "raptor keeps trying: `raptor logs {app}` shows why, `raptor service rm {app}` removes it"
-                )),
-                DeployResult::PortTaken => error.with_hint(
-                    "the tasks are ready, but nobody reaches them there: free the port, or change `ports`",
-                ),
-                _ => error,
-            });
+            return Err(with_remedy(error, app, &outcome, has_no_member));
         }
         let word = match outcome.result {
             DeployResult::AlreadyDeployed => "already deployed".to_owned(),
@@ -369,6 +364,33 @@ impl Deploy<'_> {
         let lines = places.into_iter().cloned().chain([format!("{app} {revision}: {word}\n")]);
         print(&lines.collect::<Vec<String>>().join("\n"))?;
         Ok(exit_status)
+    }
+}
+
+/// Adds what runs after a failed deploy, and what the person can do.
+fn with_remedy(
+    error: CliError,
+    app: &str,
+    outcome: &DeployOutcome,
+    has_no_member: bool,
+) -> CliError {
+    let look = if has_no_member {
+        "`raptor members` lists the members".to_owned()
+    } else {
+        format!("`raptor logs {app}` shows more")
+    };
+    match outcome.result {
+        DeployResult::RolledBack => {
+            let running = outcome.status.as_ref().map_or("", |status| &status.revision);
+            error.with_hint(format!("{running} runs as before; {look}"))
+        }
+        DeployResult::NotReady => error.with_hint(format!(
+            "raptor keeps trying: {look}, `raptor service rm {app}` removes it"
+        )),
+        DeployResult::PortTaken => error.with_hint(
+            "the tasks are ready, but nobody reaches them there: free the port, or change `ports`",
+        ),
+        _ => error,
     }
 }
 

@@ -42,8 +42,9 @@ pub async fn run(
 ) -> Result<ExitStatus, CliError> {
     let left = destroy_leftovers(invocation, progress(invocation), interrupt.clone()).await?;
     if left > 0 {
-        let done = if invocation.dry_run { "to destroy" } else { "destroyed" };
-        invocation.note(&format!("{done}: {left} machines left by interrupted image builds"));
+        let done = if invocation.dry_run { "would destroy" } else { "destroyed" };
+        invocation
+            .note(&format!("{done} {left} machines that interrupted image builds left behind"));
         if agent::read_contexts(invocation)?.contexts.is_empty() {
             return Ok(ExitStatus::DONE);
         }

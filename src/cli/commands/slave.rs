@@ -136,7 +136,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
     }
     if arguments.name.is_some() && targets.len() > 1 {
         return Err(CliError::usage("--name works for one machine only")
-            .with_hint("use an --inventory to name several machines"));
+            .with_hint("for several machines, put their names into a file: --inventory FILE"));
     }
     for target in &mut targets {
         target.via = target.via.take().or_else(|| arguments.via.clone());

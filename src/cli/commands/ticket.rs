@@ -85,7 +85,7 @@ pub async fn run(
                 print_json(&ticket)?;
             } else {
                 invocation.note(&format!(
-                    "ticket {} is valid until {}; on the other machine: raptor join -",
+                    "ticket {} is valid until {}; run `raptor join -` on the new machine and paste it",
                     ticket.id, ticket.expires_at
                 ));
                 print(&format!("{}\n", ticket.ticket))?;

@@ -26,8 +26,13 @@ const QUEUE_LENGTH: u32 = 500;
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// This system does not support TUN devices (a container without `/dev/net/tun`).
-    #[error("this system has no {TUN_FILE}")]
+    #[error("this system has no {TUN_FILE}; run `modprobe tun`, or give the container this device")]
     Absent,
+    /// The kernel refuses IPv6 addresses, and the agent may not change that.
+    #[error(
+        "IPv6 is switched off; run `sysctl net.ipv6.conf.default.disable_ipv6=0` and restart the agent"
+    )]
+    NoIpv6,
     /// The agent is neither root nor has `CAP_NET_ADMIN`.
     #[error("this user cannot create network interfaces (CAP_NET_ADMIN is missing)")]
     Forbidden,
@@ -140,7 +145,12 @@ impl Device {
         netlink
             .ask(routing::prepare_link(index, mtu_field, segments_field, QUEUE_LENGTH))
             .map_err(refused("set its properties"))?;
-        netlink.ask(routing::add_address(index, address)).map_err(refused("set its address"))?;
+        netlink.ask(routing::add_address(index, address)).map_err(|error| {
+            match error.raw_os_error() {
+                Some(libc::EACCES) => DeviceError::NoIpv6,
+                _ => refused("set its address")(error),
+            }
+        })?;
         netlink.ask(routing::raise_link(index)).map_err(refused("bring it up"))?;
         let file = DeviceFile { file: Arc::new(file) };
         let (name, routes) = (name.to_owned(), BTreeMap::new());

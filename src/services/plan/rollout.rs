@@ -268,9 +268,8 @@ impl<'a> Rollout<'a> {
         }
         let mut spare = (working + serving).saturating_sub(*places);
         // The old task of a slot whose new one works goes first.
-        let has_successor = |task: &TaskView| {
-            current.iter().any(|new| new.slot == task.slot && self.in_place(&[*new]) == 1)
-        };
+        let has_successor =
+            |task: &TaskView| current.iter().any(|new| new.slot == task.slot && new.is_serving());
         let mut old = others.to_vec();
         old.sort_by_key(|task| (!has_successor(task), std::cmp::Reverse(task.slot)));
         for task in old {

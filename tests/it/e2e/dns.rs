@@ -8,8 +8,9 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use rustix::process::Signal;
 
+use crate::e2e::services::Shop;
 use crate::e2e::text;
-use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
+use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
 /// Sends one query. `Err` means that there was no answer.
@@ -33,8 +34,8 @@ fn data(message: &Message) -> Vec<String> {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn agent_dns_resolves_the_names_of_current_members() {
-    let sandbox = Sandbox::new();
-    let members = sandbox.spawn(2);
+    let shop = Shop::new(2);
+    let (sandbox, members) = (&shop.sandbox, shop.sandbox.members());
     let free = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
     let config = format!("{{\"dns\": {{\"enabled\": \"on\", \"listen\": \"{free}\"}}}}");
     let home = sandbox.machine("local-1");
@@ -55,7 +56,14 @@ fn agent_dns_resolves_the_names_of_current_members() {
     let reverse = Name::from(std::net::IpAddr::from(address)).to_string();
     let pointer = ask(free, &reverse, RecordType::PTR).unwrap();
     assert_eq!(data(&pointer), ["local-2.raptor."]);
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    wait_until(CONVERGENCE_LIMIT, "the name of the service", || {
+        let answer = ask(free, "web.shop.svc.raptor.", RecordType::A)?;
+        if data(&answer) == ["127.0.0.1"] { Ok(()) } else { Err(format!("{answer:?}")) }
+    });
     for (name, code) in [
+        ("db.shop.svc.raptor.", ResponseCode::NXDomain),
         ("local-9.raptor.", ResponseCode::NXDomain),
         ("local-1.other.raptor.", ResponseCode::NXDomain),
         ("example.org.", ResponseCode::Refused),

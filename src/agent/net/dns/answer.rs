@@ -92,6 +92,9 @@ pub fn answer(zone: &DnsZone, bytes: &[u8], transport: Transport) -> DnsAction {
     if refused.is_some() { DnsAction::Foreign(bytes) } else { DnsAction::Answer(bytes) }
 }
 
+/// The label in `SERVICE.APP.svc.raptor`.
+const SERVICES: &str = "svc";
+
 /// The question is not for our zone.
 struct NotInZone;
 
@@ -150,9 +153,18 @@ fn find(zone: &DnsZone, name: &DomainName) -> Lookup {
         [DOMAIN] => Lookup::Records(soa(zone, DOMAIN).into_iter().collect()),
         // The cluster's name is between the domain and its members.
         [node, DOMAIN] if *node == cluster => Lookup::Records(member(node).unwrap_or_default()),
+        // A name with others below it exists (RFC 8020).
+        [SERVICES, DOMAIN] => Lookup::Records(member(SERVICES).unwrap_or_default()),
         [node, DOMAIN] => member(node).map_or(Lookup::Nothing, Lookup::Records),
         [node, of, DOMAIN] if *of == cluster => {
             member(node).map_or(Lookup::Nothing, Lookup::Records)
+        }
+        [app, SERVICES, DOMAIN] if zone.services.contains_key(*app) => Lookup::Records(Vec::new()),
+        // The gateway of the asking machine finds a ready task, so this address never changes.
+        [service, app, SERVICES, DOMAIN]
+            if zone.services.get(*app).is_some_and(|names| names.contains(*service)) =>
+        {
+            Lookup::Records(vec![data(&IpAddr::from([127, 0, 0, 1]))])
         }
         [.., DOMAIN] => Lookup::Nothing,
         ["c", "f", "ip6", "arpa"] => {

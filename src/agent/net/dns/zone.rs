@@ -1,6 +1,6 @@
 //! The DNS zone. The event loop writes it, the DNS server reads it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{PoisonError, RwLock};
 
@@ -16,13 +16,21 @@ pub struct DnsZone {
     pub members: BTreeMap<String, Vec<IpAddr>>,
     /// The member of each address: mesh addresses and others.
     pub addresses: BTreeMap<IpAddr, Name>,
+    /// The services of each app, in lower case.
+    pub services: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl DnsZone {
     /// A zone without members.
     #[must_use]
     pub fn new(cluster: Name) -> Self {
-        Self { cluster, serial: 0, members: BTreeMap::new(), addresses: BTreeMap::new() }
+        Self {
+            cluster,
+            serial: 0,
+            members: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            services: BTreeMap::new(),
+        }
     }
 
     /// Adds a member that is reachable at `at`; `address` is its mesh address. A mesh address always belongs

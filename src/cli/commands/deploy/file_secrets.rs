@@ -1,7 +1,9 @@
 //! Stores the secrets whose values come from the person's files or variables.
 //!
-//! Each has two names in the cluster, which take turns. A new value gets the one that the running revision
-//! does not use. So it makes a new revision, and a rollback finds the old value.
+//! A new value gets a name that no revision of the app uses: `APP-NAME`, `APP-NAME-v2` and so on. So it makes
+//! a new revision, and a rollback finds the old value.
+
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
@@ -11,8 +13,11 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::secret_decryption;
-use crate::model::{AppSpec, Name, SecretRecord};
+use crate::model::{AppRecord, AppSpec, Name, SecretRecord};
 use crate::services::compose::Reading;
+
+/// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
+const VERSIONS_MAX: u32 = 100;
 
 /// The changes for values that the cluster does not have. Gives the app in `reading` the names that hold its
 /// values.
@@ -20,7 +25,7 @@ pub(super) async fn file_secrets(
     invocation: &GlobalOptions,
     connection: &Connection,
     document: &Value,
-    running: Option<&AppSpec>,
+    record: Option<&AppRecord>,
     reading: &mut Reading,
 ) -> Result<Vec<DocumentChange>, CliError> {
     let mut changes = Vec::new();
@@ -28,16 +33,22 @@ pub(super) async fn file_secrets(
         return Ok(changes);
     }
     let open = secret_decryption::open(invocation, document, connection.status.cluster_id)?;
-    let in_use = running.map(AppSpec::secrets).unwrap_or_default();
+    let texts = record.into_iter().flat_map(|record| record.revisions.values());
+    let kept: Vec<AppSpec> = texts.filter_map(|json| serde_json::from_str(json).ok()).collect();
+    let in_use: BTreeSet<&str> = kept.iter().flat_map(AppSpec::secrets).collect();
     for new in &reading.secrets {
         let first = new.name.parse::<Name>().map_err(|error| CliError::usage(error.to_string()))?;
-        // A name that is as long as names can be has no second form.
-        let second = format!("{first}-alternate").parse().unwrap_or_else(|_| first.clone());
-        let mut names = [first, second];
-        names.sort_by_key(|name| in_use.contains(name.as_str()));
+        // A name that is as long as names can be has no other form.
+        let later = (2..=VERSIONS_MAX)
+            .filter_map(|number| format!("{first}-v{number}").parse::<Name>().ok());
+        let later =
+            later.filter(|name| reading.secrets.iter().all(|other| other.name != name.as_str()));
+        let names: Vec<Name> = std::iter::once(first.clone()).chain(later).collect();
         let has_value = |name: &&Name| open(name.as_str()).is_ok_and(|value| value == new.value);
-        let stored = names.iter().rfind(has_value);
-        let name = stored.unwrap_or(&names[0]);
+        let stored = names.iter().find(has_value);
+        let name = stored
+            .or_else(|| names.iter().find(|name| !in_use.contains(name.as_str())))
+            .unwrap_or(&first);
         let mounts = reading.app.services.values_mut().flat_map(|service| &mut service.secrets);
         for mount in mounts.filter(|mount| mount.secret == new.name) {
             mount.secret = name.to_string();

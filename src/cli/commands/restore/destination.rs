@@ -122,7 +122,7 @@ async fn check_living(
         || create::ancestors(&document).contains_key(&head.cluster_id);
     if !is_related {
         return Err(CliError::user(format!(
-            "this home knows another cluster named {} ({})",
+            "this home folder already has another cluster named {} (id {})",
             status.cluster, status.cluster_id
         ))
         .with_hint("use another home folder: --home DIR"));

@@ -136,10 +136,10 @@ fn print_key(
     match public {
         None => Err(CliError::user("the cluster has no recovery key")
             .with_hint("`raptor secret recovery --new` creates one")),
-        Some(public) if !is_here => {
-            Err(CliError::user(format!("the recovery key {public} is not in this home"))
-                .with_hint("it is on the computer that created the cluster; `--new` replaces it"))
-        }
+        Some(public) if !is_here => Err(CliError::user(format!(
+            "the recovery key {public} is not in this home"
+        ))
+        .with_hint("look on the computer that created the cluster; `--new` makes a new key")),
         Some(_) => {
             invocation.note("keep a private copy outside this computer");
             print(&format!("{}\n", path.display()))

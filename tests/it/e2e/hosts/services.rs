@@ -348,14 +348,16 @@ secrets: {{key: {{file: ./key}}}}
     let read = ["service", "exec", &format!("{}/db", app.name), "--", "cat", "/run/secrets/key"];
     for (value, result, running) in [
         ("right 1", "deployed", "right 1"),
-        ("wrong", "rolled_back", "right 1"),
         ("right 2", "deployed", "right 2"),
         ("right 2", "already_deployed", "right 2"),
+        ("wrong", "rolled_back", "right 2"),
     ] {
         app.shop.write("key", value);
         assert_eq!(app.shop.deploy(&["-o", "json"]).run().stdout_json()["result"], result);
         app.shop.sandbox.raptor(read).success().stdout_is(running);
     }
+    app.shop.sandbox.raptor(["service", "rollback", &app.name]).success();
+    app.shop.sandbox.raptor(read).success().stdout_is("right 1");
     app.shop.sandbox.raptor(["service", "rm", &app.name]).success();
     let secrets = app.shop.sandbox.raptor(["secret", "ls"]).success().stdout;
     assert!(!secrets.contains(&app.name), "{secrets}");

@@ -44,6 +44,8 @@ fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
     };
     place("deploy: {resources: {reservations: {memory: 9000G}}}");
     shop.deploy(&[]).run().status(1).stderr_contains("job: no member has the 9663676 MB");
+    let failed = shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
+    assert_eq!(failed["error"]["kind"], "no_nodes", "{failed}");
     place("x-machines: [local-2]");
     let failed = shop.deploy(&[]).run().status(1);
     failed.stderr_contains("job: no member is one that its `placement` allows");
