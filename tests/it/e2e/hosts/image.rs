@@ -89,7 +89,7 @@ fn prune_destroys_the_machine_of_a_killed_image_build() {
     let filter = format!("label=raptor.request_id={}", note.file_stem().unwrap().to_str().unwrap());
     let machines = || docker(&["ps", "--all", "--quiet", "--filter", &filter]);
     assert_ne!(machines(), "");
-    sandbox.raptor(["prune", "--dry-run"]).success().stderr_contains("to destroy: 1 machine");
+    sandbox.raptor(["prune", "--dry-run"]).success().stderr_contains("would destroy 1 machine");
     assert_ne!(machines(), "");
     sandbox.raptor(["prune", "--yes"]).limit(WORK_LIMIT).success();
     assert_eq!(machines(), "", "the machine was left");
