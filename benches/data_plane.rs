@@ -9,14 +9,13 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raptor::mesh::data_plane::suite::nonce;
-use raptor::mesh::{
+use raptor_mesh::data_plane::suite::nonce;
+use raptor_mesh::{
     DataPlane, DirectionKeys, E2eSession, Endpoint, HopSigner, HopVerifier, OutboundLink,
     PacketAction, PacketEncryptor, PayloadType, SessionIds, Suite,
 };
-use raptor::model::Moment;
+use raptor_model::Moment;
 use ring::aead;
-
 use support::Samples;
 
 const SUITES: [Suite; 2] = [Suite::Aes256Gcm, Suite::ChaCha20Poly1305];

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-use raptor::document::{Batch, BatchReceiver, Document, DocumentStore, OpenedStore, frames};
-use raptor::model::{FieldChange, Genesis, SecretKey, Timestamp};
+use raptor_model::{FieldChange, Genesis, SecretKey, Timestamp};
+use raptor_store::document::{Batch, BatchReceiver, Document, DocumentStore, OpenedStore, frames};
 use serde_json::{Value, json};
 
 /// A child that opens the store in this folder and prints its memory.

@@ -10,14 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use raptor::model::{
+use raptor_model::{
     FleetLimits, Lifecycle, MachineRecord, NodeId, RequestId, Role, ScalingRule, SecretKey, Status,
     Timestamp,
 };
-use raptor::reconcile::fleet::reconcile;
-use raptor::reconcile::{FleetView, SeenMember};
-use raptor::services::plan::{MemberView, MemberViews};
-use raptor::services::{AppView, ServiceTarget, Step, TaskState, TaskView, Traffic};
+use raptor_planner::machines::fleet::reconcile;
+use raptor_planner::machines::{FleetView, SeenMember};
+use raptor_planner::services::plan::{MemberView, MemberViews};
+use raptor_planner::services::{AppView, ServiceTarget, Step, TaskState, TaskView, Traffic};
 
 const MACHINES: u32 = 10_000;
 const ROUNDS: usize = 11;
@@ -147,7 +147,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
 
 /// The app with all the tasks that its plan starts.
 fn running(mut app: AppView, members: &MemberViews) -> AppView {
-    for step in raptor::services::plan(&app, members).steps {
+    for step in raptor_planner::services::plan(&app, members).steps {
         let Step::Start { service, slot, node, .. } = step else { continue };
         app.tasks.push(TaskView {
             id: format!("app.{service}.{slot}.1"),
@@ -200,7 +200,7 @@ fn main() {
             .map(|(number, app)| (number.to_string(), app.clone()))
             .collect();
         let took = median(|| {
-            drop(std::hint::black_box(raptor::services::plan::plan_all(&views, &members)));
+            drop(std::hint::black_box(raptor_planner::services::plan::plan_all(&views, &members)));
         });
         println!("plan/1000 services on 100 members, {name}: {took:?}");
     }

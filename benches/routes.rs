@@ -13,12 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use raptor::mesh::{
+use raptor_mesh::{
     Advertisement, LinkStateDb, Mesh, MeshOutput, MeshSettings, Metric, Peer, RingTopology, Routes,
     route,
 };
-use raptor::model::{ClusterId, Genesis, LinkMode, Moment, NodeId, SecretKey, Timestamp};
-
+use raptor_model::{ClusterId, Genesis, LinkMode, Moment, NodeId, SecretKey, Timestamp};
 use support::{Samples, print, time, verdict};
 
 const MEMBERS: usize = 1_000;

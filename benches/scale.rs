@@ -13,10 +13,9 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raptor::mesh::{Advertisement, LinkStateDb, Metric};
-use raptor::model::{Facts, Genesis, LinkMode, NatKind, NodeId, SecretKey, SignedFacts, Timestamp};
+use raptor_mesh::{Advertisement, LinkStateDb, Metric};
+use raptor_model::{Facts, Genesis, LinkMode, NatKind, NodeId, SecretKey, SignedFacts, Timestamp};
 use serde_json::{Map, Value, json};
-
 use support::process::{Memory, processor_time, wakeups};
 use support::user::{LocalMachine, User};
 use support::{until, verdict};

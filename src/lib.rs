@@ -1,33 +1,9 @@
-//! raptor joins Linux machines into one cluster and replaces machines that die.
+//! The command line of raptor: arguments in, one value out, printed in one place.
 //!
-//! The modules, from the top layer down. A module imports only lower layers, and modules in one layer never
-//! import each other (`ARCHITECTURE.md`; `tests/it/layering.rs` enforces it).
+//! It is the only crate that prints or asks a person. It must not hold logic that an agent needs too; that
+//! belongs to the crates below it (`ARCHITECTURE.md`).
 
-pub mod api;
 pub mod cli;
-pub mod document;
-pub mod files;
-pub mod secrets;
-
-pub mod http;
-
-pub mod agent;
-pub mod gateway;
-
-pub mod backup;
-pub(crate) mod provision;
-
-pub(crate) mod config;
-pub mod runtime;
-
-pub(crate) mod compute;
-pub mod gossip;
-pub mod mesh;
-pub mod reconcile;
-pub mod services;
-pub(crate) mod ssh;
-
-pub mod model;
 
 /// Only its version matters: see `Cargo.toml`.
 use idna_adapter as _;

@@ -14,8 +14,7 @@ mod world;
 
 use std::time::{Duration, Instant};
 
-use raptor::model::{NodeId, SecretKey, Status};
-
+use raptor_model::{NodeId, SecretKey, Status};
 use world::World;
 
 const MEMBERS: usize = 1_000;

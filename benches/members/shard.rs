@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
-use raptor::gossip::{Gossip, GossipOutput};
-use raptor::model::{Moment, NodeId};
+use raptor_mesh::gossip::{Gossip, GossipOutput};
+use raptor_model::{Moment, NodeId};
 
 /// Range of one-way delays.
 const DELAY_MS: std::ops::Range<u64> = STEP_MS..40;

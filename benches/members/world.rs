@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use raptor::gossip::{Gossip, GossipSettings};
-use raptor::model::{FleetLimits, Moment, NodeId, Role, ScalingRule, Status, Timestamp};
-use raptor::reconcile::fleet::reconcile;
-use raptor::reconcile::{FleetView, SeenMember};
+use raptor_mesh::gossip::{Gossip, GossipSettings};
+use raptor_model::{FleetLimits, Moment, NodeId, Role, ScalingRule, Status, Timestamp};
+use raptor_planner::machines::fleet::reconcile;
+use raptor_planner::machines::{FleetView, SeenMember};
 
 use crate::MEMBERS;
 use crate::shard::{Post, Share};

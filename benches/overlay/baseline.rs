@@ -6,11 +6,11 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use raptor::mesh::{
+use raptor_mesh::{
     Device, Endpoint, MeshSocket, PacketAction, PacketEncryptor, PacketTransport, PayloadType,
     Seal, TunWorker,
 };
-use raptor::model::Moment;
+use raptor_model::Moment;
 
 /// Longest payload that the agent sends in one datagram on a path of 1,500 bytes.
 pub const PAYLOAD_MAX: usize = 1_452 - PacketEncryptor::HEADROOM - PacketEncryptor::TAILROOM;

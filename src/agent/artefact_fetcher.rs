@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_machines::config::{ARTEFACTS_MAX, Artefact, ArtefactStore};
+use raptor_model::{NodeId, Status, Timestamp};
+use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::net::PeerClient;
-use crate::config::{ARTEFACTS_MAX, Artefact, ArtefactStore};
-use crate::model::{NodeId, Status, Timestamp};
+use crate::handle::{AgentHandle, Command};
+use crate::net::PeerClient;
 
 /// Pause before another attempt to download.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,7 +34,6 @@ pub struct ArtefactFetcher {
 
 impl ArtefactFetcher {
     /// Creates the fetcher for the agent behind `handle`.
-    #[must_use]
     pub fn new(
         store: ArtefactStore,
         handle: AgentHandle,

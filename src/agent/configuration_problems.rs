@@ -1,11 +1,10 @@
 //! Describes problems of the document's configuration for users.
 
-use crate::config::{Problem, Severity};
-use crate::model::{FieldChange, FieldPath};
-use crate::ssh::quote::quote;
+use raptor_machines::config::{Problem, Severity};
+use raptor_machines::ssh::quote::quote;
+use raptor_model::{FieldChange, FieldPath};
 
 /// The problem, its effect, and the command that fixes it.
-#[must_use]
 pub fn to_text(problem: &Problem) -> String {
     let Problem { path, what, severity, mend, .. } = problem;
     let nearest = problem.nearest.as_ref().map(|nearest| format!("; did you mean {nearest:?}?"));
@@ -21,7 +20,6 @@ pub fn to_text(problem: &Problem) -> String {
 
 /// Whether the problem is only that this member does not have a module whose variables are set. Modules may
 /// be on the computer of the user who adds machines, and nowhere else.
-#[must_use]
 pub fn is_of_absent_module(problem: &Problem) -> bool {
     let is_variables = matches!(problem.path.keys(), [provision, variables, _module]
         if provision == "provision" && variables == "variables");
@@ -29,7 +27,6 @@ pub fn is_of_absent_module(problem: &Problem) -> bool {
 }
 
 /// The command that makes a change of the configuration.
-#[must_use]
 pub fn command(change: &FieldChange) -> String {
     let path = |path: &FieldPath| quote(&path.to_string());
     match change {
@@ -45,11 +42,11 @@ pub fn command(change: &FieldChange) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raptor_machines::config::Home;
+    use raptor_machines::config::load::load;
     use serde_json::json;
 
     use super::*;
-    use crate::config::Home;
-    use crate::config::load::load;
 
     #[test]
     fn variables_of_a_module_on_another_computer_are_no_problem() {

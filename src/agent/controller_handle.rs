@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use raptor_planner::machines::FleetPlan;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::agent::artefact_fetcher::RequiredArtefacts;
-use crate::agent::certificates::CertificatesHandle;
-use crate::agent::controller::backup_scheduler::BackupState;
-use crate::agent::secrets::Vault;
-use crate::agent::services::AppsHandle;
-use crate::reconcile::FleetPlan;
+use crate::artefact_fetcher::RequiredArtefacts;
+use crate::certificates::CertificatesHandle;
+use crate::controller::backup_scheduler::BackupState;
+use crate::secrets::Vault;
+use crate::services::AppsHandle;
 
 /// Limit of waiting requests for the plan.
 const ASKS: usize = 8;
@@ -35,11 +35,10 @@ pub struct ControllerHandle {
 }
 
 /// The controller's end of a [`ControllerHandle`].
-pub struct ControllerQueue(pub(in crate::agent) mpsc::Receiver<oneshot::Sender<FleetPlan>>);
+pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetPlan>>);
 
 impl ControllerHandle {
     /// Creates both ends.
-    #[must_use]
     pub fn new(vault: Vault) -> (Self, ControllerQueue) {
         let (asks, queue) = mpsc::channel(ASKS);
         (

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use raptor_mesh::AddressWatch;
+use raptor_model::Moment;
+use raptor_sys::clock::Clock;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::agent::clock::Clock;
-use crate::agent::core::{Core, CoreEvent, StopReason};
-use crate::agent::handle::Command;
-use crate::agent::net::MappingReport;
-use crate::agent::state::StorageResult;
-use crate::mesh::AddressWatch;
-use crate::model::Moment;
+use crate::core::{Core, CoreEvent, StopReason};
+use crate::handle::Command;
+use crate::net::MappingReport;
+use crate::state::StorageResult;
 
 /// Timers that are due within this time are handled together, because each wakeup costs CPU time.
 const TICK: Duration = Duration::from_millis(10);

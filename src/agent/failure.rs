@@ -1,9 +1,10 @@
 //! Why an agent does not start, or has stopped.
 
-use crate::agent::clock::RandomError;
-use crate::agent::state::{HomeError, LockError};
-use crate::document::DocumentStoreError;
-use crate::mesh::{SocketError, StreamError};
+use raptor_machines::initialise::HomeError;
+use raptor_mesh::{SocketError, StreamError};
+use raptor_store::document::DocumentStoreError;
+use raptor_sys::clock::RandomError;
+use raptor_sys::file_lock::LockError;
 
 /// Why an agent does not start, or has stopped.
 #[derive(Debug, thiserror::Error)]

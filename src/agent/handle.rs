@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raptor_api::{
+    AdmitRequest, AgentError, AgentStatus, BootstrapInfo, DocumentLogLine, EchoReport, EchoRequest,
+    IssuedTicket, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow, WriteRequest,
+};
+use raptor_model::{AppRecords, Json, Member, NodeId};
+use raptor_store::document::{Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::agent::controller::FleetObservation;
-use crate::api::{
-    AdmitRequest, AgentError, AgentStatus, BootstrapInfo, DocumentLogLine, EchoReport, EchoRequest,
-    MeshView, MetricFamily, NewTicket, SshInfo, TicketRequest, TicketRow, WriteRequest,
-};
-use crate::document::{Batch, HistoryEntry, SyncRequest, SyncResponse};
-use crate::model::{AppRecords, Json, Member, NodeId};
+use crate::controller::FleetObservation;
 
 /// Limit of queued requests. Further senders wait.
 pub const COMMAND_QUEUE: usize = 256;
@@ -51,7 +51,7 @@ pub enum Command {
     /// One change of the document, by its id or the unique start of it.
     Entry(String, ReplySender<HistoryEntry>),
     Tickets(ReplySender<Vec<TicketRow>>),
-    CreateTicket(TicketRequest, ReplySender<NewTicket>),
+    CreateTicket(TicketRequest, ReplySender<IssuedTicket>),
     RevokeTicket(String, ReplySender<()>),
     /// How to reach a member's `sshd`.
     SshInfo(String, ReplySender<SshInfo>),
@@ -144,7 +144,6 @@ pub struct AgentHandle {
 
 impl AgentHandle {
     /// Creates a handle and the queue for the event loop.
-    #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<Command>) {
         let (commands, queue) = mpsc::channel(COMMAND_QUEUE);
         (Self { commands }, queue)

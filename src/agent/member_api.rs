@@ -6,13 +6,13 @@ use axum::http::{Method, Request, Response};
 use bytes::Bytes;
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
+use raptor_api::{AgentError, ApiError, BODY_SIZE_MAX};
+use raptor_model::NodeId;
 use serde::de::DeserializeOwned;
 
-use crate::agent::RemoteExecutor;
-use crate::api::{AgentError, ApiError, BODY_SIZE_MAX};
-use crate::model::NodeId;
+use crate::AgentContext;
 
-impl RemoteExecutor {
+impl AgentContext {
     /// Sends a request, and returns the beginning of the answer.
     ///
     /// # Errors

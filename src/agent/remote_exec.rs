@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use data_encoding::BASE64;
+use raptor_api::error::chain;
+use raptor_api::{
+    AgentError, CertificateStatus, Duplex, EchoReport, EchoRequest, ExecEvent, ExecRequest,
+    MeshView, MetricFamily, PlanRequest, TerminalRequest, member_overview,
+};
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_model::{AppRecord, Member, NodeId, Selector, Status};
+use raptor_planner::machines::FleetPlan;
+use raptor_planner::services::Step;
 use tokio::io::duplex;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use crate::agent::controller::FleetObservation;
-use crate::agent::controller_handle::ControllerHandle;
-use crate::agent::exec::process::ProcessEvent;
-use crate::agent::exec::{process, terminal};
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::net::tcp_forward::dial;
-use crate::agent::net::{ConnectResult, DialError, Duplex, PeerClient};
-use crate::agent::services::AppsHandle;
-use crate::agent::{certificates, member_overview};
-use crate::api::error::chain;
-use crate::api::{
-    AgentError, CertificateStatus, EchoReport, EchoRequest, ExecEvent, ExecRequest, MeshView,
-    MetricFamily, PlanRequest, TerminalRequest,
-};
-use crate::config::{ArtefactStore, Home};
-use crate::model::{AppRecord, Member, NodeId, Selector, Status};
-use crate::reconcile::FleetPlan;
-use crate::services::Step;
+use crate::certificates;
+use crate::controller::FleetObservation;
+use crate::controller_handle::ControllerHandle;
+use crate::exec::process::{self, ProcessEvent};
+use crate::exec::terminal;
+use crate::handle::{AgentHandle, Command};
+use crate::net::tcp_forward::dial;
+use crate::net::{ConnectResult, DialError, PeerClient};
+use crate::services::AppsHandle;
 
 /// Limit of members on which one `exec` runs in parallel.
 const EXEC_CONCURRENT: usize = 64;
@@ -50,7 +50,7 @@ const EXEC_SLACK: Duration = Duration::from_secs(10);
 
 /// Sends requests to members for the API.
 #[derive(Clone)]
-pub struct RemoteExecutor {
+pub struct AgentContext {
     me: NodeId,
     handle: AgentHandle,
     client: PeerClient,
@@ -59,9 +59,8 @@ pub struct RemoteExecutor {
     volumes: PathBuf,
 }
 
-impl RemoteExecutor {
+impl AgentContext {
     /// Creates it for the machine `me`.
-    #[must_use]
     pub fn new(
         me: NodeId,
         handle: AgentHandle,
@@ -74,25 +73,21 @@ impl RemoteExecutor {
     }
 
     /// The artefacts of this member.
-    #[must_use]
     pub fn artefacts(&self) -> &ArtefactStore {
         &self.artefacts
     }
 
     /// This member's node id.
-    #[must_use]
     pub fn me(&self) -> NodeId {
         self.me
     }
 
     /// The apps and their tasks.
-    #[must_use]
     pub fn apps(&self) -> &AppsHandle {
         &self.controller.apps
     }
 
     /// The folder of this member's volumes.
-    #[must_use]
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
     }
@@ -123,7 +118,6 @@ impl RemoteExecutor {
     }
 
     /// The certificates of all hosts that are published as `https`.
-    #[must_use]
     pub fn certificates(&self) -> Vec<CertificateStatus> {
         certificates::of(&self.controller)
     }
@@ -145,7 +139,6 @@ impl RemoteExecutor {
     }
 
     /// The agent's handle.
-    #[must_use]
     pub fn handle(&self) -> &AgentHandle {
         &self.handle
     }
@@ -342,7 +335,7 @@ impl RemoteExecutor {
     }
 }
 
-impl RemoteExecutor {
+impl AgentContext {
     /// Opens a connection to a ready task of a service on another member.
     ///
     /// # Errors
@@ -412,10 +405,11 @@ fn exec_event(member: &Member, event: ProcessEvent) -> ExecEvent {
 mod tests {
     use std::collections::BTreeMap;
 
+    use raptor_api::member_overview::{AdmittedMember, ObservedMember};
+    use raptor_model::Timestamp;
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::agent::member_overview::{AdmittedMember, ObservedMember};
-    use crate::model::Timestamp;
-    use crate::model::identity::testing::key;
 
     #[test]
     fn members_that_do_not_answer_are_skipped_unless_the_user_names_them() {

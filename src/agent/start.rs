@@ -6,38 +6,41 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::executor::AgentConnector;
+use raptor_machines::initialise::{self, next_description, open_document};
+use raptor_machines::machine_facts;
+use raptor_machines::machine_file::MachineFile;
+use raptor_mesh::gossip::{Gossip, GossipSettings};
+use raptor_mesh::stream::packet_channel::packet_channel;
+use raptor_mesh::{Mesh, MeshSettings, MeshSocket, StreamEndpoint, interfaces};
+use raptor_model::{Genesis, NodeId, SecretKey};
+use raptor_store::document::OpenedStore;
+use raptor_store::document::store::RepairNote;
+use raptor_store::secrets::Decryptor;
+use raptor_sys::clock::{self, Clock, wall_clock};
+use raptor_sys::file_lock::StateLock;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use crate::agent::artefact_fetcher::ArtefactFetcher;
-use crate::agent::certificates::CertificateController;
-use crate::agent::clock::{Clock, wall_clock};
-use crate::agent::controller::FleetController;
-use crate::agent::controller_handle::{ControllerHandle, ControllerQueue};
-use crate::agent::core::duplicate_key::AgentInstance;
-use crate::agent::core::endpoints::{first_addresses, own_endpoints};
-use crate::agent::core::{Core, CoreParts, StopReason};
-use crate::agent::event_loop::EventSources;
-use crate::agent::handle::AgentHandle;
-use crate::agent::images::Images;
-use crate::agent::machines::AgentConnector;
-use crate::agent::net::{
+use crate::artefact_fetcher::ArtefactFetcher;
+use crate::certificates::{self, CertificateController};
+use crate::controller::FleetController;
+use crate::controller_handle::{ControllerHandle, ControllerQueue};
+use crate::core::duplicate_key::AgentInstance;
+use crate::core::endpoints::{first_addresses, own_endpoints};
+use crate::core::{Core, CoreParts, StopReason};
+use crate::event_loop::{self, EventSources};
+use crate::handle::AgentHandle;
+use crate::images::Images;
+use crate::net::{
     DnsHandle, DnsService, DnsSettings, Interface, InterfaceSettings, LinkPolicy, MappingReport,
     PeerClient, PeerServer, PeerTable, PortMapping,
 };
-use crate::agent::secrets::Vault;
-use crate::agent::services::AppController;
-use crate::agent::state::initialise::{next_description, open_document};
-use crate::agent::state::{MachineFile, StateLock, Storage, initialise, peer_cache};
-use crate::agent::{AgentFailure, RemoteExecutor, certificates, clock, event_loop, machine_facts};
-use crate::config::{ArtefactStore, Home};
-use crate::document::OpenedStore;
-use crate::document::store::RepairNote;
-use crate::gossip::{Gossip, GossipSettings};
-use crate::mesh::stream::packet_channel::packet_channel;
-use crate::mesh::{Mesh, MeshSettings, MeshSocket, StreamEndpoint, interfaces};
-use crate::model::{Genesis, NodeId, SecretKey};
-use crate::secrets::Decryptor;
+use crate::secrets::Vault;
+use crate::services::AppController;
+use crate::state::{Storage, peer_cache};
+use crate::{AgentContext, AgentFailure};
 
 /// Limit of queued stream packets, in each direction.
 const CHANNEL_CAPACITY: usize = 1024;
@@ -83,7 +86,7 @@ pub struct StartedAgent {
     controller: ControllerHandle,
     queue: ControllerQueue,
     /// The services for the API.
-    pub services: RemoteExecutor,
+    pub services: AgentContext,
 }
 
 /// Locks the home, loads the state and opens the sockets. Nothing is sent yet.
@@ -197,7 +200,7 @@ fn serve(
     client: PeerClient,
     controller: &ControllerHandle,
     directory: &Arc<PeerTable>,
-) -> (RemoteExecutor, PeerServer, ArtefactFetcher) {
+) -> (AgentContext, PeerServer, ArtefactFetcher) {
     let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
     let wanted = controller.artefacts.subscribe();
     let collector = ArtefactFetcher::new(artefacts.clone(), handle.clone(), client.clone(), wanted);
@@ -214,7 +217,7 @@ fn serve(
     );
     // Nothing has set it before.
     let _ = controller.apps.images.set(images);
-    let services = RemoteExecutor::new(me, handle.clone(), client, controller.clone(), home);
+    let services = AgentContext::new(me, handle.clone(), client, controller.clone(), home);
     (services, peers, collector)
 }
 

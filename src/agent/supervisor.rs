@@ -2,15 +2,14 @@
 //! forwards signals.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use raptor_sys::files::{OWN_PROGRAM, shorten_log};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
-
-use crate::files::OWN_PROGRAM;
 
 /// Exit status of an agent that must not be restarted (`EX_CONFIG` of sysexits.h): another agent is running,
 /// or the machine was evicted.
@@ -24,9 +23,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const SETTLED: Duration = Duration::from_secs(30);
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// The log is rotated at this size, in bytes.
-const LOG_SIZE_MAX: u64 = 4 * 1024 * 1024;
-
 /// How often the log's size is checked. Other members can cause log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -34,30 +30,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub fn detach() {
     // This only fails for the leader of a process group, which needs no new session.
     let _ = rustix::process::setsid();
-}
-
-/// Renames a large log to `PATH.1`.
-///
-/// # Errors
-/// When it cannot be renamed.
-pub fn rotate_log(path: &Path) -> io::Result<()> {
-    rotated(path).map_or(Ok(()), |rotated| std::fs::rename(path, rotated))
-}
-
-/// `PATH.1`, if the log is large enough to be moved there.
-fn rotated(path: &Path) -> Option<PathBuf> {
-    let is_large = std::fs::metadata(path).is_ok_and(|metadata| metadata.len() > LOG_SIZE_MAX);
-    let mut rotated = path.as_os_str().to_owned();
-    rotated.push(".1");
-    is_large.then(|| rotated.into())
-}
-
-/// Moves a large log to `PATH.1` while it is in use. It copies the content and empties the file, because the
-/// agent has it open for appending.
-fn shorten_log(path: &Path) -> io::Result<()> {
-    let Some(rotated) = rotated(path) else { return Ok(()) };
-    std::fs::copy(path, rotated)?;
-    std::fs::OpenOptions::new().write(true).open(path)?.set_len(0)
 }
 
 /// Rotates the log at `path` regularly.
@@ -160,23 +132,5 @@ mod tests {
         assert!(pauses.is_sorted());
         assert_eq!(pauses.last(), Some(&PAUSE_MAX));
         assert_eq!(next_pause(PAUSE_MAX, SETTLED), PAUSE_MIN);
-    }
-
-    #[test]
-    fn large_log_file_is_rotated() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.log");
-        rotate_log(&path).unwrap();
-        std::fs::write(&path, vec![b'x'; 100]).unwrap();
-        rotate_log(&path).unwrap();
-        assert!(path.exists());
-        std::fs::write(&path, vec![b'x'; 4 * 1024 * 1024 + 1]).unwrap();
-        let mut writer = std::fs::OpenOptions::new().append(true).open(&path).unwrap();
-        shorten_log(&path).unwrap();
-        std::io::Write::write_all(&mut writer, b"on").unwrap();
-        assert_eq!(std::fs::read(&path).unwrap(), b"on");
-        std::fs::write(&path, vec![b'x'; 4 * 1024 * 1024 + 1]).unwrap();
-        rotate_log(&path).unwrap();
-        assert!(!path.exists() && folder.path().join("agent.log.1").exists());
     }
 }

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::gateway::ListenerReport;
+use raptor_model::{LogStream, Name, NodeId, ServiceSpec, TaskId, Timestamp};
+use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
-
-use crate::model::gateway::ListenerReport;
-use crate::model::{LogStream, Name, NodeId, ServiceSpec, TaskId, Timestamp};
-use crate::services::{TaskState, Traffic};
 
 /// The host in [`ServiceReport::published`] if a port is open on all addresses of the members.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
@@ -25,7 +24,7 @@ pub struct AppStatus {
     /// Whether it is ready.
     pub state: AppState,
     /// True if nothing goes on: what is not ready cannot become so now. See
-    /// [`crate::services::ServicePlan::is_settled`].
+    /// [`raptor_planner::services::ServicePlan::is_settled`].
     #[serde(default)]
     pub is_settled: bool,
     /// Why it is not.
@@ -70,7 +69,7 @@ pub struct AppReport {
     pub attempt: String,
     /// True if all tasks of the revision are ready and no other one takes requests.
     pub is_complete: bool,
-    /// See [`crate::services::ServicePlan::is_settled`].
+    /// See [`raptor_planner::services::ServicePlan::is_settled`].
     pub is_settled: bool,
     /// The services.
     pub services: Vec<ServiceReport>,
@@ -143,7 +142,6 @@ pub enum ServiceKind {
 
 impl ServiceKind {
     /// The kind of a service.
-    #[must_use]
     pub fn of(service: &ServiceSpec) -> Self {
         if service.exclusive {
             Self::Single
@@ -155,7 +153,6 @@ impl ServiceKind {
     }
 
     /// Its name in the output.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Free => "free",

@@ -1,8 +1,7 @@
 //! Certificates, as the agent's API shows them.
 
+use raptor_model::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::model::Timestamp;
 
 /// `GET /v1/certificates`: the certificate of a host that is published as `https`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +20,6 @@ pub struct CertificateStatus {
 
 impl CertificateStatus {
     /// What visitors notice, or will notice; none if all is well.
-    #[must_use]
     pub fn problem(&self) -> Option<String> {
         let Self { host, expires_at, error, .. } = self;
         match (expires_at, error) {

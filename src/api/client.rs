@@ -10,21 +10,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::root_cause::innermost;
+use raptor_model::{Member, NodeId};
+use raptor_store::document::{BATCH_SIZE_MAX, HistoryEntry};
+use raptor_sys::files::SocketPath;
 use reqwest::{Method, StatusCode, Url};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, value::RawValue};
+use serde_json::Value;
+use serde_json::value::RawValue;
 
-use crate::api::exec_events::ExecEvents;
-use crate::api::types::{
+use crate::exec_events::ExecEvents;
+use crate::types::{
     API_VERSION, AdmitRequest, AgentStatus, ApiError, BODY_SIZE_MAX, BootstrapInfo,
-    DocumentLogLine, ExecRequest, NewTicket, SshInfo, TerminalRequest, TicketRequest, TicketRow,
+    DocumentLogLine, ExecRequest, IssuedTicket, SshInfo, TerminalRequest, TicketRequest, TicketRow,
     WriteRequest,
 };
-use crate::document::{BATCH_SIZE_MAX, HistoryEntry};
-use crate::files::SocketPath;
-use crate::model::root_cause::innermost;
-use crate::model::{Member, NodeId};
 
 /// Time limit for connecting and for answers that need no other machine.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,31 +143,21 @@ impl ApiClient {
     }
 
     /// Keeps `tunnel` as long as the client and its copies.
-    #[must_use]
     pub fn through(self, tunnel: impl Any + Send + Sync) -> Self {
         Self { held: Arc::new((self.held, tunnel)), ..self }
     }
 
     /// The agent's status.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn status(&self) -> Result<AgentStatus, ClientError> {
         self.get(&["status"]).await
     }
 
     /// All members in the document.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         self.get(&["members"]).await
     }
 
     /// Adds a machine's key to the cluster.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn admit(&self, request: &AdmitRequest) -> Result<BootstrapInfo, ClientError> {
         self.post(&["members"], request).await
     }
@@ -178,9 +169,6 @@ impl ApiClient {
     }
 
     /// Evicts a member.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn evict(&self, node: &str) -> Result<(), ClientError> {
         let path = ["members", node];
         let ask = || self.change(Method::DELETE, &path, None::<&()>);
@@ -196,41 +184,26 @@ impl ApiClient {
     }
 
     /// Makes the agent reconnect to missing members at once.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn rejoin(&self) -> Result<(), ClientError> {
         self.change(Method::POST, &["rejoin"], None::<&()>).await
     }
 
     /// The whole document.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn document(&self) -> Result<Value, ClientError> {
         self.get(&["document"]).await
     }
 
     /// The whole document as text, with all digits of its numbers.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn document_text(&self) -> Result<Box<RawValue>, ClientError> {
         self.get(&["document"]).await
     }
 
     /// One change of the document, by its id or the unique start of it.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn document_entry(&self, id: &str) -> Result<HistoryEntry, ClientError> {
         self.get(&["document", "log", id]).await
     }
 
     /// Changes the document. The change is on disk when this returns.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn write(&self, request: &WriteRequest) -> Result<(), ClientError> {
         // An agent closes the connection on a request that is too large, without a reason.
         let bytes = serde_json::to_vec(request).map_or(0, |body| body.len());
@@ -241,9 +214,6 @@ impl ApiClient {
     }
 
     /// The latest `limit` changes of the document, newest first.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn document_log(&self, limit: u32) -> Result<Vec<DocumentLogLine>, ClientError> {
         let mut url = self.url(&["document", "log"]);
         url.query_pairs_mut().append_pair("limit", &limit.to_string());
@@ -252,50 +222,35 @@ impl ApiClient {
     }
 
     /// The valid tickets.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn tickets(&self) -> Result<Vec<TicketRow>, ClientError> {
         self.get(&["tickets"]).await
     }
 
     /// Creates a ticket.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn create_ticket(&self, request: &TicketRequest) -> Result<NewTicket, ClientError> {
+    pub async fn create_ticket(
+        &self,
+        request: &TicketRequest,
+    ) -> Result<IssuedTicket, ClientError> {
         self.post(&["tickets"], request).await
     }
 
     /// Revokes a ticket.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn revoke_ticket(&self, id: &str) -> Result<(), ClientError> {
         self.change(Method::DELETE, &["tickets", id], None::<&()>).await
     }
 
     /// How to reach a member's `sshd`.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn ssh_info(&self, node: &str) -> Result<SshInfo, ClientError> {
         self.get(&["ssh", node]).await
     }
 
     /// Runs a program on members and streams its events.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn exec(&self, request: &ExecRequest) -> Result<ExecEvents, ClientError> {
         let response = self.send(Method::POST, self.url(&["exec"]), Some(request), None).await?;
         Ok(ExecEvents::new(response, "exec"))
     }
 
-    /// Opens a terminal on a member. The stream carries [`crate::api::terminal_frame`] frames.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
+    /// Opens a terminal on a member. The stream carries [`crate::terminal_frame`] frames.
     pub async fn terminal(
         &self,
         node: &str,
@@ -312,26 +267,17 @@ impl ApiClient {
     }
 
     /// Opens a byte stream to a TCP port of a member.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn connect(&self, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
         self.upgrade(self.url(&["connect", node, &port.to_string()]), STREAM_PROTOCOL).await
     }
 
     /// Opens a stream of datagrams between the agent and the member `far`. See
-    /// [`crate::agent::net::udp_over_stream`].
-    ///
-    /// # Errors
-    /// See [`ClientError`].
+    /// [`raptor_agent::net::udp_over_stream`].
     pub async fn relay(&self, far: NodeId) -> Result<UpgradedStream, ClientError> {
         self.upgrade(self.url(&["relay", &far.to_string()]), STREAM_PROTOCOL).await
     }
 
     /// Stops the agent. With `leave` it first tells the others that it will not restart by itself.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn stop(&self, leave: bool) -> Result<(), ClientError> {
         let body = serde_json::json!({ "leave": leave });
         self.change(Method::POST, &["stop"], Some(&body)).await

@@ -1,6 +1,6 @@
 //! The errors of an agent, as its API returns them.
 
-use crate::api::types::ApiError;
+use crate::types::ApiError;
 
 /// The message while the agent stops.
 pub const STOPPING: &str = "the agent is stopping";
@@ -33,13 +33,11 @@ pub enum AgentError {
 
 impl AgentError {
     /// The error while the agent stops.
-    #[must_use]
     pub fn stopping() -> Self {
         Self::Unavailable(STOPPING.to_owned())
     }
 
     /// The error as the API returns it.
-    #[must_use]
     pub fn to_api(&self) -> ApiError {
         let (code, hint) = match self {
             Self::NotFound(_) => ("not_found", Some("`raptor members` lists all members")),
@@ -55,7 +53,6 @@ impl AgentError {
 }
 
 /// An error and all its causes on one line: `error: cause: cause`.
-#[must_use]
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")

@@ -4,8 +4,8 @@ use std::marker::PhantomData;
 
 use serde::de::DeserializeOwned;
 
-use crate::api::client::ClientError;
-use crate::api::types::ExecEvent;
+use crate::client::ClientError;
+use crate::types::ExecEvent;
 
 /// Longest accepted line, in bytes. 64 KiB of output are 88 KiB in base64.
 const LINE_LENGTH_MAX: usize = 1024 * 1024;

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::image::ImageBlob;
+use raptor_model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
-
-use crate::model::{Name, NodeId};
-use crate::runtime::ImageFile;
 
 /// `GET /v1/images`: an image that an app needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +74,7 @@ pub struct PrefetchImage {
     pub image: String,
 }
 
-/// `POST /v1/images/export`: makes layers of an image ready for [`crate::agent::net::PeerClient::artefact`].
+/// `POST /v1/images/export`: makes layers of an image ready for [`raptor_agent::net::PeerClient::artefact`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportImage {
     /// Its reference.
@@ -104,24 +103,8 @@ pub struct ImageLayer {
     pub blob: Option<ImageBlob>,
 }
 
-/// A file of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageBlob {
-    /// SHA-256 of its bytes.
-    pub sha256: String,
-    /// Number of bytes.
-    pub bytes: u64,
-}
-
-impl From<&ImageFile> for ImageBlob {
-    fn from(file: &ImageFile) -> Self {
-        Self { sha256: file.sha256.clone(), bytes: file.bytes }
-    }
-}
-
 impl ImageContent {
     /// The image with these `diff ids`, of which some have files.
-    #[must_use]
     pub fn new(
         image: &str,
         config: ImageBlob,

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
 
+use raptor_mesh::{CostReport, LinkReport, MeshReport, RouteReport};
+use raptor_model::{LinkMode, Moment, Name, NatKind, NodeId, Status, Timestamp};
 use serde::{Deserialize, Serialize};
-
-use crate::mesh::{CostReport, LinkReport, MeshReport, RouteReport};
-use crate::model::{LinkMode, Moment, Name, NatKind, NodeId, Status, Timestamp};
 
 /// `GET /v1/mesh`. The keys are stable (`raptor mesh -o json`). Unknown values are null.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -138,7 +137,6 @@ pub struct MeshViewInput<'a> {
 
 impl MeshView {
     /// Creates the view.
-    #[must_use]
     pub fn new(sources: &MeshViewInput<'_>) -> Self {
         let MeshViewInput { report, members, endpoints, link_mode, parent, clocks } = *sources;
         let mut links: Vec<LinkView> =
@@ -258,9 +256,10 @@ fn reason(
 mod tests {
     use std::time::Duration;
 
+    use raptor_mesh::{AdvertisementReport, NatReport};
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::mesh::{AdvertisementReport, NatReport};
-    use crate::model::identity::testing::key;
 
     fn id(index: u64) -> NodeId {
         key(index).node_id()

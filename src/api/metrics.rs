@@ -44,13 +44,11 @@ pub struct MetricFamily {
 
 impl MetricFamily {
     /// A metric without values.
-    #[must_use]
     pub fn new(name: &str, kind: MetricKind, help: &str) -> Self {
         Self { name: name.to_owned(), help: help.to_owned(), kind, samples: Vec::new() }
     }
 
     /// Adds a value.
-    #[must_use]
     pub fn with(mut self, labels: &[(&str, &str)], value: f64) -> Self {
         let labels =
             labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -60,14 +58,12 @@ impl MetricFamily {
 }
 
 /// Converts a count; exact up to 2^53.
-#[must_use]
 #[allow(clippy::cast_precision_loss)] // The format's numbers are floating-point.
 pub fn count(value: u64) -> f64 {
     value as f64
 }
 
 /// The text format. Metrics without values are omitted.
-#[must_use]
 pub fn render(families: &[MetricFamily]) -> String {
     let mut text = String::new();
     for family in families.iter().filter(|family| !family.samples.is_empty()) {

@@ -2,12 +2,11 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-
-use crate::model::{
+use raptor_model::{
     ClusterId, Genesis, Labels, Name, NodeId, RequestId, Role, Selector, Timestamp, is_mass_failure,
 };
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 /// Largest request body, in bytes.
 pub const BODY_SIZE_MAX: usize = 4 * 1024 * 1024;
@@ -63,7 +62,6 @@ pub struct AgentStatus {
 
 impl AgentStatus {
     /// Whether this member misses so many others that it may be cut off itself.
-    #[must_use]
     pub fn may_be_cut_off(&self) -> bool {
         is_mass_failure(self.members.failed, self.members.all)
     }
@@ -196,7 +194,7 @@ pub struct TicketRequest {
 
 /// A new ticket. `ticket` is secret and is only returned once.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct NewTicket {
+pub struct IssuedTicket {
     /// Its id, as `ticket ls` shows it.
     pub id: String,
     /// The ticket itself.

@@ -3,27 +3,27 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raptor_agent::http::server;
+use raptor_agent::net::{
+    DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, offline_firewall,
+};
+use raptor_agent::start::{self, AgentSettings};
+use raptor_agent::{AgentFailure, supervisor};
+use raptor_api::error::chain;
+use raptor_api::{ApiClient, ClientError};
+use raptor_machines::compute::SupervisorRecord;
+use raptor_machines::config::{Config, Home, InterfaceMode, LayerName, MeshEngine};
+use raptor_mesh::gossip::GossipSettings;
+use raptor_mesh::{MeshSettings, Suites};
+use raptor_sys::file_lock::{LockError, StateLock};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use crate::agent::net::{
-    DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, offline_firewall,
-};
-use crate::agent::start::AgentSettings;
-use crate::agent::state::{LockError, StateLock};
-use crate::agent::{AgentFailure, start, supervisor};
-use crate::api::error::chain;
-use crate::api::{ApiClient, ClientError};
 use crate::cli::configuration;
 use crate::cli::connect::{ApiConnector, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::compute::SupervisorRecord;
-use crate::config::{Config, Home, InterfaceMode, LayerName, MeshEngine};
-use crate::gossip::GossipSettings;
-use crate::http::server;
-use crate::mesh::{MeshSettings, Suites};
 
 /// Time limit for open requests when the agent stops.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -38,9 +38,9 @@ const HOLDER_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// It cannot start, or the cluster has evicted the machine.
-pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let home = Home::new(&invocation.home);
-    let (config, pin) = configuration(invocation, &home)?;
+pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let home = Home::new(&globals.home);
+    let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
     let start = async || start::start(home.clone(), settings.clone()).await;
     let holder = |failure: &AgentFailure| match failure {
@@ -81,22 +81,19 @@ pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
 ///
 /// # Errors
 /// The home is unusable, or the kernel refuses.
-pub fn protect(invocation: &GlobalOptions) -> Result<(), CliError> {
-    let home = Home::new(&invocation.home);
-    let (config, pin) = configuration(invocation, &home)?;
+pub fn protect(globals: &GlobalOptions) -> Result<(), CliError> {
+    let home = Home::new(&globals.home);
+    let (config, pin) = configuration(globals, &home)?;
     let held = offline_firewall::hold(&home, &settings(&config, pin).interface);
     held.map(drop).map_err(|error| CliError::caused(ErrorKind::User, &error))
 }
 
 /// The configuration, with the document's layer from the last run of the agent. Invalid values in that
 /// layer are ignored: a running agent can receive better ones.
-fn configuration(
-    invocation: &GlobalOptions,
-    home: &Home,
-) -> Result<(Config, LinkPolicy), CliError> {
+fn configuration(globals: &GlobalOptions, home: &Home) -> Result<(Config, LinkPolicy), CliError> {
     let export = std::fs::read(home.export_file()).ok();
     let document = export.and_then(|text| serde_json::from_slice(&text).ok());
-    let loaded = configuration::loaded(invocation, document.as_ref())?;
+    let loaded = configuration::loaded(globals, document.as_ref())?;
     let pin = pin(&loaded.layers.value(LayerName::File));
     Ok((loaded.config, pin))
 }
@@ -130,8 +127,8 @@ fn refuse(failure: &AgentFailure) -> Result<ExitStatus, CliError> {
 ///
 /// # Errors
 /// The supervisor itself cannot run.
-pub async fn supervise(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let home = Home::new(&invocation.home);
+pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let home = Home::new(&globals.home);
     if !home.agent_folder().exists() {
         let error = format!("{} is not the home of an agent", home.root().display());
         return Err(CliError::user(error)

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::FalseyValueParser;
 use clap::{ArgAction, Args, Parser, Subcommand};
+use raptor_model::Name;
 
 use crate::cli::commands;
 use crate::cli::commands::agent::AgentCommand;
@@ -11,7 +12,6 @@ use crate::cli::commands::compute::ComputeCommand;
 use crate::cli::commands::service::ServiceCommand;
 use crate::cli::connect::Endpoint;
 use crate::cli::output::OutputFormat;
-use crate::model::Name;
 
 /// Join Linux machines into one cluster that repairs itself.
 ///
@@ -92,7 +92,6 @@ pub struct GlobalArguments {
 
 impl GlobalArguments {
     /// The output format; `--json` wins over `--output`.
-    #[must_use]
     pub fn format(&self) -> OutputFormat {
         if self.json { OutputFormat::Json } else { self.output }
     }
@@ -162,7 +161,6 @@ pub enum Command {
 
 impl Command {
     /// True for commands that run as long as the machine does.
-    #[must_use]
     pub fn is_service(&self) -> bool {
         matches!(
             self,
@@ -171,7 +169,6 @@ impl Command {
     }
 
     /// True if the command is about this computer and asks no other agent, so that `--connect` is an error.
-    #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
             Self::Agent(command) => !matches!(
@@ -184,7 +181,6 @@ impl Command {
     }
 
     /// True if the command handles Ctrl-C itself: it rolls back, or says what is half done.
-    #[must_use]
     pub fn handles_interrupt(&self) -> bool {
         match self {
             Self::Spawn(_)
@@ -245,7 +241,6 @@ impl Command {
 
     /// True if the command needs the merged, valid configuration. The others must work while it is
     /// broken: they repair it, or do not use it.
-    #[must_use]
     pub fn needs_configuration(&self) -> bool {
         match self {
             Self::Compute(ComputeCommand::Conformance(_))

@@ -4,17 +4,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::ValueEnum;
+use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::config::layers::merge;
+use raptor_machines::config::usable::added;
+use raptor_machines::config::{
+    Config, ConfigError, Home, LayerName, LoadedConfig, Problem, load, schema,
+};
+use raptor_machines::executor::driver_settings;
+use raptor_store::document::CONFIG;
 use serde_json::{Map, Value, json};
 
-use crate::agent::machines::executor::driver_settings;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::compute;
-use crate::compute::{Driver, SecretLookup};
-use crate::config::layers::merge;
-use crate::config::usable::added;
-use crate::config::{Config, ConfigError, Home, LayerName, LoadedConfig, Problem, load, schema};
-use crate::document::CONFIG;
 
 /// Key of the configuration in the document.
 pub const DOCUMENT_KEY: &str = CONFIG;
@@ -54,13 +55,10 @@ impl ShownLayer {
 ///
 /// # Errors
 /// A layer cannot be read or is invalid.
-pub fn loaded(
-    invocation: &GlobalOptions,
-    document: Option<&Value>,
-) -> Result<LoadedConfig, CliError> {
-    let home = Home::new(&invocation.home);
+pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
+    let home = Home::new(&globals.home);
     let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
-    load::load(&home, invocation.config_file.as_deref(), layer).map_err(|error| folded(&error))
+    load::load(&home, globals.config_file.as_deref(), layer).map_err(|error| folded(&error))
 }
 
 /// The merged, validated configuration as JSON, with defaults and with the values that raptor itself
@@ -68,8 +66,8 @@ pub fn loaded(
 ///
 /// # Errors
 /// Like [`loaded`].
-pub fn load(invocation: &GlobalOptions, document: Option<&Value>) -> Result<Value, CliError> {
-    let loaded = loaded(invocation, document)?;
+pub fn load(globals: &GlobalOptions, document: Option<&Value>) -> Result<Value, CliError> {
+    let loaded = loaded(globals, document)?;
     let mut effective = serde_json::to_value(&loaded.config)
         .map_err(|error| CliError::bug(format!("the configuration has no JSON form: {error}")))?;
     merge(&mut effective, &loaded.layers.merged());
@@ -81,14 +79,14 @@ pub fn load(invocation: &GlobalOptions, document: Option<&Value>) -> Result<Valu
 /// # Errors
 /// It cannot be read.
 pub fn layer(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     layer: ShownLayer,
     document: Option<&Value>,
 ) -> Result<Value, CliError> {
     match layer.name() {
-        None => load(invocation, document),
+        None => load(globals, document),
         Some(name) => {
-            let value = loaded(invocation, document)?.layers.value_raw(name);
+            let value = loaded(globals, document)?.layers.value_raw(name);
             Ok(if value.is_null() { Value::Object(Map::new()) } else { value })
         }
     }
@@ -98,8 +96,8 @@ pub fn layer(
 ///
 /// # Errors
 /// Like [`loaded`].
-pub fn file_text(invocation: &GlobalOptions) -> Result<String, CliError> {
-    let layers = loaded(invocation, None)?.layers.0;
+pub fn file_text(globals: &GlobalOptions) -> Result<String, CliError> {
+    let layers = loaded(globals, None)?.layers.0;
     let file = layers.into_iter().find(|layer| layer.name == LayerName::File);
     Ok(file.and_then(|layer| layer.text).unwrap_or_default())
 }
@@ -110,7 +108,7 @@ pub fn file_text(invocation: &GlobalOptions) -> Result<String, CliError> {
 /// # Errors
 /// The new problems.
 pub fn check_document(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     before: &Value,
     known: &[Problem],
     after: &Value,
@@ -127,7 +125,7 @@ pub fn check_document(
             return Err(CliError::user(why).with_hint(hint));
         }
     }
-    let found = loaded(invocation, Some(after))?.warnings;
+    let found = loaded(globals, Some(after))?.warnings;
     let mistakes = added((&old, known), (&new, found));
     let Some(first) = mistakes.first() else { return Ok(()) };
     let own = first.path.clone();
@@ -145,8 +143,8 @@ pub fn check_document(
 ///
 /// # Errors
 /// A file is invalid.
-pub fn problems(invocation: &GlobalOptions, document: &Value) -> Result<Vec<Problem>, CliError> {
-    Ok(loaded(invocation, Some(document))?.warnings)
+pub fn problems(globals: &GlobalOptions, document: &Value) -> Result<Vec<Problem>, CliError> {
+    Ok(loaded(globals, Some(document))?.warnings)
 }
 
 /// The configuration in the document without its invalid values, so that any cluster accepts it. Also
@@ -155,7 +153,7 @@ pub fn problems(invocation: &GlobalOptions, document: &Value) -> Result<Vec<Prob
 /// # Errors
 /// A file is invalid.
 pub fn sound_layer(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     document: &Value,
 ) -> Result<(Value, Vec<Problem>), CliError> {
     /// Maximum number of rounds: removing one problem may reveal another.
@@ -163,7 +161,7 @@ pub fn sound_layer(
     let mut layer = document.get(DOCUMENT_KEY).cloned().unwrap_or_default();
     let mut found_problems = Vec::new();
     for _ in 0..ROUNDS_MAX {
-        let found = problems(invocation, &json!({ DOCUMENT_KEY: layer }))?;
+        let found = problems(globals, &json!({ DOCUMENT_KEY: layer }))?;
         let before = layer.clone();
         for change in found.iter().filter_map(|problem| problem.mend.as_ref()) {
             // An earlier change may have removed the value already.
@@ -181,8 +179,8 @@ pub fn sound_layer(
 ///
 /// # Errors
 /// Names the file, the line and the problem.
-pub fn check_file(invocation: &GlobalOptions, path: &Path) -> Result<Value, CliError> {
-    let home = Home::new(&invocation.home);
+pub fn check_file(globals: &GlobalOptions, path: &Path) -> Result<Value, CliError> {
+    let home = Home::new(&globals.home);
     let loaded = load::check_file(&home, path).map_err(|error| folded(&error))?;
     Ok(loaded.layers.value_raw(LayerName::File))
 }
@@ -196,7 +194,6 @@ pub fn read_patch(path: &Path) -> Result<Value, CliError> {
 }
 
 /// The JSON Schema of the configuration.
-#[must_use]
 pub fn schema() -> Value {
     schema::schema()
 }
@@ -206,12 +203,12 @@ pub fn schema() -> Value {
 /// # Errors
 /// The compute type does not exist, or its settings are invalid.
 pub fn open_driver(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     config: &Config,
     compute_type: &str,
     secrets: SecretLookup,
 ) -> anyhow::Result<Arc<dyn Driver>> {
-    let folder = Home::new(&invocation.home).machines_folder();
+    let folder = Home::new(&globals.home).machines_folder();
     let settings = driver_settings(config, compute_type)?;
     Ok(compute::open_with(compute_type, &settings, &folder, secrets)?.into())
 }

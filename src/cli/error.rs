@@ -4,14 +4,14 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::io;
 
+use raptor_api::ClientError;
+use raptor_machines::config::error::nearest;
+use raptor_machines::executor::failure;
+use raptor_machines::provision::ProvisionError;
 use serde_json::json;
 
-use crate::agent::machines::failure;
-use crate::api::ClientError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::file_ownership::chown_hint;
-use crate::config::error::nearest;
-use crate::provision::ProvisionError;
 
 /// The hint if an agent's answer cannot be read.
 pub const OTHER_VERSION: &str =
@@ -65,20 +65,17 @@ impl CliError {
     }
 
     /// The command line is invalid.
-    #[must_use]
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::USAGE)
     }
 
     /// The user asked for something that is not possible.
-    #[must_use]
     pub fn user(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::FAILED)
     }
 
     /// There is no `what` named `name`. The hint suggests the most similar of the `known` names; if none is
     /// similar, it is `hint`.
-    #[must_use]
     pub fn unknown<'a>(
         what: &str,
         name: &str,
@@ -93,45 +90,38 @@ impl CliError {
     }
 
     /// A configuration is invalid.
-    #[must_use]
     pub fn config(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Config, message.into(), ExitStatus::FAILED)
     }
 
     /// A machine, or the connection to it, failed.
-    #[must_use]
     pub fn remote(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Remote, message.into(), ExitStatus::FAILED)
     }
 
     /// There is a bug in raptor.
-    #[must_use]
     pub fn bug(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Bug, message.into(), ExitStatus::FAILED)
             .with_hint("this is a bug in raptor: please report it with this message")
     }
 
     /// The user declined.
-    #[must_use]
     pub fn declined() -> Self {
         Self::new(ErrorKind::Stopped, "nothing was changed".to_owned(), ExitStatus::FAILED)
     }
 
     /// Ctrl-C.
-    #[must_use]
     pub fn interrupted() -> Self {
         Self::new(ErrorKind::Stopped, "interrupted".to_owned(), ExitStatus::INTERRUPTED)
     }
 
     /// An error with its causes in one line.
-    #[must_use]
     pub fn caused(kind: ErrorKind, error: &dyn Error) -> Self {
         let folded = Self::new(kind, with_causes(error), ExitStatus::FAILED);
         if kind == ErrorKind::Bug { Self::bug(folded.message) } else { folded }
     }
 
     /// A file could not be read or written.
-    #[must_use]
     pub fn file(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
         let failure = Self::user(format!("cannot {what} {}: {error}", path.display()));
         match error.kind() {
@@ -148,20 +138,17 @@ impl CliError {
     }
 
     /// Adds what to do next.
-    #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
     /// Like [`Self::with_hint`], for commands that need the options of this call, too.
-    #[must_use]
     pub fn with_local_hint(self, hint: impl Into<String>) -> Self {
         Self { is_local_hint: true, ..self.with_hint(hint) }
     }
 
     /// Adds `options` of this call to the commands in a local hint, so that they work when copied.
-    #[must_use]
     pub fn with_options(mut self, options: &str) -> Self {
         const COMMAND: &str = "`raptor ";
         if !self.is_local_hint {
@@ -182,33 +169,28 @@ impl CliError {
     }
 
     /// Sets another exit status.
-    #[must_use]
     pub fn with_exit_status(mut self, exit_status: ExitStatus) -> Self {
         self.exit_status = exit_status;
         self
     }
 
     /// Adds a line below the message, for one of several causes.
-    #[must_use]
     pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
         self.details.push(detail.into());
         self
     }
 
     /// Who can act on the error.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
     /// Exit status of the program.
-    #[must_use]
     pub fn exit_status(&self) -> ExitStatus {
         if self.kind == ErrorKind::ClosedPipe { ExitStatus::DONE } else { self.exit_status }
     }
 
     /// The text for standard error; empty if there is nothing to say.
-    #[must_use]
     pub fn render(&self, as_json: bool) -> String {
         if self.kind == ErrorKind::ClosedPipe {
             return String::new();
@@ -235,7 +217,6 @@ impl CliError {
 }
 
 /// An error and its causes in one line. Leaves out a cause that the text already contains.
-#[must_use]
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -317,8 +298,9 @@ impl From<io::Error> for CliError {
 mod tests {
     use std::path::PathBuf;
 
+    use raptor_api::ApiError;
+
     use super::*;
-    use crate::api::ApiError;
 
     fn refused(code: &str) -> CliError {
         let error = ApiError {

@@ -20,13 +20,11 @@ impl ExitStatus {
     pub const INTERRUPTED: Self = Self(130);
 
     /// The exit status of a remote program. If it does not fit into a byte, it counts as a failure.
-    #[must_use]
     pub fn of_program(status: i32) -> Self {
         u8::try_from(status).map_or(Self::FAILED, Self)
     }
 
     /// The exit status if `failed` of `total` targets failed.
-    #[must_use]
     pub fn of_failures(failed: usize, total: usize) -> Self {
         match failed {
             0 => Self::DONE,
@@ -36,7 +34,6 @@ impl ExitStatus {
     }
 
     /// The number.
-    #[must_use]
     pub fn code(self) -> u8 {
         self.0
     }
@@ -50,10 +47,11 @@ impl From<ExitStatus> for ExitCode {
 
 #[cfg(test)]
 mod tests {
+    use raptor_agent::supervisor::EXIT_NO_RESTART;
+    use raptor_machines::provision::service::{InitSystem, service};
+    use raptor_machines::ssh::InstallPaths;
+
     use super::*;
-    use crate::agent::supervisor::EXIT_NO_RESTART;
-    use crate::provision::service::{InitSystem, service};
-    use crate::ssh::InstallPaths;
 
     #[test]
     fn systemd_does_not_restart_an_agent_that_cannot_run() {

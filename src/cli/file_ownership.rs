@@ -8,10 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use raptor_machines::ssh::quote::quote;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, Stat};
 use rustix::process::{Gid, Uid};
-
-use crate::ssh::quote::quote;
 
 /// Maximum depth of folders to search.
 const DEPTH_MAX: usize = 32;
@@ -32,7 +31,6 @@ pub struct HomeOwner {
 impl HomeOwner {
     /// The owner of `home`, or of the folder where it will be created. None if this process is not root,
     /// or if the folder is root's own.
-    #[must_use]
     pub fn of(home: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
@@ -85,7 +83,6 @@ impl HomeOwner {
 
 /// A command that gives a file back to this user, if it is in the user's folder but belongs to somebody
 /// else. None if it belongs to somebody else rightly.
-#[must_use]
 pub fn chown_hint(path: &Path) -> Option<String> {
     let user = rustix::process::geteuid();
     let is_own = |path: &&Path| fs::metadata(path).is_ok_and(|it| it.uid() == user.as_raw());

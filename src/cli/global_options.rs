@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raptor_machines::config::Home;
+use raptor_machines::ssh::SudoPassword;
+use raptor_model::Name;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -11,9 +14,6 @@ use crate::cli::connect::Endpoint;
 use crate::cli::error::CliError;
 use crate::cli::output::{OutputFormat, print, print_json, print_message};
 use crate::cli::terminal::password;
-use crate::config::Home;
-use crate::model::Name;
-use crate::ssh::SudoPassword;
 
 /// The global options with their defaults applied.
 #[derive(Debug, Clone)]
@@ -89,19 +89,16 @@ impl GlobalOptions {
     }
 
     /// Path of the socket of this home's agent.
-    #[must_use]
     pub fn agent_socket(&self) -> PathBuf {
         Home::new(&self.home).socket_file()
     }
 
     /// File with the host keys that raptor has accepted.
-    #[must_use]
     pub fn known_hosts(&self) -> PathBuf {
         Home::new(&self.home).known_hosts_file()
     }
 
     /// File with the user's own configuration.
-    #[must_use]
     pub fn mutable_config(&self) -> PathBuf {
         self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
     }

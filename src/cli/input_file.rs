@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use raptor_machines::config::ARTEFACT_BYTES_MAX;
 use tempfile::TempDir;
 
 use crate::cli::error::CliError;
 use crate::cli::private_folder;
-use crate::config::ARTEFACT_BYTES_MAX;
 
 /// What means standard input.
 const STANDARD_INPUT: &str = "-";
@@ -43,14 +43,12 @@ impl InputFile {
     }
 
     /// Where to read it.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
 /// True if `path` means standard input.
-#[must_use]
 pub fn is_standard_input(path: &Path) -> bool {
     path == Path::new(STANDARD_INPUT)
 }

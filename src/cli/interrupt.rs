@@ -11,7 +11,6 @@ pub struct Interrupt(watch::Receiver<bool>);
 pub struct InterruptSender(watch::Sender<bool>);
 
 /// A pair that is not set.
-#[must_use]
 pub fn interrupt() -> (InterruptSender, Interrupt) {
     let (sender, receiver) = watch::channel(false);
     (InterruptSender(sender), Interrupt(receiver))
@@ -26,13 +25,11 @@ impl InterruptSender {
 
 impl Interrupt {
     /// The signal as a channel for lower layers: it becomes true.
-    #[must_use]
     pub fn into_watch(self) -> watch::Receiver<bool> {
         self.0
     }
 
     /// True after Ctrl-C.
-    #[must_use]
     pub fn is_raised(&self) -> bool {
         *self.0.borrow()
     }

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 use clap::builder::{NonEmptyStringValueParser, OsStr, Resettable};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _};
+use raptor_machines::ssh::quote::quote;
 
 use crate::cli::arguments::Arguments;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
-use crate::ssh::quote::quote;
 
 // The doc comments of arguments are help texts, and a terminal would show backticks as they are.
 pub(crate) mod agent_process;

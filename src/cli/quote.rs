@@ -1,10 +1,9 @@
 //! Quotes words for options of `ssh`.
 
-use crate::ssh::quote::quote;
+use raptor_machines::ssh::quote::quote;
 
 /// Quotes a word for an option of `ssh`. Doubles `%`, because `ssh` expands tokens in `ProxyCommand`
 /// (`ssh_config(5)`, TOKENS).
-#[must_use]
 pub fn quote_for_ssh_option(word: &str) -> String {
     quote(&word.replace('%', "%%"))
 }

@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
+use raptor_agent::secrets::Vault;
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::{Home, identity_file};
+use raptor_machines::recovery_key;
+use raptor_model::{ClusterId, Name, SecretRecord, SecretRecords};
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::Decryptor;
 use serde_json::Value;
 
-use crate::agent::secrets::{Vault, recovery_key};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::compute::SecretLookup;
-use crate::config::{Home, identity_file};
-use crate::document::SECRETS;
-use crate::model::{ClusterId, Name, SecretRecord, SecretRecords};
-use crate::secrets::Decryptor;
 
 /// Opens the secrets of `document` with the keys of this home.
 ///
 /// # Errors
 /// A key file cannot be read.
 pub fn open(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     document: &Value,
     cluster: ClusterId,
 ) -> Result<SecretLookup, CliError> {
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let member = identity_file::load(&home.identity_file()).map_err(|error| failed(&error))?;
     let recovery =
@@ -35,7 +36,6 @@ pub fn open(
 }
 
 /// The secrets in `document`. Leaves out secrets that cannot be read.
-#[must_use]
 pub fn records(document: &Value) -> SecretRecords {
     let record = |(name, value): (&String, &Value)| -> Option<(Name, SecretRecord)> {
         Some((name.parse().ok()?, serde_json::from_value(value.clone()).ok()?))

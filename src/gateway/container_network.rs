@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::Command;
 use std::{io, thread};
 
+use raptor_model::gateway::ContainerNetwork;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::gateway::listener;
-use crate::model::gateway::ContainerNetwork;
+use crate::listener;
 
 /// Where `ip netns` keeps namespaces.
 const NAMESPACES: &str = "/run/netns";

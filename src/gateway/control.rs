@@ -7,15 +7,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::gateway::{GatewayAnswer, GatewayRequest};
+use raptor_sys::files::{FileError, SocketPath};
 use tokio::io::BufReader;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use crate::api::gateway::{read_message, write_message};
-use crate::files::{FileError, SocketPath};
-use crate::gateway::running::Gateway;
-use crate::gateway::takeover;
-use crate::model::gateway::{GatewayAnswer, GatewayRequest};
+use crate::client::{read_message, write_message};
+use crate::running::Gateway;
+use crate::takeover;
 
 /// How long a newer gateway may take for each step before the older one goes on.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

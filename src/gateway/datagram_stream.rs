@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_model::gateway::{NOT_READY_BYTE, READY_BYTE};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, split};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-use crate::gateway::listener::Connections;
-use crate::gateway::route::Routes;
-use crate::gateway::target::{Target, lock};
-use crate::gateway::udp::{BUFFER_SIZE, Flows, Origin};
-use crate::mesh::stream::frame::{read_frame, write_frame};
-use crate::model::gateway::{NOT_READY_BYTE, READY_BYTE};
+use crate::listener::Connections;
+use crate::route::Routes;
+use crate::target::{Target, lock};
+use crate::udp::{BUFFER_SIZE, Flows, Origin};
 
 /// Datagrams that wait for a stream.
 const STREAM_QUEUE: usize = 256;

@@ -1,14 +1,15 @@
 //! Listening sockets, and the connections that they accept.
 
-use std::io::ErrorKind;
+use std::fmt;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use std::{fmt, io};
 
 use hyper::http::uri::Scheme;
+use raptor_model::gateway::Protocol;
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -17,12 +18,11 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-use crate::gateway::http::{self, Client, HttpConnection};
-use crate::gateway::route::{Clients, Routes};
-use crate::gateway::tls::CertificateStore;
-use crate::gateway::udp::UdpListener;
-use crate::gateway::{datagram_stream, tcp, tls, udp};
-use crate::model::gateway::Protocol;
+use crate::http::{self, Client, HttpConnection};
+use crate::route::{Clients, Routes};
+use crate::tls::{self, CertificateStore};
+use crate::udp::{self, UdpListener};
+use crate::{datagram_stream, tcp};
 
 /// Limit of open connections of one listener. Others wait in the system's queue.
 const CONNECTIONS_MAX: usize = 8192;

@@ -4,10 +4,9 @@ use std::fs;
 use std::io::BufReader;
 use std::path::Path;
 
+use raptor_model::gateway::{ListenerError, ListenerReport};
+use raptor_sys::sockets::{self, Socket};
 use tokio::task::spawn_blocking;
-
-use crate::model::gateway::{ListenerError, ListenerReport};
-use crate::runtime::sockets::{self, Socket};
 
 /// The name and process id of who listens on the port, if this user may know it.
 pub(crate) fn find(port: u16, is_udp: bool) -> Option<String> {

@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::gateway::table::RouteKey;
-use crate::gateway::target::lock;
-use crate::gateway::upstream::Upstream;
-use crate::model::gateway::Protocol;
+use raptor_model::gateway::Protocol;
+
+use crate::table::RouteKey;
+use crate::target::lock;
+use crate::upstream::Upstream;
 
 /// A route and its backends.
 #[derive(Debug)]

@@ -8,26 +8,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, MutexGuard};
-use tokio::task::spawn_blocking;
-
-use crate::files::{self, FileError};
-use crate::gateway::listener::{Connections, Listening, bind};
-use crate::gateway::port_owner::name_port_owners;
-use crate::gateway::route::{ActiveRoute, Routes, Totals};
-use crate::gateway::table::{self, Merged, PortKey, SocketKey};
-use crate::gateway::takeover::Predecessor;
-use crate::gateway::target::Target;
-use crate::gateway::tls::{TlsParts, WebPorts};
-use crate::gateway::upstream::Upstream;
-use crate::gateway::{BUILD, container_network, tls};
-use crate::model::gateway::{
+use raptor_model::BUILD;
+use raptor_model::gateway::{
     Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, GATEWAY_VERSION,
     GatewayPart, GatewayStatus, GatewayTls, HandedSocket, Listener, ListenerError, ListenerReport,
     Protocol, RouteTotals,
 };
-use crate::model::identity::NodeId;
+use raptor_model::identity::NodeId;
+use raptor_sys::files::{self, FileError};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::task::spawn_blocking;
+
+use crate::container_network;
+use crate::listener::{Connections, Listening, bind};
+use crate::port_owner::name_port_owners;
+use crate::route::{ActiveRoute, Routes, Totals};
+use crate::table::{self, Merged, PortKey, SocketKey};
+use crate::takeover::Predecessor;
+use crate::target::Target;
+use crate::tls::{self, TlsParts, WebPorts};
+use crate::upstream::Upstream;
 
 /// The table on disk.
 pub(crate) const TABLE_NAME: &str = "table.json";

@@ -6,14 +6,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use raptor_model::gateway::{BackendAddress, MemberPort};
+use raptor_sys::files::SocketPath;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use crate::files::SocketPath;
-use crate::gateway::tcp;
-use crate::model::gateway::{BackendAddress, MemberPort};
+use crate::tcp;
 
 /// How long a task may take to accept a connection. It is on this machine.
 const TASK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
-use crate::gateway::route::Clients;
-use crate::model::gateway::{
+use raptor_model::gateway::{
     Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, GatewayPart, Listener,
     ListenerError, Protocol, Route,
 };
+use serde::{Deserialize, Serialize};
+
+use crate::route::Clients;
 
 /// Identifies a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -230,9 +230,10 @@ fn place(listener: &Listener, route: &RouteKey) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::gateway::{BackendState, MemberPort};
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::model::gateway::{BackendState, MemberPort};
-    use crate::model::identity::testing::key;
 
     fn part(cluster: &str, port: Option<u16>, service: &str, task: &str) -> GatewayPart {
         let backend = serde_json::json!({"task": task, "address": "127.0.0.1:9"});

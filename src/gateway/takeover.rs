@@ -2,13 +2,14 @@
 //! moment, so that no connection is refused; with sockets of their own (`SO_REUSEPORT`) those that wait
 //! would be reset.
 
-use std::io;
-use std::io::{IoSlice, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use raptor_model::BUILD;
+use raptor_model::gateway::{GatewayAnswer, GatewayPart, GatewayRequest, GatewayStatus};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -17,11 +18,9 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::api::gateway::GatewayConnection;
-use crate::gateway::BUILD;
-use crate::gateway::running::InheritedSocket;
-use crate::gateway::tls::TlsParts;
-use crate::model::gateway::{GatewayAnswer, GatewayPart, GatewayRequest, GatewayStatus};
+use crate::client::GatewayConnection;
+use crate::running::InheritedSocket;
+use crate::tls::TlsParts;
 
 /// Time limit for one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,16 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use raptor_model::gateway::BackendAddress;
+use raptor_model::identity::NodeId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::gateway::datagram_stream::KnownLink;
-use crate::gateway::http::BackendConnections;
-use crate::gateway::latency::{AtomicTime, Latency};
-use crate::gateway::stream;
-use crate::gateway::stream::Stream;
-use crate::model::gateway::BackendAddress;
-use crate::model::identity::NodeId;
+use crate::datagram_stream::KnownLink;
+use crate::http::BackendConnections;
+use crate::latency::{AtomicTime, Latency};
+use crate::stream::{self, Stream};
 
 /// How long another member may be silent about a request before the gateway asks whether it is there. The
 /// time doubles up to the second value, because some answers do take long.

@@ -1,24 +1,23 @@
 //! Passes on TCP connections as they are.
 
 use std::cell::RefCell;
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
 use hyper::body::Bytes;
+use raptor_model::gateway::{NOT_READY_BYTE, READY_BYTE};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::gateway::http;
-use crate::gateway::route::{ActiveRoute, Routes};
-use crate::gateway::stream::Stream;
-use crate::gateway::target::{Lease, LeaseKind, Target};
-use crate::gateway::upstream::{NoneReady, WAITING_TIME};
-use crate::model::gateway::{NOT_READY_BYTE, READY_BYTE};
+use crate::http;
+use crate::route::{ActiveRoute, Routes};
+use crate::stream::Stream;
+use crate::target::{Lease, LeaseKind, Target};
+use crate::upstream::{NoneReady, WAITING_TIME};
 
 /// When and how often a silent peer is asked whether it is there.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);

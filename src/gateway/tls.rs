@@ -7,6 +7,9 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use raptor_model::gateway::{
+    GATEWAY_ENTRIES_MAX, GatewayPart, GatewayTls, HTTP_PORT, HTTPS_PORT, Protocol, TlsCertificate,
+};
 use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
@@ -19,10 +22,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::gateway::table::{Merged, MergedSocket, PortKey, SocketKey, normal_host};
-use crate::model::gateway::{
-    GATEWAY_ENTRIES_MAX, GatewayPart, GatewayTls, HTTP_PORT, HTTPS_PORT, Protocol, TlsCertificate,
-};
+use crate::table::{Merged, MergedSocket, PortKey, SocketKey, normal_host};
 
 /// How long a client may take for the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);

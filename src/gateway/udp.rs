@@ -2,24 +2,23 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::io;
-use std::io::{ErrorKind, IoSliceMut};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
+use raptor_model::gateway::BackendAddress;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use crate::gateway::datagram_stream::MemberFlow;
-use crate::gateway::listener::{ConnectionGuard, Connections};
-use crate::gateway::route::Routes;
-use crate::gateway::target::{Lease, LeaseKind, lock};
-use crate::gateway::tcp::with_buffer;
-use crate::model::gateway::BackendAddress;
+use crate::datagram_stream::MemberFlow;
+use crate::listener::{ConnectionGuard, Connections};
+use crate::route::Routes;
+use crate::target::{Lease, LeaseKind, lock};
+use crate::tcp::with_buffer;
 
 /// How long a silent source keeps its backend.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::gateway::latency::Latency;
-use crate::gateway::target::{Lease, LeaseKind, Target, lock};
+use crate::latency::Latency;
+use crate::target::{Lease, LeaseKind, Target, lock};
 
 /// How long a backend that refused a connection is skipped while others are ready. Then one request tries it.
 const REFUSED_REST: Duration = Duration::from_secs(1);
@@ -172,8 +172,9 @@ impl Drop for Place<'_> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::gateway::BackendAddress;
+
     use super::*;
-    use crate::model::gateway::BackendAddress;
 
     fn address(port: u16) -> BackendAddress {
         BackendAddress::Task(([127, 0, 0, 1], port).into())

@@ -13,19 +13,19 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use rand::Rng;
+use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::{ClusterId, Moment, NodeId};
 use ring::{aead, hmac};
 use sha2::{Digest, Sha256};
 
-use crate::mesh::core::Mesh;
-use crate::mesh::data_plane::suite::nonce;
-use crate::mesh::hole_punch::waves;
-use crate::mesh::hole_punch_message::{HolePunchKind, HolePunchMessage};
-use crate::mesh::output::MeshOutput;
-use crate::mesh::rate_limit::SourceRateLimit;
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::wire::write_announcement;
-use crate::model::backoff::{backoff, with_jitter};
-use crate::model::{ClusterId, Moment, NodeId};
+use crate::core::Mesh;
+use crate::data_plane::suite::nonce;
+use crate::hole_punch::waves;
+use crate::hole_punch_message::{HolePunchKind, HolePunchMessage};
+use crate::output::MeshOutput;
+use crate::rate_limit::SourceRateLimit;
+use crate::timer_queue::Timer;
+use crate::wire::write_announcement;
 
 /// The destination that an announcement is signed for: all nodes of a link (RFC 4291).
 const EVERYBODY: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);

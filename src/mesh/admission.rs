@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use rand::Rng;
+use raptor_model::{Moment, NodeId, SecretKey};
 use ring::hmac;
 
-use crate::mesh::challenge::write_initiation;
-use crate::mesh::core::{Mesh, SessionIndexOwner, canonical};
-use crate::mesh::dial::{DialAttempt, DialState, DialStep, in_turn};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, mac_key};
-use crate::mesh::output::{JoinRequestId, MeshOutput};
-use crate::mesh::session::Session;
-use crate::mesh::settings::MeshSettings;
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::transfer::{IncomingTransfer, OutgoingTransfer};
-use crate::mesh::wire::{Frame, PingPayload};
-use crate::model::{Moment, NodeId, SecretKey};
+use crate::challenge::write_initiation;
+use crate::core::{Mesh, SessionIndexOwner, canonical};
+use crate::dial::{DialAttempt, DialState, DialStep, in_turn};
+use crate::endpoint::Endpoint;
+use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, mac_key};
+use crate::output::{JoinRequestId, MeshOutput};
+use crate::session::Session;
+use crate::settings::MeshSettings;
+use crate::timer_queue::Timer;
+use crate::transfer::{IncomingTransfer, OutgoingTransfer};
+use crate::wire::{Frame, PingPayload};
 
 /// Most join requests handled at once.
 const PENDING_JOINS_MAX: usize = 64;

@@ -2,18 +2,17 @@
 
 use rand::Rng;
 use rand::rngs::StdRng;
+use raptor_model::Moment;
 use ring::hmac;
 
-use crate::mesh::cookie::{CookieChecker, InitiationVerdict};
-use crate::mesh::core::{Mesh, SessionIndexOwner};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::handshake::mac;
-use crate::mesh::output::MeshOutput;
-use crate::mesh::wire::{
-    CHALLENGE_LENGTH, MAC_LENGTH, Packet, SEALED_COOKIE_LENGTH, write_challenge,
+use crate::cookie::{self, CookieChecker, InitiationVerdict};
+use crate::core::{Mesh, SessionIndexOwner};
+use crate::endpoint::Endpoint;
+use crate::handshake::mac;
+use crate::output::MeshOutput;
+use crate::wire::{
+    self, CHALLENGE_LENGTH, MAC_LENGTH, Packet, SEALED_COOKIE_LENGTH, write_challenge,
 };
-use crate::mesh::{cookie, wire};
-use crate::model::Moment;
 
 /// Cookies accepted during one attempt: each makes this machine send one datagram.
 const CHALLENGES_MAX: u8 = 4;

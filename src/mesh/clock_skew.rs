@@ -7,9 +7,10 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::timer_queue::Timer;
-use crate::model::{Moment, Timestamp};
+use raptor_model::{Moment, Timestamp};
+
+use crate::core::Mesh;
+use crate::timer_queue::Timer;
 
 /// Shortest time between two handshakes started because of old timestamps from one machine. Each sends a
 /// datagram to an address that is not proven.
@@ -46,7 +47,6 @@ impl Mesh {
     }
 
     /// The current clock times of the neighbours that have reported one.
-    #[must_use]
     pub fn neighbours_clocks(&self, now: Moment) -> Vec<Timestamp> {
         let clock = |peer| {
             let (millis, at) = self.links.get(peer)?.clock?;

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
+use raptor_model::{ClusterId, Moment, NodeId};
 use ring::{aead, hmac};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::mesh::data_plane::suite::nonce;
-use crate::mesh::handshake::mac;
-use crate::mesh::rate_limit::SourceBuckets;
-use crate::mesh::token_bucket::{Rate, TokenBucket};
-use crate::mesh::wire::{COOKIE_LENGTH, MAC_LENGTH, SEALED_COOKIE_LENGTH, write_endpoint};
-use crate::model::{ClusterId, Moment, NodeId};
+use crate::data_plane::suite::nonce;
+use crate::handshake::mac;
+use crate::rate_limit::SourceBuckets;
+use crate::token_bucket::{Rate, TokenBucket};
+use crate::wire::{COOKIE_LENGTH, MAC_LENGTH, SEALED_COOKIE_LENGTH, write_endpoint};
 
 /// Initiations processed without a cookie. Each costs two scalar multiplications, and two more when answered.
 const UNPROVEN: Rate = Rate { burst: 128, per_second: 64 };
@@ -55,7 +55,6 @@ pub struct CookieChecker {
 
 impl CookieChecker {
     /// Draws the secrets from `random`.
-    #[must_use]
     pub fn new(random: &mut StdRng, now: Moment) -> Self {
         Self {
             secrets: [draw(random), draw(random)],
@@ -126,14 +125,12 @@ fn network(address: IpAddr) -> Ipv6Addr {
 }
 
 /// The second mac of an initiation: HMAC-SHA-256 under the cookie over all bytes before it, truncated.
-#[must_use]
 pub fn proof_of(cookie: &Cookie, covered: &[u8]) -> [u8; MAC_LENGTH] {
     mac(&hmac::Key::new(hmac::HMAC_SHA256, cookie), covered)
 }
 
 /// Encrypts a cookie from `responder` for the sender of the initiation with this first mac. Never use a
 /// `salt` twice.
-#[must_use]
 pub fn seal(
     responder: &NodeId,
     cluster: ClusterId,
@@ -151,7 +148,6 @@ pub fn seal(
 }
 
 /// Decrypts the output of [`seal`].
-#[must_use]
 pub fn open(
     responder: &NodeId,
     cluster: ClusterId,

@@ -6,30 +6,30 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use raptor_model::{ClusterId, Moment, NodeId, SecretKey, Timestamp};
 
-use crate::mesh::address_discovery::AddressDiscovery;
-use crate::mesh::admission::{JoinClient, JoinServer};
-use crate::mesh::challenge::InitiationFilter;
-use crate::mesh::clock_skew::HandshakeClock;
-use crate::mesh::data_plane::{DataPlane, OVERHEAD};
-use crate::mesh::echo::Echoes;
-use crate::mesh::handshake::{Handshaker, LINK_PROLOGUE, mac_key};
-use crate::mesh::link_state_flooding::LinkStateFlooding;
-use crate::mesh::links::Links;
-use crate::mesh::nat::OwnAddresses;
-use crate::mesh::neighbour::Neighbour;
-use crate::mesh::neighbour_selection::NeighbourSelection;
-use crate::mesh::output::{MeshOutput, Peer};
-use crate::mesh::peer_sessions::PeerSessions;
-use crate::mesh::rate_limit::SourceRateLimit;
-use crate::mesh::route_table::RouteTable;
-use crate::mesh::send::SendQueue;
-use crate::mesh::session_indices::SessionIndices;
-use crate::mesh::settings::MeshSettings;
-use crate::mesh::timer_queue::{Timer, TimerQueue};
-use crate::mesh::traffic_links;
-use crate::mesh::wire::{DATAGRAM_LENGTH_MAX, Frame};
-use crate::model::{ClusterId, Moment, NodeId, SecretKey, Timestamp};
+use crate::address_discovery::AddressDiscovery;
+use crate::admission::{JoinClient, JoinServer};
+use crate::challenge::InitiationFilter;
+use crate::clock_skew::HandshakeClock;
+use crate::data_plane::{DataPlane, OVERHEAD};
+use crate::echo::Echoes;
+use crate::handshake::{Handshaker, LINK_PROLOGUE, mac_key};
+use crate::link_state_flooding::LinkStateFlooding;
+use crate::links::Links;
+use crate::nat::OwnAddresses;
+use crate::neighbour::Neighbour;
+use crate::neighbour_selection::NeighbourSelection;
+use crate::output::{MeshOutput, Peer};
+use crate::peer_sessions::PeerSessions;
+use crate::rate_limit::SourceRateLimit;
+use crate::route_table::RouteTable;
+use crate::send::SendQueue;
+use crate::session_indices::SessionIndices;
+use crate::settings::MeshSettings;
+use crate::timer_queue::{Timer, TimerQueue};
+use crate::traffic_links;
+use crate::wire::{DATAGRAM_LENGTH_MAX, Frame};
 
 /// Longest payload for [`Mesh::send`], in bytes.
 pub const SEND_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - OVERHEAD;
@@ -77,7 +77,6 @@ pub(super) enum SessionIndexOwner {
 impl Mesh {
     /// The mesh of the machine with `key` in `cluster`. All randomness comes from `seed`: never use one
     /// twice. `wall` is the wall clock time at `now`.
-    #[must_use]
     pub fn new(
         key: SecretKey,
         cluster: ClusterId,
@@ -173,13 +172,11 @@ impl Mesh {
     }
 
     /// The data plane, which can be shared with the threads that move packets.
-    #[must_use]
     pub fn plane(&self) -> Arc<DataPlane> {
         Arc::clone(&self.plane)
     }
 
     /// When to call [`Mesh::handle_timeout`] next.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<Moment> {
         self.schedule.next()
     }
@@ -190,7 +187,6 @@ impl Mesh {
     }
 
     /// The current endpoint of a neighbour.
-    #[must_use]
     pub fn link_endpoint(&self, node: NodeId) -> Option<SocketAddr> {
         self.links.active(node.address()).map(|live| live.endpoint.remote)
     }

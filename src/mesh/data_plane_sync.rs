@@ -3,11 +3,12 @@
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::data_plane::{OutboundLink, PlaneEvent};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::timer_queue::Timer;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::core::Mesh;
+use crate::data_plane::{OutboundLink, PlaneEvent};
+use crate::endpoint::Endpoint;
+use crate::timer_queue::Timer;
 
 impl Mesh {
     /// Updates the data plane's entry for a neighbour. Call it after every change of its sessions or
@@ -29,7 +30,7 @@ impl Mesh {
     }
 
     /// Handles the data plane's events. The threads that move packets must have this called when
-    /// [`DataPlane::has_events`](crate::mesh::data_plane::DataPlane::has_events) is true.
+    /// [`DataPlane::has_events`](crate::data_plane::DataPlane::has_events) is true.
     pub fn handle_plane_events(&mut self, now: Moment) {
         for event in self.plane.take_events() {
             match event {

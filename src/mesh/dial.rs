@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::mesh::handshake::InitiatorState;
-use crate::mesh::settings::MeshSettings;
-use crate::model::Moment;
-use crate::model::backoff::{backoff, with_jitter};
+use raptor_model::Moment;
+use raptor_model::backoff::{backoff, with_jitter};
+
+use crate::handshake::InitiatorState;
+use crate::settings::MeshSettings;
 
 /// Most endpoints tried in one attempt.
 pub const ENDPOINTS_MAX: usize = 16;
@@ -51,19 +52,16 @@ pub enum DialStep {
 
 impl DialState {
     /// When to call [`DialState::step`] next. Before the first call this is the start of time.
-    #[must_use]
     pub fn due(&self) -> Moment {
         self.next_at.unwrap_or(Moment::START)
     }
 
     /// Attempts that failed in a row.
-    #[must_use]
     pub fn failures(&self) -> u32 {
         self.failures
     }
 
     /// Whether a handshake is in progress.
-    #[must_use]
     pub fn is_under_way(&self) -> bool {
         self.attempt.is_some() && !self.over
     }
@@ -156,14 +154,12 @@ impl DialState {
 
 impl DialAttempt {
     /// An attempt whose initiation is `datagram`.
-    #[must_use]
     pub fn new(index: u32, initiated: InitiatorState, datagram: Vec<u8>) -> Self {
         Self { index, initiated, datagram, challenges: 0, remaining: VecDeque::new() }
     }
 }
 
 /// Puts each endpoint in a wave of its own.
-#[must_use]
 pub fn in_turn(endpoints: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
     endpoints.into_iter().map(|endpoint| vec![endpoint]).collect()
 }
@@ -171,9 +167,9 @@ pub fn in_turn(endpoints: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::data_plane::Suites;
-    use crate::mesh::fixture::{cluster, key};
-    use crate::mesh::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE};
+    use crate::data_plane::Suites;
+    use crate::fixture::{cluster, key};
+    use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE};
 
     fn attempt(index: u32) -> DialAttempt {
         let side = Handshaker::new(&key(0), cluster(0), LINK_PROLOGUE, Suites::ALL).unwrap();

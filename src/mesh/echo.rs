@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use curve25519_dalek::montgomery::MontgomeryPoint;
 use rand::Rng;
+use raptor_model::{ClusterId, Moment, NodeId, SecretKey};
 use ring::hmac;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroize;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::output::{MeshOutput, SendError};
-use crate::mesh::token_bucket::{Rate, TokenBucket};
-use crate::mesh::wire::{Reader, RoutedPayload};
-use crate::model::{ClusterId, Moment, NodeId, SecretKey};
+use crate::core::Mesh;
+use crate::output::{MeshOutput, SendError};
+use crate::token_bucket::{Rate, TokenBucket};
+use crate::wire::{Reader, RoutedPayload};
 
 /// Protocol number of routed payloads that are echoes.
 pub const PROTOCOL_ECHO: u8 = 4;

@@ -16,14 +16,12 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// An endpoint with both addresses as plain IPv4 if they are IPv4.
-    #[must_use]
     pub fn new(remote: SocketAddr, local: Option<IpAddr>) -> Self {
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         Self { remote, local: local.map(|local| local.to_canonical()), offload: true }
     }
 
     /// Whether both addresses are the same.
-    #[must_use]
     pub fn is_at(&self, other: &Self) -> bool {
         (self.remote, self.local) == (other.remote, other.local)
     }

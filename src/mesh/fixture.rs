@@ -1,7 +1,7 @@
 //! Keys and clusters for tests, the same in every run.
 
-use crate::model::identity::testing;
-use crate::model::{ClusterId, Genesis, SecretKey};
+use raptor_model::identity::testing;
+use raptor_model::{ClusterId, Genesis, SecretKey};
 
 /// The key number `index`.
 pub fn key(index: usize) -> SecretKey {

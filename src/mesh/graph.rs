@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::Ipv6Addr;
 
-use crate::mesh::link_state::LinkStateDb;
-use crate::mesh::metric::Metric;
+use crate::link_state::LinkStateDb;
+use crate::metric::Metric;
 
 /// The best path from the start of a search to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,6 @@ pub struct Graph {
 impl Graph {
     /// The graph as `own` sees it. Its own `links` count as given. A link between two others counts if both
     /// advertise it, with the worse of their metrics.
-    #[must_use]
     pub fn new(own: Ipv6Addr, links: &BTreeMap<Ipv6Addr, Metric>, states: &LinkStateDb) -> Self {
         let mut names: Vec<Ipv6Addr> = states.iter().map(|state| state.origin).collect();
         names.extend(links.keys().filter(|peer| states.get(**peer).is_none()));
@@ -89,26 +88,22 @@ impl Graph {
     }
 
     /// The index of a member.
-    #[must_use]
     pub fn place(&self, name: Ipv6Addr) -> Option<usize> {
         self.names.binary_search(&name).ok()
     }
 
     /// The member at an index.
-    #[must_use]
     pub fn name(&self, place: usize) -> Ipv6Addr {
         self.names[place]
     }
 
     /// All members, by index.
-    #[must_use]
     pub fn names(&self) -> &[Ipv6Addr] {
         &self.names
     }
 
     /// Dijkstra from `start` over paths that cost less than `limit_us`. On a tie the path with fewer hops
     /// wins, then the one with the lower first member.
-    #[must_use]
     pub fn paths(&self, start: usize, limit_us: u64) -> Vec<Option<ShortestPath>> {
         let mut paths: Vec<Option<ShortestPath>> = vec![None; self.names.len()];
         let mut done = vec![false; self.names.len()];

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use raptor_model::{ClusterId, NodeId, SecretKey};
 use ring::hmac;
 use sha2::{Digest, Sha256};
 use snow::params::{CipherChoice, DHChoice, HashChoice, NoiseParams};
@@ -13,9 +14,8 @@ use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, HandshakeState};
 use zeroize::Zeroizing;
 
-use crate::mesh::data_plane::{DirectionKeys, Suite, Suites};
-use crate::mesh::wire::{MAC_LENGTH, Reader, write_endpoint};
-use crate::model::{ClusterId, NodeId, SecretKey};
+use crate::data_plane::{DirectionKeys, Suite, Suites};
+use crate::wire::{MAC_LENGTH, Reader, write_endpoint};
 
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 
@@ -91,7 +91,6 @@ pub struct ResponderState {
 impl Handshaker {
     /// For the holder of `key` in `cluster`, whose machine supports `suites`. Returns None if the crypto
     /// library does not support the Noise pattern.
-    #[must_use]
     pub fn new(
         key: &SecretKey,
         cluster: ClusterId,
@@ -128,7 +127,6 @@ impl Handshaker {
     }
 
     /// Authenticates a first message. The caller decides whether its sender is allowed to connect.
-    #[must_use]
     pub fn accept(&self, message: &[u8], seed: [u8; 32]) -> Option<ResponderState> {
         let mut state = self.builder(seed)?.build_responder().ok()?;
         let payload = read(&mut state, message)?;
@@ -166,7 +164,6 @@ impl Handshaker {
 impl ResponderState {
     /// Writes the second message and derives the keys. `boot` is the responder's boot number. `seen` is the
     /// address at which it sees the initiator, and its clock.
-    #[must_use]
     pub fn answer(
         mut self,
         boot: u64,
@@ -216,7 +213,6 @@ fn read(state: &mut HandshakeState, message: &[u8]) -> Option<Vec<u8>> {
 
 /// The key of the mac over initiations to `responder`: SHA-256("raptor/1 mac" 0 cluster id key). A scanner
 /// that does not know cluster and key costs one hash and gets no answer.
-#[must_use]
 pub fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 mac\0");
@@ -226,7 +222,6 @@ pub fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
 }
 
 /// HMAC-SHA-256, truncated to 16 bytes.
-#[must_use]
 pub fn mac(key: &hmac::Key, covered: &[u8]) -> [u8; MAC_LENGTH] {
     let tag = hmac::sign(key, covered);
     let mut mac = [0u8; MAC_LENGTH];
@@ -269,7 +264,7 @@ impl CryptoResolver for SeededCryptoResolver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::fixture::{cluster, key};
+    use crate::fixture::{cluster, key};
 
     fn side(index: usize, cluster_number: u64) -> Handshaker {
         handshaker(index, cluster_number, Suites::ALL)

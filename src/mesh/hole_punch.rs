@@ -6,13 +6,14 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::mesh::core::{Mesh, canonical};
-use crate::mesh::data_plane::TTL;
-use crate::mesh::hole_punch_message::{CANDIDATES_MAX, HolePunchKind, HolePunchMessage};
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::wire::{PROTOCOL_RENDEZVOUS, RoutedPayload};
-use crate::model::backoff::{backoff, with_jitter};
-use crate::model::{Moment, NatKind};
+use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::{Moment, NatKind};
+
+use crate::core::{Mesh, canonical};
+use crate::data_plane::TTL;
+use crate::hole_punch_message::{CANDIDATES_MAX, HolePunchKind, HolePunchMessage};
+use crate::timer_queue::Timer;
+use crate::wire::{PROTOCOL_RENDEZVOUS, RoutedPayload};
 
 /// How long both sides dial each other after a request.
 const DURATION: Duration = Duration::from_secs(5);
@@ -42,13 +43,11 @@ pub struct HolePunch {
 
 impl HolePunch {
     /// Whether both sides are dialling each other.
-    #[must_use]
     pub fn is_active(&self, now: Moment) -> bool {
         self.until.is_some_and(|until| now < until)
     }
 
     /// The addresses that the other side has named.
-    #[must_use]
     pub fn offered(&self) -> &[SocketAddr] {
         &self.offered
     }
@@ -101,7 +100,6 @@ impl HolePunch {
 
 /// Repeats all candidates several times: the first datagram may arrive before the other side's router is
 /// open.
-#[must_use]
 pub fn waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
     vec![candidates; WAVES]
 }

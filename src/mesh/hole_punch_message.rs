@@ -3,8 +3,9 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 
-use crate::mesh::wire::{Reader, write_endpoint};
-use crate::model::{ClusterId, NatKind, NodeId, SecretKey, Signature, SigningDomain};
+use raptor_model::{ClusterId, NatKind, NodeId, SecretKey, Signature, SigningDomain};
+
+use crate::wire::{Reader, write_endpoint};
 
 const VERSION: u8 = 1;
 /// Most addresses in one message. It also limits how many datagrams one message can cause at once.
@@ -34,7 +35,6 @@ pub struct HolePunchMessage {
 
 impl HolePunchMessage {
     /// Encodes the message, signed by `key` for `destination` only.
-    #[must_use]
     pub fn write(&self, key: &SecretKey, cluster: ClusterId, destination: Ipv6Addr) -> Vec<u8> {
         let purpose = match self.purpose {
             HolePunchKind::Request => 1,
@@ -55,7 +55,6 @@ impl HolePunchMessage {
 
     /// Reads a message from `source` to `destination`. Returns None unless `source` has signed it for exactly
     /// this destination; the signature is checked first.
-    #[must_use]
     pub fn read(
         bytes: &[u8],
         cluster: ClusterId,
@@ -95,7 +94,7 @@ fn signed(cluster: ClusterId, source: Ipv6Addr, destination: Ipv6Addr, body: &[u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::fixture::{cluster, key};
+    use crate::fixture::{cluster, key};
 
     fn message() -> HolePunchMessage {
         HolePunchMessage {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
-use crate::mesh::socket::without_mapping;
+use crate::socket::without_mapping;
 
 /// The operating system did not return its addresses.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,6 @@ pub struct LocalEndpoints {
 
 impl LocalEndpoints {
     /// All of them, the best first.
-    #[must_use]
     pub fn all(&self) -> Vec<SocketAddr> {
         self.main.iter().chain(&self.inner).copied().collect()
     }
@@ -146,7 +145,6 @@ const ANNOUNCED_MAX: usize = 16;
 
 /// The destinations of an announcement: the broadcast address of each IPv4 network, and all nodes (`ff02::1`)
 /// on each interface with IPv6.
-#[must_use]
 pub fn everybody(ports: &[u16]) -> Vec<SocketAddr> {
     const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
@@ -178,7 +176,6 @@ pub fn everybody(ports: &[u16]) -> Vec<SocketAddr> {
 /// addresses can be reached at every address of its family, and IPv6 includes IPv4. The exceptions are
 /// addresses that mean something else on other machines: loopback, link-local, and the mesh's own `fc00::/8`,
 /// which would run links inside themselves.
-#[must_use]
 pub fn dialable(addresses: &[IpAddr], bound: SocketAddr) -> Vec<SocketAddr> {
     let bound = without_mapping(bound);
     if !bound.ip().is_unspecified() {
@@ -218,7 +215,6 @@ pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
 }
 
 /// Parses a range of addresses, `ADDRESS/LENGTH`.
-#[must_use]
 pub fn parse_range(text: &str) -> Option<(IpAddr, u32)> {
     let (address, length) = text.split_once('/')?;
     let (address, length): (IpAddr, u32) = (address.parse().ok()?, length.parse().ok()?);
@@ -238,7 +234,6 @@ fn is_within(address: IpAddr, (base, length): (IpAddr, u32)) -> bool {
 }
 
 /// Whether other machines could reach this one at `endpoint`.
-#[must_use]
 pub fn is_dialable(endpoint: &SocketAddr) -> bool {
     endpoint.port() != 0 && means_one_machine(&endpoint.ip().to_canonical())
 }

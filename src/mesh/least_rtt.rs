@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::model::Moment;
+use raptor_model::Moment;
 
 /// The minimum rises only if all samples of this time were higher.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -21,7 +21,6 @@ pub struct LeastRtt {
 
 impl LeastRtt {
     /// The minimum in microseconds; None before the first sample.
-    #[must_use]
     pub fn rtt_us(&self) -> Option<u32> {
         self.least.map(|(least, _)| least)
     }

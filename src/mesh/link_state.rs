@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use crate::mesh::metric::Metric;
-use crate::mesh::wire::Reader;
-use crate::model::{ClusterId, NodeId, SecretKey, Signature, SigningDomain};
+use raptor_model::{ClusterId, NodeId, SecretKey, Signature, SigningDomain};
+
+use crate::metric::Metric;
+use crate::wire::Reader;
 
 /// Most neighbours in one advertisement.
 pub const NEIGHBOURS_MAX: usize = 64;
@@ -32,7 +33,6 @@ pub struct Advertisement {
 
 impl Advertisement {
     /// Signs a list of links. Neighbours beyond [`NEIGHBOURS_MAX`] are left out.
-    #[must_use]
     pub fn sign(
         key: &SecretKey,
         cluster: ClusterId,
@@ -56,7 +56,6 @@ impl Advertisement {
     }
 
     /// Reads only origin and sequence, which show whether the rest needs checking.
-    #[must_use]
     pub fn peek(bytes: &[u8]) -> Option<(Ipv6Addr, u64)> {
         let mut reader = Reader::new(bytes);
         (reader.u8()? == VERSION).then_some(())?;
@@ -65,7 +64,6 @@ impl Advertisement {
     }
 
     /// Checks the signature of `origin` and reads the list. Returns None if anything is invalid.
-    #[must_use]
     pub fn open(bytes: &[u8], origin: NodeId, cluster: ClusterId) -> Option<Self> {
         let (body, signature) = bytes.split_last_chunk::<{ Signature::LENGTH }>()?;
         let mut reader = Reader::new(body);
@@ -126,13 +124,11 @@ pub struct LinkStateDb {
 
 impl LinkStateDb {
     /// The newest sequence of `origin`.
-    #[must_use]
     pub fn sequence(&self, origin: Ipv6Addr) -> Option<u64> {
         self.entries.get(&origin).map(|entry| entry.sequence)
     }
 
     /// The newest advertisement of `origin`.
-    #[must_use]
     pub fn get(&self, origin: Ipv6Addr) -> Option<&Advertisement> {
         self.entries.get(&origin)
     }
@@ -161,7 +157,7 @@ impl LinkStateDb {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::fixture::{cluster, key};
+    use crate::fixture::{cluster, key};
 
     #[test]
     fn link_state_with_a_wrong_signature_or_cluster_is_rejected() {
@@ -186,7 +182,7 @@ mod tests {
         let links = (0..100u128).map(|peer| (Ipv6Addr::from(peer), Metric::new(1, 0))).collect();
         let advertisement = Advertisement::sign(&key(0), cluster(0), 1, &links);
         assert_eq!(advertisement.neighbours.len(), NEIGHBOURS_MAX);
-        assert!(advertisement.bytes.len() + 3 <= crate::mesh::wire::FRAME_LENGTH_MAX);
+        assert!(advertisement.bytes.len() + 3 <= crate::wire::FRAME_LENGTH_MAX);
         assert!(Advertisement::open(&advertisement.bytes, key(0).node_id(), cluster(0)).is_some());
     }
 }

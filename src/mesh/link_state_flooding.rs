@@ -4,18 +4,19 @@
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::link_state::{
+use raptor_model::{Moment, Timestamp};
+
+use crate::core::Mesh;
+use crate::link_state::{
     Advertisement, LinkStateChange, LinkStateDb, NEIGHBOURS_MAX, SEQUENCE_MAX,
 };
-use crate::mesh::metric::Metric;
-use crate::mesh::metric_damping::MetricDamping;
-use crate::mesh::report::AdvertisementReport;
-use crate::mesh::send::transmit;
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::token_bucket::{Rate, TokenBucket};
-use crate::mesh::wire::{FRAME_LENGTH_MAX, Frame, HELD_MAX};
-use crate::model::{Moment, Timestamp};
+use crate::metric::Metric;
+use crate::metric_damping::MetricDamping;
+use crate::report::AdvertisementReport;
+use crate::send::transmit;
+use crate::timer_queue::Timer;
+use crate::token_bucket::{Rate, TokenBucket};
+use crate::wire::{FRAME_LENGTH_MAX, Frame, HELD_MAX};
 
 /// Most datagrams of one kind to one neighbour in one batch. The rest follows in the next batch.
 const BURST: usize = 32;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::ops::Deref;
 
-use crate::mesh::neighbour::{ActiveLink, Neighbour};
+use crate::neighbour::{ActiveLink, Neighbour};
 
 /// All possible neighbours, by address.
 #[derive(Default)]

@@ -29,20 +29,17 @@ pub struct Metric {
 
 impl Metric {
     /// A link with this round-trip time that loses `loss` of 65,536 packets.
-    #[must_use]
     pub fn new(rtt_us: u32, loss: u32) -> Self {
         let loss = u8::try_from((loss + 128) / 256).unwrap_or(LOSS_MAX).min(LOSS_MAX);
         Self { rtt: (rtt_us / RTT_UNIT_US).min(RTT_MAX), loss }
     }
 
     /// The same link as suspect.
-    #[must_use]
     pub fn suspected(self) -> Self {
         Self { loss: LOSS_SUSPECT, ..self }
     }
 
     /// Decodes a metric. Any four bytes are valid.
-    #[must_use]
     pub fn from_bits(bits: u32) -> Self {
         let [_, _, _, loss] = bits.to_be_bytes();
         let loss = if loss == LOSS_SUSPECT { loss } else { loss.min(LOSS_MAX) };
@@ -50,32 +47,27 @@ impl Metric {
     }
 
     /// Encodes the metric.
-    #[must_use]
     pub fn to_bits(self) -> u32 {
         (self.rtt << 8) | u32::from(self.loss)
     }
 
     /// Round-trip time in microseconds.
-    #[must_use]
     pub fn rtt_us(self) -> u32 {
         self.rtt * RTT_UNIT_US
     }
 
     /// Lost packets, 0.0 to 1.0; 0.0 for a suspect link, whose loss is unknown.
-    #[must_use]
     pub fn loss(self) -> f64 {
         if self.is_suspect() { 0.0 } else { f64::from(self.loss) / 256.0 }
     }
 
     /// Whether the link is suspect, that is, probably dead.
-    #[must_use]
     pub fn is_suspect(self) -> bool {
         self.loss == LOSS_SUSPECT
     }
 
     /// The cost of loss in microseconds: the expected number of retransmissions times the cost of each (after
     /// De Couto and others, "A high-throughput path metric for multi-hop wireless routing", 2003).
-    #[must_use]
     pub fn loss_cost_us(self) -> u32 {
         match self.loss {
             LOSS_SUSPECT => SUSPECT_COST_US,
@@ -84,13 +76,11 @@ impl Metric {
     }
 
     /// The total cost for routes, in microseconds.
-    #[must_use]
     pub fn cost_us(self) -> u32 {
         HOP_COST_US + self.rtt_us() + self.loss_cost_us()
     }
 
     /// The metric that costs more: a link counts as its worse end measures it.
-    #[must_use]
     pub fn worse(self, other: Self) -> Self {
         if other.cost_us() > self.cost_us() { other } else { self }
     }

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
-use crate::mesh::quality::METRIC_INTERVALS;
-use crate::mesh::settings::MeshSettings;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::quality::METRIC_INTERVALS;
+use crate::settings::MeshSettings;
 
 /// While all costs keep changing, all members together advertise about once in this time.
 const TOGETHER: Duration = Duration::from_secs(1);
@@ -23,7 +24,6 @@ pub struct MetricDamping {
 
 impl MetricDamping {
     /// Nothing has been advertised yet.
-    #[must_use]
     pub fn new(now: Moment) -> Self {
         Self { advertised_at: now, doublings: 0 }
     }

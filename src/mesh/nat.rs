@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use crate::mesh::core::Mesh;
-use crate::mesh::output::MeshOutput;
-use crate::model::{Moment, NatKind};
+use raptor_model::{Moment, NatKind};
+
+use crate::core::Mesh;
+use crate::output::MeshOutput;
 
 /// Most external addresses that are reported.
 const EXTERNAL_MAX: usize = 4;
@@ -40,7 +41,6 @@ pub struct NatReport {
 /// own) has another address between them. If more than half of at least two observers in a group see the same
 /// port, that is the router's mapping. Otherwise every observer has its own mapping. So a single observer
 /// that lies or is outdated changes nothing.
-#[must_use]
 pub fn decide(local: &[SocketAddr], observations: &[AddressObservation]) -> NatReport {
     let usable = |seen: &SocketAddr| {
         let ip = seen.ip();
@@ -157,7 +157,6 @@ impl Mesh {
     }
 
     /// The NAT in front of this machine, as its neighbours see it.
-    #[must_use]
     pub fn nat(&self) -> NatReport {
         let observation = |peer: &Ipv6Addr| {
             let live = self.links.active(*peer)?;

@@ -5,22 +5,22 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::{LinkMode, Moment, NodeId};
 use ring::hmac;
 
-use crate::mesh::data_plane::{Fragments, Traffic, TrafficCounts};
-use crate::mesh::dial::{DialState, ENDPOINTS_MAX};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::hole_punch::HolePunch;
-use crate::mesh::link_state_flooding::{CHECKS, NEWS};
-use crate::mesh::metric::Metric;
-use crate::mesh::path_mtu::PathMtu;
-use crate::mesh::quality::{LinkQuality, Suspicion};
-use crate::mesh::session::Session;
-use crate::mesh::settings::MeshSettings;
-use crate::mesh::token_bucket::TokenBucket;
-use crate::mesh::traffic_links::TrafficMeter;
-use crate::mesh::wire::Frame;
-use crate::model::{LinkMode, Moment, NodeId};
+use crate::data_plane::{Fragments, Traffic, TrafficCounts};
+use crate::dial::{DialState, ENDPOINTS_MAX};
+use crate::endpoint::Endpoint;
+use crate::hole_punch::HolePunch;
+use crate::link_state_flooding::{CHECKS, NEWS};
+use crate::metric::Metric;
+use crate::path_mtu::PathMtu;
+use crate::quality::{LinkQuality, Suspicion};
+use crate::session::Session;
+use crate::settings::MeshSettings;
+use crate::token_bucket::TokenBucket;
+use crate::traffic_links::TrafficMeter;
+use crate::wire::Frame;
 
 /// How long this machine dials the source address of an initiation with an old timestamp: the router there
 /// may soon close the port.
@@ -69,7 +69,6 @@ pub struct Neighbour {
 
 impl Neighbour {
     /// A machine without any contact so far.
-    #[must_use]
     pub fn new(id: NodeId, mac_key: hmac::Key) -> Self {
         Self {
             id,
@@ -94,14 +93,12 @@ impl Neighbour {
     }
 
     /// Whether it has recently sent an initiation with an old timestamp, which proves nothing.
-    #[must_use]
     pub fn is_called_back(&self, now: Moment) -> bool {
         self.called_from.is_some_and(|(_, at)| now.since(at) < CALL_BACK_TIME)
     }
 
     /// Endpoints to dial, in this order: the source of its last initiation, the addresses from hole punching,
     /// the last one that worked, those in the document.
-    #[must_use]
     pub fn candidates(&self, now: Moment) -> Vec<SocketAddr> {
         let called_from = self.called_from.filter(|_| self.is_called_back(now));
         let mut candidates: Vec<SocketAddr> =
@@ -117,7 +114,6 @@ impl Neighbour {
     }
 
     /// Whether packets to it can be queued because a link is being established.
-    #[must_use]
     pub fn is_being_made(&self) -> bool {
         self.live.is_none() && (self.dial.is_under_way() || self.sessions.next.is_some())
     }
@@ -137,7 +133,6 @@ impl Neighbour {
     }
 
     /// Splits an encrypted datagram into fragments. Returns None if it fits the path.
-    #[must_use]
     pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
         let live = self.live.as_ref()?;
         let datagram_max = live.mtu.datagram_max(live.endpoint.remote);
@@ -146,7 +141,6 @@ impl Neighbour {
 
     /// When this machine should replace the current key with a new handshake. The responder of the session
     /// waits a twelfth longer, so that usually only one side begins.
-    #[must_use]
     pub fn rekey_at(&self, settings: &MeshSettings) -> Option<Moment> {
         let session = self.sessions.current.as_ref()?;
         if session.is_worn() {
@@ -187,7 +181,6 @@ impl LinkSessions {
     }
 
     /// Whether `index` belongs to the session that is not used yet.
-    #[must_use]
     pub fn is_next(&self, index: u32) -> bool {
         self.next.as_ref().is_some_and(|next| next.0.local_index == index)
     }
@@ -272,7 +265,6 @@ pub struct ActiveLink {
 
 impl ActiveLink {
     /// A new link. `past` is the suspicion of the previous one. `mtu` limits the length of packets.
-    #[must_use]
     pub fn new(endpoint: Endpoint, now: Moment, past: Suspicion, mtu: usize) -> Self {
         Self {
             endpoint,
@@ -319,7 +311,6 @@ impl ActiveLink {
     }
 
     /// Where datagrams to the neighbour go.
-    #[must_use]
     pub fn destination(&self) -> Endpoint {
         Endpoint { offload: self.mtu.outcome().offload, ..self.endpoint }
     }
@@ -336,20 +327,17 @@ impl ActiveLink {
     }
 
     /// The advertised metric of the link.
-    #[must_use]
     pub fn metric(&self) -> Metric {
         let metric = self.quality.metric();
         if self.mtu.outcome().is_blocked { metric.suspected() } else { metric }
     }
 
     /// When the next ping is due.
-    #[must_use]
     pub fn ping_due(&self, settings: &MeshSettings) -> Moment {
         self.quality.ping_due(self.received_at, settings)
     }
 
     /// Whether the link is dead: nothing arrives, or what is sent does not.
-    #[must_use]
     pub fn is_dead(&self, now: Moment, settings: &MeshSettings) -> bool {
         now.since(self.received_at) >= settings.link_timeout
             || self.quality.is_one_way(now, settings)

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::ops::Bound;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::links::Links;
-use crate::mesh::ring_topology::RingTopology;
-use crate::mesh::timer_queue::Timer;
-use crate::model::{LinkMode, Moment, NodeId};
+use raptor_model::{LinkMode, Moment, NodeId};
+
+use crate::core::Mesh;
+use crate::links::Links;
+use crate::ring_topology::RingTopology;
+use crate::timer_queue::Timer;
 
 /// After this many failed attempts, the next member on the ring becomes a neighbour too.
 pub(super) const FAILURES_PASSED: u32 = 2;

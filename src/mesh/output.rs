@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raptor_model::{LinkMode, NodeId};
 
-use crate::mesh::data_plane::PayloadType;
-use crate::mesh::echo::EchoToken;
-use crate::mesh::endpoint::Endpoint;
-use crate::model::{LinkMode, NodeId};
+use crate::data_plane::PayloadType;
+use crate::echo::EchoToken;
+use crate::endpoint::Endpoint;
 
 /// A machine that the document names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub enum MeshOutput {
         packet: Vec<u8>,
     },
     /// A machine with a ticket's key requests to join. Answer with
-    /// [`Mesh::answer_join`](crate::mesh::core::Mesh::answer_join).
+    /// [`Mesh::answer_join`](crate::core::Mesh::answer_join).
     JoinRequested {
         /// Identifies the request.
         join_request: JoinRequestId,
@@ -103,7 +103,7 @@ pub enum MeshOutput {
     MtuChanged,
     /// A neighbour sees this machine at this address.
     ObservedAddress(SocketAddr),
-    /// An echo request was answered; see [`Mesh::echo`](crate::mesh::core::Mesh::echo).
+    /// An echo request was answered; see [`Mesh::echo`](crate::core::Mesh::echo).
     Echoed {
         /// Identifies the request.
         token: EchoToken,

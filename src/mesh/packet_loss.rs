@@ -42,7 +42,6 @@ impl LossTracker {
     }
 
     /// Lost packets of 65,536; None before enough packets were counted.
-    #[must_use]
     pub fn loss(&self) -> Option<u32> {
         self.loss.map(|loss| u32::try_from(loss).unwrap_or(0))
     }

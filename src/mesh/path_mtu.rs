@@ -9,12 +9,12 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use rand::Rng;
+use raptor_model::Moment;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::output::MeshOutput;
-use crate::mesh::wire::{Frame, PingPayload};
-use crate::model::Moment;
+use crate::core::Mesh;
+use crate::endpoint::Endpoint;
+use crate::output::MeshOutput;
+use crate::wire::{Frame, PingPayload};
 
 /// Lengths of IP packets that are tried: those of common networks and of tunnels inside them.
 const LENGTHS: [usize; 13] =
@@ -107,7 +107,6 @@ pub struct PathMtu {
 
 impl PathMtu {
     /// A search on a new path. No packet will be longer than `most`.
-    #[must_use]
     pub fn new(now: Moment, most: usize) -> Self {
         Self {
             most,
@@ -125,20 +124,17 @@ impl PathMtu {
     }
 
     /// The current result.
-    #[must_use]
     pub fn outcome(&self) -> MtuResult {
         let offload = self.offload == OffloadState::On;
         MtuResult { mtu: self.length(self.place), offload, is_blocked: self.is_blocked }
     }
 
     /// The longest datagram to `remote` that needs no fragments.
-    #[must_use]
     pub fn datagram_max(&self, remote: SocketAddr) -> usize {
         datagram_length(self.length(self.place), remote)
     }
 
     /// When to call [`PathMtu::step`] next.
-    #[must_use]
     pub fn due(&self) -> Moment {
         self.due
     }

@@ -9,17 +9,18 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::data_plane::{E2eSession, Suites, TTL};
-use crate::mesh::handshake::{HandshakePurpose, Handshaker, InitiatorState, SESSION_PROLOGUE};
-use crate::mesh::rate_limit::SourceRateLimit;
-use crate::mesh::session_indices::SessionIndices;
-use crate::mesh::session_message::SessionMessage;
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::token_bucket::{Rate, TokenBucket};
-use crate::mesh::wire::{Frame, PROTOCOL_SESSION, RoutedPayload};
-use crate::model::backoff::{backoff, with_jitter};
-use crate::model::{ClusterId, Moment, SecretKey};
+use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::{ClusterId, Moment, SecretKey};
+
+use crate::core::Mesh;
+use crate::data_plane::{E2eSession, Suites, TTL};
+use crate::handshake::{HandshakePurpose, Handshaker, InitiatorState, SESSION_PROLOGUE};
+use crate::rate_limit::SourceRateLimit;
+use crate::session_indices::SessionIndices;
+use crate::session_message::SessionMessage;
+use crate::timer_queue::Timer;
+use crate::token_bucket::{Rate, TokenBucket};
+use crate::wire::{Frame, PROTOCOL_SESSION, RoutedPayload};
 
 /// An unanswered handshake is repeated after this time. The time doubles with each repetition.
 const RETRY_MIN: Duration = Duration::from_millis(300);

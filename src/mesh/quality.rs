@@ -7,11 +7,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::mesh::least_rtt::LeastRtt;
-use crate::mesh::metric::Metric;
-use crate::mesh::packet_loss::LossTracker;
-use crate::mesh::settings::MeshSettings;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::least_rtt::LeastRtt;
+use crate::metric::Metric;
+use crate::packet_loss::LossTracker;
+use crate::settings::MeshSettings;
 
 /// Most pings that wait for an answer.
 const PINGS_MAX: usize = 32;
@@ -135,7 +136,6 @@ impl Suspicion {
 
 impl LinkQuality {
     /// A new link. `past` is the suspicion of the previous one.
-    #[must_use]
     pub fn new(now: Moment, past: Suspicion) -> Self {
         Self {
             rtt: None,
@@ -155,55 +155,46 @@ impl LinkQuality {
     }
 
     /// Smoothed round-trip time in microseconds.
-    #[must_use]
     pub fn rtt_us(&self) -> Option<u32> {
         self.rtt.map(|(rtt, _)| rtt)
     }
 
     /// Mean deviation of the round-trip time in microseconds.
-    #[must_use]
     pub fn deviation_us(&self) -> Option<u32> {
         self.rtt.map(|(_, deviation)| deviation)
     }
 
     /// The part of the neighbour's packets that is lost, 0.0 to 1.0; None before enough packets were counted.
-    #[must_use]
     pub fn loss(&self) -> Option<f64> {
         self.gaps.loss().map(|loss| f64::from(loss) / 65_536.0)
     }
 
     /// Since when the link is suspect.
-    #[must_use]
     pub fn suspect_since(&self) -> Option<Moment> {
         self.suspicion.since
     }
 
     /// When the last answered ping was sent.
-    #[must_use]
     pub fn proven_at(&self) -> Option<Moment> {
         self.proven_at
     }
 
     /// Pings sent since the last answer.
-    #[must_use]
     pub fn unanswered(&self) -> u32 {
         self.unanswered.map_or(0, |(_, _, count)| count)
     }
 
     /// The suspicion to pass on to the next link.
-    #[must_use]
     pub fn suspicion(&self) -> Suspicion {
         self.suspicion
     }
 
     /// The advertised metric.
-    #[must_use]
     pub fn metric(&self) -> Metric {
         if self.suspicion.since.is_some() { self.advertised.suspected() } else { self.advertised }
     }
 
     /// When the next ping is due on a link whose last packet arrived at `received_at`.
-    #[must_use]
     pub fn ping_due(&self, received_at: Moment, settings: &MeshSettings) -> Moment {
         let interval = settings.ping_interval;
         if let Some((_, last, count)) = self.unanswered {
@@ -226,7 +217,6 @@ impl LinkQuality {
     }
 
     /// The longest time for an answer (after RFC 6298, with other limits).
-    #[must_use]
     pub fn answer_wait(&self) -> Duration {
         let Some((rtt, deviation)) = self.rtt else { return ANSWER_WAIT_UNKNOWN };
         let wait = u64::from(rtt) + u64::from(deviation.saturating_mul(4).max(20_000));
@@ -273,7 +263,6 @@ impl LinkQuality {
     }
 
     /// Whether pings have been unanswered for so long that the link must be closed, even if packets arrive.
-    #[must_use]
     pub fn is_one_way(&self, now: Moment, settings: &MeshSettings) -> bool {
         self.suspicion.since.is_some()
             && self.unanswered.is_some_and(|(first, _, count)| {

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use crate::mesh::token_bucket::{Rate, TokenBucket};
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::token_bucket::{Rate, TokenBucket};
 
 /// Rate limit for all messages. Each costs a handshake or the check of a signature.
 const TOTAL: Rate = Rate { burst: 512, per_second: 256 };

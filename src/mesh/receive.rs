@@ -3,23 +3,23 @@
 use std::net::Ipv6Addr;
 
 use bytes::Bytes;
+use raptor_model::Moment;
 
-use crate::mesh::core::{Mesh, SessionIndexOwner};
-use crate::mesh::data_plane::{PacketAction, PayloadType};
-use crate::mesh::echo::PROTOCOL_ECHO;
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::handshake::{HandshakePurpose, ResponderState};
-use crate::mesh::output::{AgentProtocol, MeshOutput};
-use crate::mesh::path_mtu::{DATAGRAM_MAX, PADDED_MIN};
-use crate::mesh::quality::PingResult;
-use crate::mesh::send::transmit;
-use crate::mesh::session::Session;
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::wire::{
+use crate::core::{Mesh, SessionIndexOwner};
+use crate::data_plane::{PacketAction, PayloadType};
+use crate::echo::PROTOCOL_ECHO;
+use crate::endpoint::Endpoint;
+use crate::handshake::{HandshakePurpose, ResponderState};
+use crate::output::{AgentProtocol, MeshOutput};
+use crate::path_mtu::{DATAGRAM_MAX, PADDED_MIN};
+use crate::quality::PingResult;
+use crate::send::transmit;
+use crate::session::Session;
+use crate::timer_queue::Timer;
+use crate::wire::{
     Frame, PROTOCOL_RENDEZVOUS, PROTOCOL_SESSION, Packet, PingPayload, RoutedPayload,
     write_response,
 };
-use crate::model::Moment;
 
 impl Mesh {
     /// Handles a datagram from the socket and decrypts it in place. `source` is the sender's address, with

@@ -25,7 +25,6 @@ impl Default for ReplayWindow {
 impl ReplayWindow {
     /// Whether `counter` is new and not too old. Changes nothing: call this before authenticating the packet,
     /// and [`ReplayWindow::accept`] after.
-    #[must_use]
     pub fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return counter != u64::MAX;
@@ -55,13 +54,11 @@ impl ReplayWindow {
     }
 
     /// Whether `counter` is higher than all accepted ones.
-    #[must_use]
     pub fn is_newest(&self, counter: u64) -> bool {
         counter >= self.next
     }
 
     /// How far `counter` is above the highest accepted one: 1 for the next in order, 0 for a late one.
-    #[must_use]
     pub fn advance(&self, counter: u64) -> u64 {
         counter.saturating_add(1).saturating_sub(self.next)
     }

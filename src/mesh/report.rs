@@ -3,15 +3,14 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use raptor_model::{Moment, NodeId};
 use serde::Serialize;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::data_plane::Suite;
-use crate::mesh::metric::{HOP_COST_US, Metric};
-use crate::mesh::nat::NatReport;
-use crate::mesh::route;
-use crate::mesh::route::Route;
-use crate::model::{Moment, NodeId};
+use crate::core::Mesh;
+use crate::data_plane::Suite;
+use crate::metric::{HOP_COST_US, Metric};
+use crate::nat::NatReport;
+use crate::route::{self, Route};
 
 /// Links and routes of one machine.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,7 +48,6 @@ pub struct AdvertisementReport {
 
 impl MeshReport {
     /// The route to `destination`.
-    #[must_use]
     pub fn route(&self, destination: NodeId) -> Option<&RouteReport> {
         let place = self.routes.binary_search_by_key(&destination, |route| route.destination);
         place.ok().and_then(|place| self.routes.get(place))
@@ -159,7 +157,6 @@ pub struct AlternativeReport {
 
 impl Mesh {
     /// The links and routes of this machine.
-    #[must_use]
     pub fn report(&self) -> MeshReport {
         let metrics = self.link_metrics();
         let links = metrics.iter().filter_map(|(peer, metric)| {
@@ -200,7 +197,6 @@ impl Mesh {
     }
 
     /// The possible routes to `destination` over each link, best first.
-    #[must_use]
     pub fn alternatives(&self, destination: NodeId) -> Vec<AlternativeReport> {
         let address = destination.address();
         let chosen = self.routes.get(&address).map(|route| route.first_hop);

@@ -22,7 +22,6 @@ pub struct RingTopology {
 
 impl RingTopology {
     /// Places `members` on `count` rings.
-    #[must_use]
     pub fn new(count: u8, members: impl IntoIterator<Item = Ipv6Addr>) -> Self {
         let rings = (0..count).map(|_| Vec::new()).collect();
         let mut rings = Self { members: BTreeSet::new(), rings };
@@ -94,7 +93,6 @@ impl RingTopology {
 
 /// A member's place on a ring: the first eight bytes, big-endian, of
 /// SHA-256("raptor/1 ring" 0 ring address).
-#[must_use]
 pub fn position(ring: u8, member: Ipv6Addr) -> u64 {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 ring\0");

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use crate::mesh::graph::{Graph, ShortestPath};
-use crate::mesh::link_state::LinkStateDb;
-use crate::mesh::metric::Metric;
+use crate::graph::{Graph, ShortestPath};
+use crate::link_state::LinkStateDb;
+use crate::metric::Metric;
 
 /// How much cheaper a path must be to replace the current one, in microseconds and as a part of its cost.
 const GAIN_US: u64 = 2_000;
@@ -35,7 +35,6 @@ pub type Routes = BTreeMap<Ipv6Addr, Route>;
 /// best path is better by over an eighth and 2 ms (5 ms to leave the direct link, nothing to return to it).
 /// The old first hop is kept only if it is closer to the destination than `own`, so members that see the same
 /// links never send a packet back and forth.
-#[must_use]
 pub fn compute(
     own: Ipv6Addr,
     links: &BTreeMap<Ipv6Addr, Metric>,
@@ -115,7 +114,6 @@ pub struct AlternativeRoute {
 }
 
 /// The possible routes from `own` to `destination` over each of its `links`, best first.
-#[must_use]
 pub fn alternatives(
     own: Ipv6Addr,
     links: &BTreeMap<Ipv6Addr, Metric>,

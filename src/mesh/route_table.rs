@@ -5,12 +5,12 @@ use std::net::Ipv6Addr;
 use std::ops::Deref;
 use std::time::Duration;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::metric::Metric;
-use crate::mesh::output::MeshOutput;
-use crate::mesh::route;
-use crate::mesh::route::Routes;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::core::Mesh;
+use crate::metric::Metric;
+use crate::output::MeshOutput;
+use crate::route::{self, Routes};
 
 /// The routes to all reachable members.
 pub(super) struct RouteTable {

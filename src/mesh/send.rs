@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv6Addr;
 
-use crate::mesh::core::{Mesh, SEND_LENGTH_MAX};
-use crate::mesh::data_plane::{Fragments, OVERHEAD, PacketEncryptor, PayloadType};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::neighbour::Neighbour;
-use crate::mesh::output::{AgentProtocol, MeshOutput, SendError};
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::wire::{Frame, RoutedPayload};
-use crate::model::{Moment, NodeId};
+use raptor_model::{Moment, NodeId};
+
+use crate::core::{Mesh, SEND_LENGTH_MAX};
+use crate::data_plane::{Fragments, OVERHEAD, PacketEncryptor, PayloadType};
+use crate::endpoint::Endpoint;
+use crate::neighbour::Neighbour;
+use crate::output::{AgentProtocol, MeshOutput, SendError};
+use crate::timer_queue::Timer;
+use crate::wire::{Frame, RoutedPayload};
 
 /// Most packets queued for one destination, and most destinations with a queue.
 const WAITING_MAX: usize = 8;

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use raptor_model::Moment;
 use ring::aead;
 
-use crate::mesh::data_plane::suite::nonce;
-use crate::mesh::data_plane::{DirectionKeys, HopSigner, HopVerifier, Suite};
-use crate::mesh::replay::ReplayWindow;
-use crate::mesh::wire::{Frame, TAG_LENGTH, TRANSPORT_HEADER_LENGTH, transport_header};
-use crate::model::Moment;
+use crate::data_plane::suite::nonce;
+use crate::data_plane::{DirectionKeys, HopSigner, HopVerifier, Suite};
+use crate::replay::ReplayWindow;
+use crate::wire::{Frame, TAG_LENGTH, TRANSPORT_HEADER_LENGTH, transport_header};
 
 /// A key is replaced after this many packets, as in `WireGuard`.
 pub const REKEY_AFTER_PACKETS: u64 = 1 << 60;
@@ -54,7 +54,6 @@ pub struct DecryptedFrame<'a> {
 impl Session {
     /// Creates a session from the handshake's keys. Returns None only if the cipher refuses a key of its own
     /// length.
-    #[must_use]
     pub fn new(
         keys: &DirectionKeys,
         local_index: u32,
@@ -79,7 +78,6 @@ impl Session {
     }
 
     /// Whether the key has to be replaced because of the number of packets.
-    #[must_use]
     pub fn is_worn(&self) -> bool {
         self.counter >= REKEY_AFTER_PACKETS || self.hop.sender.is_worn()
     }
@@ -131,7 +129,7 @@ mod tests {
     use zeroize::Zeroizing;
 
     use super::*;
-    use crate::mesh::wire::Packet;
+    use crate::wire::Packet;
 
     fn pair() -> (Session, Session) {
         let keys = |one, two| DirectionKeys {

@@ -1,6 +1,6 @@
 //! Encodes the handshake messages for end-to-end sessions, which travel in routed frames.
 
-use crate::mesh::wire::Reader;
+use crate::wire::Reader;
 
 const KIND_INITIATION: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
@@ -28,7 +28,6 @@ pub enum SessionMessage<'a> {
 
 impl<'a> SessionMessage<'a> {
     /// Reads a message.
-    #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
@@ -45,7 +44,6 @@ impl<'a> SessionMessage<'a> {
     }
 
     /// The message's bytes.
-    #[must_use]
     pub fn to_bytes(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(256);
         match self {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::mesh::data_plane::Suites;
-use crate::mesh::path_mtu::MTU_MAX;
-use crate::model::LinkMode;
+use raptor_model::LinkMode;
 
-/// The settings of a [`Mesh`](crate::mesh::core::Mesh). The defaults suit both a data centre and the
+use crate::data_plane::Suites;
+use crate::path_mtu::MTU_MAX;
+
+/// The settings of a [`Mesh`](crate::core::Mesh). The defaults suit both a data centre and the
 /// internet; tests use shorter times.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshSettings {

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use raptor_model::{LinkMode, Moment, NodeId, Timestamp};
 
-use crate::mesh::core::Mesh;
-use crate::mesh::fixture::{cluster, key};
-use crate::mesh::output::{MeshOutput, Peer};
-use crate::mesh::settings::MeshSettings;
-use crate::mesh::sim::nat::NatRouters;
-use crate::model::{LinkMode, Moment, NodeId, Timestamp};
+use crate::core::Mesh;
+use crate::fixture::{cluster, key};
+use crate::output::{MeshOutput, Peer};
+use crate::settings::MeshSettings;
+use crate::sim::nat::NatRouters;
 
 /// A datagram on the network.
 #[derive(Debug, Clone)]
@@ -181,7 +181,7 @@ impl NetworkSimulation {
         while let Some(output) = mesh.poll_output() {
             match output {
                 MeshOutput::Transmit { destination, datagram } => {
-                    assert!(datagram.len() <= crate::mesh::path_mtu::DATAGRAM_MAX);
+                    assert!(datagram.len() <= crate::path_mtu::DATAGRAM_MAX);
                     transmitted.push((destination.remote, datagram));
                 }
                 MeshOutput::Announce { datagram, .. } => announced.push(datagram),
@@ -220,7 +220,7 @@ impl NetworkSimulation {
             capture.push(sent.clone());
         }
         if self.random.next_u32() % 100 < self.loss_percent {
-            if sent.datagram[1] == crate::mesh::data_plane::KIND_CARRIED {
+            if sent.datagram[1] == crate::data_plane::KIND_CARRIED {
                 self.lost_carried.push(sent.datagram.len());
             }
             return;

@@ -7,8 +7,7 @@ mod backlog;
 pub mod data_socket;
 mod sending;
 
-use std::io;
-use std::io::{ErrorKind, IoSliceMut};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -19,10 +18,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::socket::backlog::Backlog;
-use crate::mesh::socket::data_socket::{DataSocket, DataSocketCounters, source_of};
-use crate::mesh::socket::sending::DatagramSender;
+use crate::endpoint::Endpoint;
+use crate::socket::backlog::Backlog;
+use crate::socket::data_socket::{DataSocket, DataSocketCounters, source_of};
+use crate::socket::sending::DatagramSender;
 
 /// Buffers for one receive call, each large enough for a whole GRO batch. Memory is only used once a batch
 /// fills it.
@@ -190,7 +189,6 @@ impl MeshSocket {
     }
 
     /// The current counts, including the traffic of the data plane.
-    #[must_use]
     pub fn counters(&self) -> SocketCounters {
         let (own, others) = (self.counters, self.tally.counters());
         SocketCounters {
@@ -365,7 +363,6 @@ fn endpoint_for(family: Family, endpoint: Endpoint) -> Option<Endpoint> {
 }
 
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.
-#[must_use]
 pub fn without_mapping(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), address.port()),

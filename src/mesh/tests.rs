@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use crate::mesh::core::SEND_LENGTH_MAX;
-use crate::mesh::data_plane::PayloadType;
-use crate::mesh::fixture::key;
-use crate::mesh::output::{AgentProtocol, MeshOutput, SendError};
-use crate::mesh::sim::nat::SimulatedNatKind;
-use crate::mesh::sim::{NetworkSimulation, SentDatagram, seconds};
-use crate::model::Timestamp;
+use raptor_model::Timestamp;
+
+use crate::core::SEND_LENGTH_MAX;
+use crate::data_plane::PayloadType;
+use crate::fixture::key;
+use crate::output::{AgentProtocol, MeshOutput, SendError};
+use crate::sim::nat::SimulatedNatKind;
+use crate::sim::{NetworkSimulation, SentDatagram, seconds};
 
 pub(crate) mod admission;
 mod challenges;
@@ -203,7 +204,7 @@ fn link_keys_are_renewed_without_interruption() {
     assert_eq!(sim.count(0, is_down) + sim.count(1, is_down), 0);
     let current = |index: usize| {
         let links = &sim.mesh(index).links;
-        let age = |link: &crate::mesh::neighbour::Neighbour| {
+        let age = |link: &crate::neighbour::Neighbour| {
             sim.now.since(link.sessions.current.as_ref().unwrap().created_at)
         };
         links.values().map(age).max().unwrap()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
-use crate::model::Moment;
+use raptor_model::Moment;
 
 /// The purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +57,6 @@ impl TimerQueue {
     }
 
     /// When the earliest timer is due.
-    #[must_use]
     pub fn next(&self) -> Option<Moment> {
         self.order.first().map(|(time, _)| *time)
     }

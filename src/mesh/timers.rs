@@ -4,23 +4,23 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use rand::Rng;
+use raptor_model::Moment;
+use raptor_model::backoff::with_jitter;
 
-use crate::mesh::challenge::write_initiation;
-use crate::mesh::core::{Mesh, SessionIndexOwner};
-use crate::mesh::dial::{DialAttempt, DialStep, in_turn};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::handshake::HandshakePurpose;
-use crate::mesh::hole_punch::waves;
-use crate::mesh::metric::SUSPECT_COST_US;
-use crate::mesh::neighbour::ActiveLink;
-use crate::mesh::neighbour_selection::FAILURES_PASSED;
-use crate::mesh::output::MeshOutput;
-use crate::mesh::route;
-use crate::mesh::settings::MeshSettings;
-use crate::mesh::timer_queue::Timer;
-use crate::mesh::wire::{Frame, PingPayload};
-use crate::model::Moment;
-use crate::model::backoff::with_jitter;
+use crate::challenge::write_initiation;
+use crate::core::{Mesh, SessionIndexOwner};
+use crate::dial::{DialAttempt, DialStep, in_turn};
+use crate::endpoint::Endpoint;
+use crate::handshake::HandshakePurpose;
+use crate::hole_punch::waves;
+use crate::metric::SUSPECT_COST_US;
+use crate::neighbour::ActiveLink;
+use crate::neighbour_selection::FAILURES_PASSED;
+use crate::output::MeshOutput;
+use crate::route;
+use crate::settings::MeshSettings;
+use crate::timer_queue::Timer;
+use crate::wire::{Frame, PingPayload};
 
 /// When to close a link that is not needed since `since`. All such links of this machine close together, so
 /// that one advertisement covers them.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::Moment;
+use raptor_model::Moment;
 
 /// How often something may be done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,6 @@ pub struct TokenBucket {
 
 impl TokenBucket {
     /// A full bucket.
-    #[must_use]
     pub fn new(rate: Rate, now: Moment) -> Self {
         Self { rate, tokens: rate.burst, counted_at: now }
     }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::timer_queue::Timer;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::core::Mesh;
+use crate::timer_queue::Timer;
 
 /// Packets to one member within [`WINDOW`] that justify a link: more than gossip and document sync send, less
 /// than a transfer that somebody waits for.

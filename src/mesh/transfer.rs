@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use crate::mesh::wire::{Frame, JOIN_CHUNK_LENGTH};
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::wire::{Frame, JOIN_CHUNK_LENGTH};
 
 /// Longest join request or answer, in bytes.
 pub const TRANSFER_LENGTH_MAX: usize = 64 * 1024;
@@ -23,19 +24,16 @@ pub struct OutgoingTransfer {
 
 impl OutgoingTransfer {
     /// Starts to send `bytes`. Anything over [`TRANSFER_LENGTH_MAX`] never arrives.
-    #[must_use]
     pub fn new(bytes: Vec<u8>, now: Moment) -> Self {
         Self { bytes, held: None, due: now }
     }
 
     /// Whether everything is confirmed.
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.held == Some(self.bytes.len())
     }
 
     /// When to call [`OutgoingTransfer::frames`] next.
-    #[must_use]
     pub fn due(&self) -> Option<Moment> {
         (!self.is_done()).then_some(self.due)
     }

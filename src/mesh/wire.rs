@@ -99,7 +99,6 @@ pub enum Packet<'a> {
 
 impl<'a> Packet<'a> {
     /// Decodes a datagram's outer format.
-    #[must_use]
     pub fn read(datagram: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(datagram);
         let head = reader.array::<4>()?;
@@ -134,7 +133,6 @@ impl<'a> Packet<'a> {
 }
 
 /// Encodes an encrypted cookie for the sender of the initiation with the index `receiver`.
-#[must_use]
 pub fn write_challenge(
     receiver: u32,
     salt: &[u8; 16],
@@ -148,7 +146,6 @@ pub fn write_challenge(
 }
 
 /// Encodes an announcement.
-#[must_use]
 pub fn write_announcement(salt: &[u8; 16], sealed: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION, KIND_ANNOUNCEMENT, 0, 0];
     bytes.extend_from_slice(salt);
@@ -157,7 +154,6 @@ pub fn write_announcement(salt: &[u8; 16], sealed: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes an initiation without its macs.
-#[must_use]
 pub fn write_initiation(sender: u32, noise: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION, KIND_INITIATION, 0, 0];
     bytes.extend_from_slice(&sender.to_be_bytes());
@@ -166,7 +162,6 @@ pub fn write_initiation(sender: u32, noise: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a response.
-#[must_use]
 pub fn write_response(sender: u32, receiver: u32, noise: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION, KIND_RESPONSE, 0, 0];
     bytes.extend_from_slice(&sender.to_be_bytes());
@@ -176,7 +171,6 @@ pub fn write_response(sender: u32, receiver: u32, noise: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a transport packet's header.
-#[must_use]
 pub fn transport_header(receiver: u32, counter: u64) -> [u8; TRANSPORT_HEADER_LENGTH] {
     let mut header = [0u8; TRANSPORT_HEADER_LENGTH];
     header[0] = VERSION;
@@ -246,7 +240,6 @@ pub struct RoutedPayload<'a> {
 impl<'a> Frame<'a> {
     /// Decodes a decrypted frame. Extra bytes after a fixed format are ignored, so that later versions can
     /// add fields.
-    #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
@@ -351,13 +344,11 @@ pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     /// Reads `bytes` from their start.
-    #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
     /// The remaining bytes.
-    #[must_use]
     pub fn rest(&self) -> &'a [u8] {
         self.0
     }

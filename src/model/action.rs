@@ -7,11 +7,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::identity::NodeId;
-use crate::model::label::Labels;
-use crate::model::machine::RequestId;
-use crate::model::name::Name;
-use crate::model::ssh_destination::{JumpHosts, SshDestination};
+use crate::identity::NodeId;
+use crate::label::Labels;
+use crate::machine::RequestId;
+use crate::name::Name;
+use crate::ssh_destination::{JumpHosts, SshDestination};
 
 /// One action of a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::identity::NodeId;
-use crate::model::time::Timestamp;
+use crate::identity::NodeId;
+use crate::time::Timestamp;
 
 /// An app. Each revision is one string, so that two deploys at the same time never mix.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

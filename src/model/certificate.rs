@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-use crate::model::identity::NodeId;
-use crate::model::time::Timestamp;
+use crate::identity::NodeId;
+use crate::time::Timestamp;
 
 /// What the members know about the orders of one certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -49,7 +49,6 @@ const PLAIN_LENGTH_MAX: usize = 50;
 
 /// The secret with the private key of a host's certificate: `tls-shop-example-org` for `shop.example.org`.
 /// Hosts that would get the same name, or too long a name, have a hash at its end.
-#[must_use]
 pub fn secret_name(host: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'.';
     if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) {
@@ -67,7 +66,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::model::Name;
+    use crate::Name;
 
     #[test]
     fn each_host_has_a_secret_of_its_own_with_a_valid_name() {

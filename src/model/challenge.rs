@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::cluster::ClusterId;
-use crate::model::identity::{NodeId, SecretKey, Signature, SigningDomain};
+use crate::cluster::ClusterId;
+use crate::identity::{NodeId, SecretKey, Signature, SigningDomain};
 
 /// The challenge to sign. Each machine gets a new one, so an old answer is useless, and it contains the
 /// cluster, so an answer is not valid for another one.
@@ -18,19 +18,16 @@ pub struct Challenge {
 
 impl Challenge {
     /// Creates a challenge for one machine from 32 random bytes.
-    #[must_use]
     pub fn new(cluster: ClusterId, random: &[u8; 32]) -> Self {
         Self { cluster, nonce: data_encoding::BASE32_NOPAD.encode(random) }
     }
 
     /// Signs the challenge with `key`.
-    #[must_use]
     pub fn answer(&self, key: &SecretKey) -> String {
         key.sign(SigningDomain::Possession, &self.message()).to_text()
     }
 
     /// Whether the key `node` signed this challenge as `proof`.
-    #[must_use]
     pub fn is_met(&self, node: NodeId, proof: &str) -> bool {
         Signature::from_text(proof)
             .is_some_and(|proof| node.verify(SigningDomain::Possession, &self.message(), &proof))
@@ -44,7 +41,7 @@ impl Challenge {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::identity::testing::key;
+    use crate::identity::testing::key;
 
     #[test]
     fn proof_of_possession_is_valid_for_one_key_and_one_challenge() {

@@ -7,8 +7,8 @@ use data_encoding::BASE32_NOPAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha512};
 
-use crate::model::identity::NodeId;
-use crate::model::name::Name;
+use crate::identity::NodeId;
+use crate::name::Name;
 
 /// The origin of a cluster. It shows whether a document belongs to the cluster: every admission is signed by
 /// the founder or by members admitted before.
@@ -24,7 +24,6 @@ pub struct Genesis {
 
 impl Genesis {
     /// The id of this cluster.
-    #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId::derive(self.nonce, &self.name)
     }
@@ -40,7 +39,6 @@ pub struct ClusterId([u8; 16]);
 
 impl ClusterId {
     /// The id of the cluster `name` with `nonce`.
-    #[must_use]
     pub fn derive(nonce: u64, name: &Name) -> Self {
         let mut hash = Sha512::new();
         hash.update(b"raptor/1 cluster\0");
@@ -53,7 +51,6 @@ impl ClusterId {
     }
 
     /// The id's 16 bytes.
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::identity::{NodeId, SecretKey, Signature, SigningDomain};
-use crate::model::label::Labels;
-use crate::model::link_mode::LinkMode;
-use crate::model::name::Name;
-use crate::model::nat::NatKind;
-use crate::model::time::Timestamp;
+use crate::identity::{NodeId, SecretKey, Signature, SigningDomain};
+use crate::label::Labels;
+use crate::link_mode::LinkMode;
+use crate::name::Name;
+use crate::nat::NatKind;
+use crate::time::Timestamp;
 
 /// One machine's facts. `rest` keeps fields of newer versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,21 +114,16 @@ impl SignedFacts {
     }
 
     /// The machine named in the header; not verified.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
     /// The version in the header; not verified.
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
     /// Checks size and signature, then decodes the facts.
-    ///
-    /// # Errors
-    /// See [`FactsError`].
     pub fn open(&self) -> Result<Facts, FactsError> {
         if self.json.len() > FACTS_SIZE_MAX {
             return Err(FactsError::TooLarge(self.json.len()));

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use crate::model::field_path::{DEPTH_MAX, FieldPath};
-use crate::model::json::Json;
+use crate::field_path::{DEPTH_MAX, FieldPath};
+use crate::json::Json;
 
 /// One change.
 #[derive(Debug, Clone, PartialEq)]
@@ -53,7 +53,6 @@ pub enum FieldChangeError {
 
 impl FieldChange {
     /// The path of the change.
-    #[must_use]
     pub fn path(&self) -> &FieldPath {
         match self {
             Self::Set { path, .. } | Self::SetExact { path, .. } | Self::Unset { path } => path,
@@ -61,7 +60,6 @@ impl FieldChange {
     }
 
     /// The new value; none for a removal.
-    #[must_use]
     pub fn json(&self) -> Option<Json> {
         match self {
             Self::Set { value, .. } => Some(Json::from(value)),
@@ -168,7 +166,6 @@ fn check_value(path: &FieldPath, value: &Value, depth: usize) -> Result<(), Fiel
 }
 
 /// The type of a value, for messages.
-#[must_use]
 pub fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",

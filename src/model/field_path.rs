@@ -37,9 +37,6 @@ pub enum FieldPathError {
 
 impl FieldPath {
     /// Creates a path from keys.
-    ///
-    /// # Errors
-    /// [`FieldPathError::TooDeep`] and [`FieldPathError::KeyTooLong`].
     pub fn from_keys<K: Into<String>>(
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Self, FieldPathError> {
@@ -54,25 +51,21 @@ impl FieldPath {
     }
 
     /// The root.
-    #[must_use]
     pub fn root() -> Self {
         Self::default()
     }
 
     /// The keys from the root down.
-    #[must_use]
     pub fn keys(&self) -> &[String] {
         &self.0
     }
 
     /// Whether this is the root.
-    #[must_use]
     pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
     /// This path with one more key.
-    #[must_use]
     pub fn join(&self, key: impl Into<String>) -> Self {
         let mut keys = self.0.clone();
         keys.push(key.into());
@@ -80,25 +73,21 @@ impl FieldPath {
     }
 
     /// This path without its last key; the root stays the root.
-    #[must_use]
     pub fn parent(&self) -> Self {
         Self(self.0.split_last().map_or_else(Vec::new, |(_, parents)| parents.to_vec()))
     }
 
     /// This path below `parent`: `config` + `mesh.rings` = `config.mesh.rings`.
-    #[must_use]
     pub fn under(&self, parent: &Self) -> Self {
         Self(parent.0.iter().chain(&self.0).cloned().collect())
     }
 
     /// This path relative to `parent`; none when it is not below it.
-    #[must_use]
     pub fn relative_to(&self, parent: &Self) -> Option<Self> {
         self.0.strip_prefix(parent.0.as_slice()).map(|rest| Self(rest.to_vec()))
     }
 
     /// The value at this path of `tree`. A number can also be an index into a list.
-    #[must_use]
     pub fn find<'v>(&self, tree: &'v Value) -> Option<&'v Value> {
         self.0.iter().try_fold(tree, |value, key| match value {
             Value::Object(map) => map.get(key),

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::identity::NodeId;
+use crate::identity::NodeId;
 
 pub use container_network::ContainerNetwork;
 pub use tls::{
@@ -89,7 +89,6 @@ pub enum Protocol {
 
 impl Protocol {
     /// Whether requests are passed on by their host and path.
-    #[must_use]
     pub fn has_routes(self) -> bool {
         matches!(self, Self::Http | Self::Https)
     }
@@ -166,7 +165,6 @@ impl fmt::Display for BackendAddress {
 }
 
 /// The name of a service's port, such as `shop/web:8000/http`. It is the same on all members.
-#[must_use]
 pub fn service_port(app: &str, service: &str, port: u16, protocol: Protocol) -> String {
     let protocol = match protocol {
         Protocol::Tcp => "tcp",
@@ -319,7 +317,6 @@ pub struct GatewayStatus {
 
 impl GatewayStatus {
     /// What is open to a task: 0 means that it can be stopped.
-    #[must_use]
     pub fn open(&self, task: &str) -> u64 {
         let of_task = self.backends.iter().filter(|backend| backend.task == task);
         of_task.map(|backend| backend.requests + backend.connections).sum()

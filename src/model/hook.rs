@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// An event that can run hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(test, schemars(rename = "Event"))]
+#[cfg_attr(feature = "testing", schemars(rename = "Event"))]
 pub enum HookEvent {
     /// A compute type has created a machine. Runs on the machine that requested it.
     AfterStartInstance,
@@ -43,7 +43,6 @@ impl HookEvent {
     ];
 
     /// Its name in the configuration.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::AfterStartInstance => "after_start_instance",
@@ -60,7 +59,7 @@ impl HookEvent {
 
 /// A command that runs after an event. `sh -c` runs both texts, with the event as JSON on standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Hook {
     /// The event that triggers it.
@@ -86,7 +85,6 @@ impl Default for Hook {
 
 impl Hook {
     /// `timeout_ms` as a duration.
-    #[must_use]
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }

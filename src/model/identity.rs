@@ -46,25 +46,21 @@ impl SecretKey {
     }
 
     /// The 32 bytes from which the key can be restored.
-    #[must_use]
     pub fn to_seed(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
     /// The public key.
-    #[must_use]
     pub fn node_id(&self) -> NodeId {
         NodeId(self.0.verifying_key().to_bytes())
     }
 
     /// Signs `message` in `domain`: a signature made for one purpose is not valid for another.
-    #[must_use]
     pub fn sign(&self, domain: SigningDomain, message: &[u8]) -> Signature {
         Signature(self.0.sign(&domain.frame(message)).to_bytes())
     }
 
     /// The X25519 secret that corresponds to this key (RFC 7748 scalar, clamped on use).
-    #[must_use]
     pub fn to_x25519(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_scalar_bytes())
     }
@@ -98,25 +94,21 @@ impl NodeId {
     }
 
     /// The key's 32 bytes.
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
     /// The address that follows from this key: the first 16 bytes of SHA-512(SHA-512(key)), as in cjdns.
-    #[must_use]
     pub fn address(&self) -> Ipv6Addr {
         derive_address(&self.0)
     }
 
     /// The first eight characters: enough to distinguish machines in a log line.
-    #[must_use]
     pub fn short(&self) -> String {
         self.to_string().chars().take(8).collect()
     }
 
     /// The X25519 public key that corresponds to this key (the birational map of RFC 7748).
-    #[must_use]
     pub fn to_x25519(&self) -> [u8; 32] {
         // `from_bytes` accepted the point, so decompression works. The default only avoids a panic; it
         // matches no real key.
@@ -124,7 +116,6 @@ impl NodeId {
     }
 
     /// Whether this key signed `message` in `domain`.
-    #[must_use]
     pub fn verify(&self, domain: SigningDomain, message: &[u8], signature: &Signature) -> bool {
         let Ok(key) = VerifyingKey::from_bytes(&self.0) else {
             return false;
@@ -190,25 +181,21 @@ impl Signature {
     pub const LENGTH: usize = 64;
 
     /// Wraps the 64 bytes of a signature; nothing is checked before [`NodeId::verify`].
-    #[must_use]
     pub fn from_bytes(bytes: [u8; 64]) -> Self {
         Self(bytes)
     }
 
     /// The signature's 64 bytes.
-    #[must_use]
     pub fn to_bytes(self) -> [u8; 64] {
         self.0
     }
 
     /// The signature as 103 base32 characters.
-    #[must_use]
     pub fn to_text(self) -> String {
         BASE32_NOPAD.encode(&self.0)
     }
 
     /// Reads what [`Signature::to_text`] wrote; nothing is checked before [`NodeId::verify`].
-    #[must_use]
     pub fn from_text(text: &str) -> Option<Self> {
         BASE32_NOPAD.decode(text.as_bytes()).ok()?.try_into().ok().map(Self)
     }
@@ -272,8 +259,8 @@ fn derive_address(public_key: &[u8; 32]) -> Ipv6Addr {
     Ipv6Addr::from(octets)
 }
 
-#[cfg(test)]
-pub(crate) mod testing {
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
     use std::collections::BTreeMap;
     use std::sync::Mutex;
 
@@ -282,7 +269,7 @@ pub(crate) mod testing {
     static KEYS: Mutex<BTreeMap<u64, SecretKey>> = Mutex::new(BTreeMap::new());
 
     /// The test key with this number. Generating a key takes milliseconds, so all tests share them.
-    pub(crate) fn key(number: u64) -> SecretKey {
+    pub fn key(number: u64) -> SecretKey {
         let mut keys = KEYS.lock().unwrap();
         let made = keys.entry(number).or_insert_with(|| {
             let mut counter = number << 32;

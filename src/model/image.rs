@@ -1,5 +1,7 @@
 //! References to container images: `[REGISTRY/]NAME[:TAG][@sha256:DIGEST]`.
 
+use serde::{Deserialize, Serialize};
+
 /// Docker's own registry, which references leave out.
 const DOCKER_HUB: &str = "docker.io";
 
@@ -22,7 +24,6 @@ pub struct ImageReference<'a> {
 
 impl<'a> ImageReference<'a> {
     /// Splits a reference.
-    #[must_use]
     pub fn parse(text: &'a str) -> Self {
         let (name, digest) = match text.split_once("@sha256:") {
             Some((name, digest)) => (name, Some(digest)),
@@ -38,7 +39,6 @@ impl<'a> ImageReference<'a> {
     }
 
     /// The registry, as Docker finds it.
-    #[must_use]
     pub fn registry(&self) -> &'a str {
         match self.repository.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -47,7 +47,6 @@ impl<'a> ImageReference<'a> {
     }
 
     /// The secret with the login of the registry, as `USER:PASSWORD`.
-    #[must_use]
     pub fn login_secret(&self) -> String {
         let plain = |letter: char| {
             if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '-' }
@@ -56,7 +55,6 @@ impl<'a> ImageReference<'a> {
     }
 
     /// The repository, as engines write it.
-    #[must_use]
     pub fn familiar_repository(&self) -> &'a str {
         let prefix = "docker.io/";
         let name = self.repository.strip_prefix(prefix).unwrap_or(self.repository);
@@ -64,7 +62,6 @@ impl<'a> ImageReference<'a> {
     }
 
     /// The reference without its digest.
-    #[must_use]
     pub fn name(&self) -> String {
         match self.tag {
             Some(tag) => format!("{}:{tag}", self.repository),
@@ -73,20 +70,17 @@ impl<'a> ImageReference<'a> {
     }
 
     /// The reference with a digest, which is written as `sha256:DIGITS`.
-    #[must_use]
     pub fn pinned(&self, digest: &str) -> String {
         format!("{}@{digest}", self.name())
     }
 
     /// The tag of a pinned image that came from another member. An engine learns a registry's digests only
     /// from the registry.
-    #[must_use]
     pub fn copy_tag(&self) -> Option<String> {
         self.digest.map(|digest| format!("{}:sha256-{digest}", self.repository))
     }
 
     /// The reference for people, with the first digits of its digest.
-    #[must_use]
     pub fn short(&self) -> String {
         let digits = |digest: &str| digest.chars().take(SHORT_DIGITS).collect::<String>();
         self.digest.map_or_else(
@@ -94,6 +88,15 @@ impl<'a> ImageReference<'a> {
             |digest| self.pinned(&format!("sha256:{}", digits(digest))),
         )
     }
+}
+
+/// A file of an image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageBlob {
+    /// SHA-256 of its bytes.
+    pub sha256: String,
+    /// Number of bytes.
+    pub bytes: u64,
 }
 
 #[cfg(test)]

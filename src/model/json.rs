@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::model::field_path::{DEPTH_MAX, FieldPath};
+use crate::field_path::{DEPTH_MAX, FieldPath};
 
 /// A JSON value as text without spaces; keys of objects are sorted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,9 +25,6 @@ pub enum JsonError {
 
 impl Json {
     /// Checks a text and removes its spaces.
-    ///
-    /// # Errors
-    /// [`JsonError`].
     pub fn parse(text: &str) -> Result<Self, JsonError> {
         check(text, DEPTH_MAX)?;
         let mut out = String::with_capacity(text.len());
@@ -36,25 +33,22 @@ impl Json {
     }
 
     /// Wraps a text that was checked before.
-    pub(crate) fn from_checked(text: &str) -> Self {
+    pub fn from_checked(text: &str) -> Self {
         Self(text.into())
     }
 
     /// The text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// The value for programs. Numbers are rounded to what [`Value`] can hold.
-    #[must_use]
     pub fn to_value(&self) -> Value {
         // Every constructor makes sure that the text is valid.
         serde_json::from_str(&self.0).unwrap_or_default()
     }
 
     /// The members of an object; none for other values.
-    #[must_use]
     pub fn members(&self) -> Option<BTreeMap<String, Self>> {
         let members: BTreeMap<String, &RawValue> =
             self.0.starts_with('{').then(|| serde_json::from_str(&self.0).ok())??;
@@ -63,7 +57,6 @@ impl Json {
     }
 
     /// The value at `path`, through objects and lists.
-    #[must_use]
     pub fn find(&self, path: &FieldPath) -> Option<Self> {
         path.keys().iter().try_fold(self.clone(), |value, key| {
             if value.0.starts_with('[') {
@@ -131,9 +124,6 @@ fn write_line_break(formatter: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Re
 }
 
 /// Whether `text` is JSON that [`Value`] can read, with at most `levels` nested lists and objects.
-///
-/// # Errors
-/// [`JsonError`].
 pub fn check(text: &str, levels: usize) -> Result<(), JsonError> {
     // A string, or a number or word, has no levels and needs no scan.
     if text.starts_with(['[', '{', ' ', '\n', '\t', '\r']) && depth(text) > levels {

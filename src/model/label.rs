@@ -91,14 +91,12 @@ fn is_named(subject: &impl Selectable, name: &str) -> bool {
 
 impl Selector {
     /// The first name that none of the `subjects` has.
-    #[must_use]
     pub fn unknown<S: Selectable>(&self, subjects: &[S]) -> Option<&str> {
         let is_known = |name: &&String| subjects.iter().any(|subject| is_named(subject, name));
         self.names.iter().find(|name| !is_known(name)).map(String::as_str)
     }
 
     /// Whether it names the subject itself, not only one of its labels.
-    #[must_use]
     pub fn names_subject(&self, subject: &impl Selectable) -> bool {
         let is_its = |key| {
             self.equal_to(key).is_some_and(|it| subject.attribute(key).as_deref() == Some(it))
@@ -107,7 +105,6 @@ impl Selector {
     }
 
     /// Whether `subject` matches. The empty selector matches everything.
-    #[must_use]
     pub fn matches(&self, subject: &impl Selectable) -> bool {
         let named = self.names.is_empty() || self.names.iter().any(|name| is_named(subject, name));
         named
@@ -123,7 +120,6 @@ impl Selector {
     }
 
     /// The value that `key` must have, if any.
-    #[must_use]
     pub fn equal_to(&self, key: &str) -> Option<&str> {
         self.equalities().find(|(named, _)| *named == key).map(|(_, value)| value)
     }
@@ -134,13 +130,11 @@ impl Selector {
     }
 
     /// The names and id prefixes in it.
-    #[must_use]
     pub fn names(&self) -> &[String] {
         &self.names
     }
 
     /// Whether this selector matches everything.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.terms.is_empty()
     }

@@ -5,9 +5,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::identity::NodeId;
-use crate::model::name::Name;
-use crate::model::time::Timestamp;
+use crate::identity::NodeId;
+use crate::name::Name;
+use crate::time::Timestamp;
 
 /// The lifecycle of one machine. Empty for a machine that a person created and no rule manages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -55,7 +55,6 @@ where
 
 impl Lifecycle {
     /// Why the machine is to be removed; none when it is not.
-    #[must_use]
     pub fn ending(&self) -> Option<&RemovalMark> {
         self.removal.as_ref().or(self.evicted_for.as_ref())
     }

@@ -9,13 +9,13 @@ use data_encoding::BASE32_NOPAD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::cluster::ClusterId;
-use crate::model::identity::NodeId;
-use crate::model::label::Labels;
-use crate::model::lifecycle::{Lifecycle, Tombstone, whole};
-use crate::model::name::Name;
-use crate::model::ssh_destination::{JumpHosts, SshDestination};
-use crate::model::time::Timestamp;
+use crate::cluster::ClusterId;
+use crate::identity::NodeId;
+use crate::label::Labels;
+use crate::lifecycle::{Lifecycle, Tombstone, whole};
+use crate::name::Name;
+use crate::ssh_destination::{JumpHosts, SshDestination};
+use crate::time::Timestamp;
 
 /// Id of a machine request. It is recorded before the machine is created, and the machine carries it as a
 /// label: 80 random bits as 16 lower-case base32 characters.
@@ -25,7 +25,6 @@ pub struct RequestId([u8; 10]);
 
 impl RequestId {
     /// Wraps random bytes.
-    #[must_use]
     pub fn from_bytes(bytes: [u8; 10]) -> Self {
         Self(bytes)
     }
@@ -166,13 +165,11 @@ const JOIN_KEY: &str = "join";
 
 impl MachineRecord {
     /// Whether the machine should become a member. Only `--no-join` prevents it.
-    #[must_use]
     pub fn is_meant_to_join(&self) -> bool {
         self.rest.get(JOIN_KEY) != Some(&Value::Bool(false))
     }
 
     /// Its tombstone when it is destroyed at `now` for `reason`.
-    #[must_use]
     pub fn tombstone(&self, now: Timestamp, reason: &str, failed: bool) -> Tombstone {
         Tombstone {
             name: self.name.clone(),

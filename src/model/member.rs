@@ -5,11 +5,11 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::identity::NodeId;
-use crate::model::label::{Labels, Selectable};
-use crate::model::name::Name;
-use crate::model::nat::NatKind;
-use crate::model::time::Timestamp;
+use crate::identity::NodeId;
+use crate::label::{Labels, Selectable};
+use crate::name::Name;
+use crate::nat::NatKind;
+use crate::time::Timestamp;
 
 /// A member's status, as the other members see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -97,7 +97,6 @@ pub struct Member {
 }
 
 /// Whether half of the members or more have failed: then the member that sees this may be cut off itself.
-#[must_use]
 pub fn is_mass_failure(failed: usize, members: usize) -> bool {
     failed > 0 && failed * 2 >= members
 }

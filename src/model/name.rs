@@ -15,13 +15,11 @@ pub struct Name(String);
 
 impl Name {
     /// The name as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// The valid name that is closest to `text`, for machines of which only the hostname is known.
-    #[must_use]
     pub fn from_hostname(text: &str) -> Self {
         let label = text.split('.').next().unwrap_or_default();
         let cleaned: String = label

@@ -27,7 +27,6 @@ pub enum NatKind {
 
 impl NatKind {
     /// Its byte in the network protocol.
-    #[must_use]
     pub fn to_byte(self) -> u8 {
         match self {
             Self::Unknown => 0,
@@ -38,7 +37,6 @@ impl NatKind {
     }
 
     /// Reads that byte; values of newer versions become unknown.
-    #[must_use]
     pub fn from_byte(byte: u8) -> Self {
         match byte {
             1 => Self::None,

@@ -3,7 +3,6 @@
 use std::error::Error;
 
 /// The innermost cause, for libraries whose outer errors only repeat the request.
-#[must_use]
 pub fn innermost(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

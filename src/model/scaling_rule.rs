@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::label::{Labels, Selector};
+use crate::label::{Labels, Selector};
 
 /// The rule that `raptor scale` writes.
 pub const DEFAULT_RULE: &str = "default";
 
 /// How many members to keep running, and where to create new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(test, schemars(rename = "Rule"))]
+#[cfg_attr(feature = "testing", schemars(rename = "Rule"))]
 pub struct ScalingRule {
     /// Which machines count: `KEY=VALUE` and `KEY!=VALUE` joined by commas, where KEY is `compute_type`,
     /// `server_type` or a label such as `zone`. Empty: all.
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub select: Selector,
     /// Fewest members to keep running.
     pub min: u32,
@@ -54,13 +54,11 @@ impl Default for ScalingRule {
 
 impl ScalingRule {
     /// `cooldown_ms` as a duration.
-    #[must_use]
     pub fn cooldown(&self) -> Duration {
         Duration::from_millis(self.cooldown_ms)
     }
 
     /// The labels that a machine needs to count.
-    #[must_use]
     pub fn labels(&self) -> Labels {
         let wanted = self.select.equalities();
         wanted
@@ -70,19 +68,16 @@ impl ScalingRule {
     }
 
     /// The compute type that a machine needs to count, if any.
-    #[must_use]
     pub fn compute_type(&self) -> Option<&str> {
         self.select.equal_to("compute_type")
     }
 
     /// The server type that a machine needs to count, if any.
-    #[must_use]
     pub fn server_type(&self) -> Option<&str> {
         self.select.equal_to("server_type")
     }
 
     /// The compute types for new machines, best first.
-    #[must_use]
     pub fn sources<'r>(&'r self, default_compute_type: &'r str) -> Vec<&'r str> {
         match (self.compute_types.as_slice(), self.compute_type()) {
             ([], Some(only)) => vec![only],
@@ -103,7 +98,7 @@ pub type ScalingRules = BTreeMap<String, ScalingRule>;
 
 /// Limits and delays of automatic changes to the fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct FleetLimits {
     /// Whether automatic changes are paused, whatever the rules say.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::identity::NodeId;
-use crate::model::label::Selector;
-use crate::model::name::Name;
-use crate::model::time::Timestamp;
+use crate::identity::NodeId;
+use crate::label::Selector;
+use crate::name::Name;
+use crate::time::Timestamp;
 
 /// `secrets.<name>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -74,14 +74,12 @@ pub type SecretRecords = BTreeMap<Name, SecretRecord>;
 
 impl SecretRecord {
     /// The current value, with its id.
-    #[must_use]
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
         let latest = self.values.iter().max_by_key(|(id, value)| (value.set_at, id.as_str()));
         latest.map(|(id, value)| (id.as_str(), value))
     }
 
     /// Machines that know the current value and should not. The value should be replaced where it is used.
-    #[must_use]
     pub fn to_rotate(&self) -> BTreeMap<NodeId, &SecretExposure> {
         let Some((current, value)) = self.current() else { return BTreeMap::new() };
         let earlier = self.exposed.iter().filter(|(_, exposure)| exposure.value == current);

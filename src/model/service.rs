@@ -296,13 +296,11 @@ pub struct LifecycleCommand {
 
 impl ServiceSpec {
     /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
-    #[must_use]
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
     }
 
     /// Whether a task listens on a port of the machine itself, so that two cannot run on one machine.
-    #[must_use]
     pub fn owns_host_port(&self) -> bool {
         if self.ports.is_empty() && self.expose.is_empty() {
             return false;
@@ -315,7 +313,6 @@ impl ServiceSpec {
 
     /// Whether a process listens on the port that it is given: its command or a variable contains
     /// [`PORT_VARIABLE`], which the runtime replaces by the number of a free port.
-    #[must_use]
     pub fn takes_any_port(&self) -> bool {
         let command = self.command.iter().flatten();
         self.runtime == Runtime::Process
@@ -324,7 +321,6 @@ impl ServiceSpec {
 
     /// The order of an update: the old task stops first if two cannot run side by side. With data, only the
     /// file can say that they can.
-    #[must_use]
     pub fn update_order(&self) -> UpdateOrder {
         if self.exclusive || self.owns_host_port() {
             return UpdateOrder::StopFirst;
@@ -344,7 +340,6 @@ impl ServiceSpec {
 
     /// The port that shows whether a task without a health check is ready: the first published one over TCP,
     /// else the first exposed one.
-    #[must_use]
     pub fn readiness_port(&self) -> Option<u16> {
         let mut published = self.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
         published.next().map(|port| port.target).or_else(|| self.expose.first().copied())

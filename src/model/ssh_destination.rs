@@ -27,13 +27,11 @@ pub struct SshDestinationError {
 
 impl SshDestination {
     /// Whether the login is root, which needs no `sudo`.
-    #[must_use]
     pub fn is_root(&self) -> bool {
         self.user.as_deref() == Some("root")
     }
 
     /// `[USER@]HOST`, as the `ssh` program takes it: the port goes into `-p`.
-    #[must_use]
     pub fn login(&self) -> String {
         match &self.user {
             Some(user) => format!("{user}@{}", self.host),
@@ -74,7 +72,6 @@ pub struct JumpHosts(Vec<SshDestination>);
 
 impl JumpHosts {
     /// The jump hosts.
-    #[must_use]
     pub fn hosts(&self) -> &[SshDestination] {
         &self.0
     }

@@ -22,7 +22,6 @@ pub struct SshKey {
 
 impl SshKey {
     /// Derives the key pair from 32 random bytes.
-    #[must_use]
     pub fn from_seed(seed: &Zeroizing<[u8; 32]>) -> Self {
         let signing = SigningKey::from_bytes(seed);
         let public = signing.verifying_key().to_bytes();
@@ -62,14 +61,12 @@ impl SshKey {
     }
 
     /// `ssh-ed25519 BASE64`.
-    #[must_use]
     pub fn public_line(&self) -> String {
         public_line(&self.public)
     }
 }
 
 /// `ssh-ed25519 BASE64`, as it stands in `known_hosts`.
-#[must_use]
 pub fn public_line(public: &[u8; 32]) -> String {
     format!("ssh-ed25519 {}", BASE64.encode(&public_blob(public)))
 }

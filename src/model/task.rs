@@ -8,9 +8,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::cluster::ClusterId;
-use crate::model::service::{NetworkSpec, ServiceSpec, VolumeSpec};
-use crate::model::time::Timestamp;
+use crate::cluster::ClusterId;
+use crate::service::{NetworkSpec, ServiceSpec, VolumeSpec};
+use crate::time::Timestamp;
 
 /// Longest name of an app or service. Ids become names of folders and containers.
 const NAME_LENGTH_MAX: usize = 100;
@@ -53,25 +53,21 @@ impl TaskId {
     }
 
     /// Its app.
-    #[must_use]
     pub fn app(&self) -> &str {
         &self.app
     }
 
     /// Its service.
-    #[must_use]
     pub fn service(&self) -> &str {
         &self.service
     }
 
     /// Which of the service's replicas it is.
-    #[must_use]
     pub fn slot(&self) -> u32 {
         self.slot
     }
 
     /// Which task of the slot it is: an update replaces a task by one with a higher number.
-    #[must_use]
     pub fn serial(&self) -> u64 {
         self.serial
     }

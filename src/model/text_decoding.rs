@@ -21,9 +21,6 @@ pub enum TextEncodingError {
 }
 
 /// Decodes `bytes`: UTF-8 or UTF-16, with or without a byte order mark.
-///
-/// # Errors
-/// See [`TextEncodingError`].
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextEncodingError::Utf32),
@@ -38,9 +35,6 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
 }
 
 /// Like [`decode`], with Windows line ends changed to line feeds: for files where they have no meaning.
-///
-/// # Errors
-/// See [`TextEncodingError`].
 pub fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     let text = decode(bytes)?;
     if text.contains("\r\n") { Ok(Cow::Owned(text.replace("\r\n", "\n"))) } else { Ok(text) }
@@ -64,7 +58,6 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextEnc
 }
 
 /// Whether a character is blank or invisible: nobody types it on purpose at the end of a token.
-#[must_use]
 pub fn is_invisible(letter: char) -> bool {
     letter.is_whitespace()
         || letter.is_control()
@@ -76,7 +69,6 @@ pub fn is_invisible(letter: char) -> bool {
 }
 
 /// A secret without the line end and invisible characters around it. Blanks stay: a password may have them.
-#[must_use]
 pub fn without_marks(text: &str) -> &str {
     text.trim_matches(|letter| is_invisible(letter) && !matches!(letter, ' ' | '\t'))
 }
@@ -93,7 +85,6 @@ const QUOTES: [(char, char); 7] = [
 ];
 
 /// Whether a text is in quotes.
-#[must_use]
 pub fn is_quoted(text: &str) -> bool {
     QUOTES.iter().any(|(opening, closing)| {
         text.strip_prefix(*opening).is_some_and(|rest| rest.ends_with(*closing))

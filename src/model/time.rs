@@ -12,26 +12,22 @@ pub struct Timestamp(u64);
 
 impl Timestamp {
     /// From milliseconds since 1970.
-    #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
     /// Milliseconds since 1970.
-    #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
     /// The time `duration` later.
-    #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(millis))
     }
 
     /// Time since `earlier`; zero when that is in the future.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
@@ -84,19 +80,16 @@ impl Moment {
     pub const START: Self = Self(Duration::ZERO);
 
     /// The moment `elapsed` after the start.
-    #[must_use]
     pub const fn at(elapsed: Duration) -> Self {
         Self(elapsed)
     }
 
     /// Time since the start.
-    #[must_use]
     pub const fn elapsed(self) -> Duration {
         self.0
     }
 
     /// Time since `earlier`; zero when that is in the future.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }

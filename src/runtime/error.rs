@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::compute::error::ComputeCause;
-use crate::model::TaskId;
+use raptor_model::TaskId;
+use raptor_sys::error::SystemError;
 
 /// A step for a task that failed. The cause is its source.
 #[derive(Debug, thiserror::Error)]
@@ -14,12 +14,12 @@ pub struct TaskError {
     pub step: &'static str,
     /// Why.
     #[source]
-    pub cause: Box<ComputeCause>,
+    pub cause: Box<SystemError>,
 }
 
 impl TaskError {
     /// Makes an error of `cause` in `step` of `task`.
-    pub(super) fn new<C: Into<ComputeCause>>(
+    pub(super) fn new<C: Into<SystemError>>(
         task: impl Into<Option<TaskId>>,
         step: &'static str,
     ) -> impl FnOnce(C) -> Self {
@@ -28,18 +28,17 @@ impl TaskError {
     }
 
     /// What to do next, in one sentence.
-    #[must_use]
     pub fn hint(&self) -> String {
         match &*self.cause {
-            ComputeCause::ClientMissing { program } => {
+            SystemError::ClientMissing { program } => {
                 format!("install {program} on the machine, or run the service on another one")
             }
-            ComputeCause::ImageUnavailable { image, .. } => {
+            SystemError::ImageUnavailable { image, .. } => {
                 format!(
                     "check the name {image}, the connection to its registry, and the login there"
                 )
             }
-            ComputeCause::DoesNotEnd { pid } => {
+            SystemError::DoesNotEnd { pid } => {
                 format!("`ps -o stat,wchan:32 -p {pid}` shows what it waits for")
             }
             cause => cause.hint(),

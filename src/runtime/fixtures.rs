@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::service::{Runtime, ServiceSpec};
-use crate::model::{ClusterId, TaskSpec};
+use raptor_model::service::{Runtime, ServiceSpec};
+use raptor_model::{ClusterId, TaskSpec};
 
 /// A process task that runs `command`.
 pub(super) fn spec(id: &str, command: &[&str]) -> TaskSpec {

@@ -3,12 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raptor_model::Health;
+use raptor_model::service::Healthcheck;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::model::Health;
-use crate::model::service::Healthcheck;
 
 /// A new task is checked often, so that it is ready soon; the pauses grow with its age.
 const PAUSE_MIN: Duration = Duration::from_millis(5);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::service::NetworkSpec;
-use crate::model::{ClusterId, TaskSpec};
+use raptor_model::service::NetworkSpec;
+use raptor_model::{ClusterId, TaskSpec};
 
 /// The name of the volume `key`, as Compose names it: `APP_KEY`, unless it has a name of its own.
 pub(super) fn volume_name(spec: &TaskSpec, key: &str) -> String {

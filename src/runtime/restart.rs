@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::model::backoff::backoff;
-use crate::model::service::{RestartCondition, RestartPolicy};
+use raptor_model::backoff::backoff;
+use raptor_model::service::{RestartCondition, RestartPolicy};
 
 /// Time before the first restart. It doubles with each early end.
 const DELAY_MIN: Duration = Duration::from_millis(500);

@@ -8,7 +8,6 @@
 )]
 
 mod cloud;
-pub(crate) mod cycles;
 mod dependencies;
 mod e2e;
 pub(crate) mod layering;

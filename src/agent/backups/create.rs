@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use data_encoding::BASE64;
+use raptor_api::AgentStatus;
+use raptor_machines::config::module::installed_files;
+use raptor_machines::config::{ConfigError, Home};
+use raptor_machines::recovery_key::{self, RecoveryKeyError};
+use raptor_model::BUILD;
+use raptor_store::backup::{
+    AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
+};
+use raptor_store::document::ANCESTORS;
+use raptor_store::secrets::BackupMacKey;
+use raptor_sys::clock::{self, RandomError, wall_clock};
+use raptor_sys::files::{FileError, create_folder, write_atomic};
 use serde_json::{Map, Value};
-
-use crate::agent::clock::{RandomError, wall_clock};
-use crate::agent::secrets::{RecoveryError, recovery_key};
-use crate::agent::{BUILD, clock};
-use crate::api::AgentStatus;
-use crate::backup::{AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader};
-use crate::config::module::installed_files;
-use crate::config::{ConfigError, Home};
-use crate::document::ANCESTORS;
-use crate::files::{FileError, create_folder, write_atomic};
-use crate::secrets::BackupMacKey;
 
 /// Why a backup failed.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +25,7 @@ pub enum BackupError {
     NoKey,
     /// A recovery key is not valid.
     #[error(transparent)]
-    Recovery(#[from] RecoveryError),
+    Recovery(#[from] RecoveryKeyError),
     /// The archive could not be created.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
@@ -38,9 +39,6 @@ pub enum BackupError {
 
 /// Creates an archive of `document` and the modules of `home`. `status` describes the agent, and `proof`
 /// signs the archive.
-///
-/// # Errors
-/// See [`BackupError`].
 pub fn make(
     document: &Value,
     status: &AgentStatus,
@@ -74,7 +72,6 @@ pub fn make(
 }
 
 /// The earlier clusters from whose backups that of `document` was restored.
-#[must_use]
 pub fn ancestors(document: &Value) -> AncestorClusters {
     let known = document.get(ANCESTORS).and_then(Value::as_object);
     let entry = |(id, at): (&String, &Value)| {

@@ -5,18 +5,18 @@
 
 use std::collections::BTreeSet;
 
+use raptor_api::DocumentChange;
+use raptor_machines::cluster_key::CLUSTER_KEY;
+use raptor_model::{FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp};
+use raptor_store::backup::AncestorClusters;
+use raptor_store::document::{
+    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, TICKETS,
+};
+use raptor_store::secrets::envelope_encryption::seal_key;
+use raptor_store::secrets::{AgeIdentity, AgeRecipient, Decryptor, SealError};
+use raptor_sys::clock::{self, RandomError};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
-
-use crate::agent::clock;
-use crate::agent::clock::RandomError;
-use crate::agent::secrets::CLUSTER_KEY;
-use crate::api::DocumentChange;
-use crate::backup::AncestorClusters;
-use crate::document::{ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, TICKETS};
-use crate::model::{FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp};
-use crate::secrets::envelope_encryption::seal_key;
-use crate::secrets::{AgeIdentity, AgeRecipient, Decryptor, SealError};
 
 /// Why a former holder of a secret is not a member.
 const LOST: &str = "not a member of the restored cluster";
@@ -61,9 +61,6 @@ pub struct RestoreTarget {
 }
 
 /// The changes that restore `document` in `place`. Secrets are encrypted for the member that writes.
-///
-/// # Errors
-/// [`SecretRestoreError::Random`].
 pub fn restored(
     document: &Value,
     key: &AgeIdentity,
@@ -97,7 +94,6 @@ pub fn restored(
 }
 
 /// The changes that write `layer` into the document of a new cluster.
-#[must_use]
 pub fn first_configuration(layer: &Value) -> Vec<Vec<DocumentChange>> {
     batches(configuration(Some(layer)))
 }
@@ -216,17 +212,17 @@ mod tests {
     }
 
     fn founded(writer: u64) -> RestoreTarget {
-        let writer = crate::model::identity::testing::key(writer).node_id();
+        let writer = raptor_model::identity::testing::key(writer).node_id();
         RestoreTarget { writer, members: [writer].into(), ancestors: Some(AncestorClusters::new()) }
     }
 
     #[test]
     fn restore_asks_to_rotate_secrets_that_former_members_know() {
         let (key, now) = (AgeIdentity::from_seed(&[1; 32]), Timestamp::from_millis(1));
-        let node = |seed: u64| crate::model::identity::testing::key(seed).node_id();
+        let node = |seed: u64| raptor_model::identity::testing::key(seed).node_id();
         let sealed = |text: &str| {
             let holders = [node(1), node(2)];
-            let value = crate::secrets::envelope_encryption::seal(
+            let value = raptor_store::secrets::envelope_encryption::seal(
                 text,
                 holders,
                 &[key.recipient()],

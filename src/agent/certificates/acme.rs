@@ -12,13 +12,13 @@ use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType,
     Error, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
+use raptor_api::error::chain;
+use raptor_machines::config::CertificatesConfig;
+use raptor_model::{SecretRecord, SecretRecords};
+use raptor_sys::http;
 use zeroize::Zeroizing;
 
-use crate::agent::certificates::IssuedCertificate;
-use crate::api::error::chain;
-use crate::compute::cloud::http_common;
-use crate::config::CertificatesConfig;
-use crate::model::{SecretRecord, SecretRecords};
+use crate::certificates::IssuedCertificate;
 
 /// The secret with the account. Its public part is the thumbprint of the account's key and the directory.
 pub(super) const ACCOUNT_SECRET: &str = "acme-account";
@@ -124,7 +124,7 @@ fn explain(error: &Error) -> String {
 }
 
 fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, String> {
-    let builder = http_common::client_that_trusts(&settings.directory_root);
+    let builder = http::client_that_trusts(&settings.directory_root);
     let client = builder.map_err(|error| error.to_string())?.timeout(REQUEST_TIMEOUT).build();
     Ok(Box::new(AcmeHttp(client.map_err(|error| error.to_string())?)))
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use raptor_model::{Name, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use zeroize::Zeroizing;
 
-use crate::agent::certificates::IssuedCertificate;
-use crate::model::{Name, Timestamp};
+use crate::certificates::IssuedCertificate;
 
 /// The secret with the authority's key. Its public part is the root certificate.
 pub const ROOT_SECRET: &str = "tls-authority";
@@ -67,13 +67,13 @@ fn root(cluster: &Name) -> CertificateParams {
 
 #[cfg(test)]
 mod tests {
+    use raptor_sys::clock::wall_clock;
     use rustls::client::WebPkiServerVerifier;
     use rustls::client::danger::ServerCertVerifier as _;
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
     use super::*;
-    use crate::agent::clock::wall_clock;
 
     #[test]
     fn visitors_who_trust_the_root_accept_its_certificates_for_the_right_host() {

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
+use raptor_gateway::client::{GatewayClient, GatewayClientError};
+use raptor_machines::config::Home;
+use raptor_model::NodeId;
+use raptor_model::certificate::secret_name;
+use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::certificates::acme::thumbprint;
-use crate::agent::certificates::sources::{Sources, held};
-use crate::agent::services::start_gateway;
-use crate::api::error::chain;
-use crate::api::{GatewayClient, GatewayClientError};
-use crate::config::Home;
-use crate::model::NodeId;
-use crate::model::certificate::secret_name;
-use crate::model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
+use crate::certificates::acme::thumbprint;
+use crate::certificates::sources::{Sources, held};
+use crate::services::start_gateway;
 
 /// Time between two looks whether the gateway still has the certificates: it forgets them when it crashes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);

@@ -11,17 +11,17 @@ mod sources;
 
 use std::sync::Arc;
 
+use raptor_machines::config::Home;
+use raptor_model::{CertificateRecords, Genesis, NodeId};
 use serde_json::Value;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::agent::certificates::delivery::Delivery;
-use crate::agent::certificates::orders::Orders;
-use crate::agent::certificates::sources::Sources;
-use crate::agent::controller_handle::ControllerHandle;
-use crate::agent::handle::AgentHandle;
-use crate::config::Home;
-use crate::model::{CertificateRecords, Genesis, NodeId};
+use crate::certificates::delivery::Delivery;
+use crate::certificates::orders::Orders;
+use crate::certificates::sources::Sources;
+use crate::controller_handle::ControllerHandle;
+use crate::handle::AgentHandle;
 
 pub use authority::ROOT_SECRET;
 pub(crate) use delivery::retire;
@@ -59,7 +59,6 @@ pub struct CertificateController {
 
 impl CertificateController {
     /// Creates the controller for the agent in `home`.
-    #[must_use]
     pub fn new(
         home: &Home,
         genesis: &Genesis,

@@ -3,29 +3,29 @@
 
 use std::time::Duration;
 
+use raptor_api::error::chain;
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::config::{CertificateIssuer, CertificatesConfig};
+use raptor_model::certificate::secret_name;
+use raptor_model::{
+    CertificateRecord, FieldPath, Member, Name, NodeId, Role, SecretRecords, Status, Timestamp,
+};
+use raptor_planner::certificates::{
+    HostAnswer, INTERNAL, MemberAddresses, due_at, is_private_host, reachability_problem,
+    unsupported_by_acme,
+};
+use raptor_planner::machines::fleet::assign::choose;
+use raptor_store::document::CERTIFICATES;
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::agent::certificates::acme::ACCOUNT_SECRET;
-use crate::agent::certificates::sources::{Sources, held};
-use crate::agent::certificates::{IssuedCertificate, ROOT_SECRET, acme, authority, probe};
-use crate::agent::clock::wall_clock;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::secrets::managed_secret;
-use crate::api::error::chain;
-use crate::api::{DocumentChange, WriteRequest};
-use crate::config::{CertificateIssuer, CertificatesConfig};
-use crate::document::CERTIFICATES;
-use crate::model::certificate::secret_name;
-use crate::model::{
-    CertificateRecord, FieldPath, Member, Name, NodeId, Role, SecretRecords, Status, Timestamp,
-};
-use crate::reconcile::certificates::{
-    HostAnswer, INTERNAL, MemberAddresses, due_at, is_private_host, reachability_problem,
-    unsupported_by_acme,
-};
-use crate::reconcile::fleet::assign::choose;
+use crate::certificates::acme::{self, ACCOUNT_SECRET};
+use crate::certificates::sources::{Sources, held};
+use crate::certificates::{IssuedCertificate, ROOT_SECRET, authority, probe};
+use crate::handle::{AgentHandle, Command};
+use crate::secrets::managed_secret;
 
 /// What the members choose one of them for.
 const SUBJECT: &str = "certificates";

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
+use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTP_PORT};
+use raptor_model::root_cause::innermost;
+use raptor_planner::certificates::HostAnswer;
+use raptor_sys::clock::random;
+use raptor_sys::http;
 use reqwest::Response;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
-
-use crate::agent::clock::random;
-use crate::compute::cloud::http_common;
-use crate::model::gateway::{ACME_CHALLENGE_PATH, HTTP_PORT};
-use crate::model::root_cause::innermost;
-use crate::reconcile::certificates::HostAnswer;
 
 /// Time limit for each address.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -59,7 +58,7 @@ pub(super) async fn look(
 
 async fn ask(host: &str, address: IpAddr, thumbprint: &str) -> Result<HostAnswer, String> {
     let token = HEXLOWER.encode(&random::<16>().map_err(|error| error.to_string())?);
-    let client = http_common::client(true)
+    let client = http::client(true)
         .map_err(|error| error.to_string())?
         .resolve(host, SocketAddr::new(address, HTTP_PORT))
         .timeout(TIMEOUT)

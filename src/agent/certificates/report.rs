@@ -1,12 +1,13 @@
 //! Tells people about certificates.
 
-use crate::agent::certificates::CertificateState;
-use crate::agent::certificates::sources::{held, https_hosts};
-use crate::agent::controller_handle::ControllerHandle;
-use crate::api::metrics::count;
-use crate::api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
-use crate::model::{AppRecords, SecretRecords};
-use crate::reconcile::certificates::renewal_at;
+use raptor_api::metrics::count;
+use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
+use raptor_model::{AppRecords, SecretRecords};
+use raptor_planner::certificates::renewal_at;
+
+use crate::certificates::CertificateState;
+use crate::certificates::sources::{held, https_hosts};
+use crate::controller_handle::ControllerHandle;
 
 /// The certificates of all published hosts.
 fn statuses(
@@ -29,7 +30,6 @@ fn statuses(
 }
 
 /// The same as the agent knows it at the moment.
-#[must_use]
 pub fn of(controller: &ControllerHandle) -> Vec<CertificateStatus> {
     let apps = controller.apps.records.borrow().clone().unwrap_or_default();
     let secrets = controller.vault.subscribe().borrow().clone();
@@ -37,7 +37,6 @@ pub fn of(controller: &ControllerHandle) -> Vec<CertificateStatus> {
 }
 
 /// When each certificate ends, for `raptor agent metrics`.
-#[must_use]
 pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
     let name = "raptor_certificate_expiry_seconds";
     let family = MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
@@ -50,7 +49,6 @@ pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
 }
 
 /// Problems for `raptor status`, as sentences.
-#[must_use]
 pub fn problems(controller: &ControllerHandle) -> Vec<String> {
     let failed = of(controller).into_iter().filter(|certificate| certificate.error.is_some());
     let own = controller.certificates.problems.borrow().clone();

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_machines::config::{CertificatesConfig, Home, load};
+use raptor_machines::executor::local_machine::sibling_home;
+use raptor_model::certificate::secret_name;
+use raptor_model::gateway::HTTPS_PORT;
+use raptor_model::{AppRecords, CertificateRecord, EncryptedValue, Name, SecretRecords};
+use raptor_planner::certificates::{HeldCertificate, Validity};
+use raptor_planner::services::desired::parse_revision;
+use raptor_planner::services::plan::revision_of;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::agent::certificates::CertificateState;
-use crate::agent::controller_handle::ControllerHandle;
-use crate::agent::machines::local_machine::sibling_home;
-use crate::agent::secrets::Vault;
-use crate::config::{CertificatesConfig, Home, load};
-use crate::model::certificate::secret_name;
-use crate::model::gateway::HTTPS_PORT;
-use crate::model::{AppRecords, CertificateRecord, EncryptedValue, Name, SecretRecords};
-use crate::reconcile::certificates::{HeldCertificate, Validity};
-use crate::services::desired::parse_revision;
-use crate::services::plan::revision_of;
+use crate::certificates::CertificateState;
+use crate::controller_handle::ControllerHandle;
+use crate::secrets::Vault;
 
 /// Changes often come together.
 const BATCH_DELAY: Duration = Duration::from_millis(20);

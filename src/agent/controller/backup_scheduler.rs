@@ -5,23 +5,25 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use raptor_api::error::chain;
+use raptor_api::{AgentError, DocumentChange, WriteRequest};
+use raptor_machines::config::{BackupConfig, BackupTarget, Home};
+use raptor_machines::executor::local_machine::sibling_home;
+use raptor_model::{FieldPath, NodeId, Role, Status, Timestamp};
+use raptor_store::backup::{
+    ArchiveHeader, BackupReceipt, Credentials, StoreAccess, catalog, store,
+};
+use raptor_store::document::BACKUPS;
+use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::agent::backups::create;
-use crate::agent::clock::wall_clock;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::machines::local_machine::sibling_home;
-use crate::agent::secrets::Vault;
-use crate::api::error::chain;
-use crate::api::{AgentError, DocumentChange, WriteRequest};
-use crate::backup::{ArchiveHeader, BackupReceipt, Credentials, StoreAccess, catalog, store};
-use crate::config::{BackupConfig, BackupTarget, Home};
-use crate::document::BACKUPS;
-use crate::model::{FieldPath, NodeId, Role, Status, Timestamp};
-use crate::secrets::{BackupMacKey, PROOF_SECRET};
+use crate::backups::create;
+use crate::handle::{AgentHandle, Command};
+use crate::secrets::Vault;
 
 /// Time between two checks while a backup is due, and minimum time between two attempts.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use raptor_machines::compute::LOCAL_DRIVER;
+use raptor_model::Moment;
 use tokio::task::JoinSet;
 
-use crate::agent::controller::step_runner::StepRunner;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::compute::LOCAL_DRIVER;
-use crate::model::Moment;
+use crate::controller::step_runner::StepRunner;
+use crate::handle::{AgentHandle, Command};
 
 /// How often the drivers are checked.
 const ASK_INTERVAL: Duration = Duration::from_secs(300);

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use raptor_model::{HookEvent, MachineRecord, RequestId};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::agent::controller::step_runner::StepRunner;
-use crate::agent::exec::hooks;
-use crate::model::{HookEvent, MachineRecord, RequestId};
+use crate::controller::step_runner::StepRunner;
+use crate::exec::hooks;
 
 /// Limit of queued events. More are dropped.
 const WAITING_MAX: usize = 64;

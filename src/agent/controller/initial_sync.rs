@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::{NodeId, Status};
-use crate::reconcile::SeenMember;
+use raptor_model::{NodeId, Status};
+use raptor_planner::machines::SeenMember;
 
 /// Minimum wait, so that the document is up to date.
 const LEAST: Duration = Duration::from_secs(3);
@@ -35,11 +35,12 @@ impl InitialSync {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Moment;
+    use raptor_model::identity::testing::key;
+    use raptor_store::document::MemberRecord;
+
     use super::*;
-    use crate::agent::controller::observer::seen_member;
-    use crate::document::MemberRecord;
-    use crate::model::Moment;
-    use crate::model::identity::testing::key;
+    use crate::controller::observer::seen_member;
 
     fn members(statuses: &[Status]) -> BTreeMap<NodeId, SeenMember> {
         let nodes = (1..).map(|number| key(number).node_id());

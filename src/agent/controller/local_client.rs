@@ -2,20 +2,19 @@
 
 use std::sync::Arc;
 
+use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, WriteRequest};
+use raptor_machines::config::ArtefactStore;
+use raptor_machines::executor::{ClientFuture, ClusterClient, ClusterError};
+use raptor_model::{Genesis, Member};
 use serde_json::Value;
 
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::machines::{ClientFuture, ClusterClient, ClusterError};
-use crate::api::{AdmitRequest, AgentError, BootstrapInfo, WriteRequest};
-use crate::config::ArtefactStore;
-use crate::model::{Genesis, Member};
+use crate::handle::{AgentHandle, Command};
 
 /// A client for the agent in this process.
 pub struct LocalClient(AgentHandle, ArtefactStore);
 
 impl LocalClient {
     /// Creates a client; `artefacts` are the agent's.
-    #[must_use]
     pub fn open(handle: AgentHandle, artefacts: ArtefactStore) -> Arc<dyn ClusterClient> {
         Arc::new(Self(handle, artefacts))
     }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::{HookEvent, Moment, NodeId, Status};
-use crate::reconcile::SeenMember;
+use raptor_model::{HookEvent, Moment, NodeId, Status};
+use raptor_planner::machines::SeenMember;
 
 /// The membership must be stable for this long. Many changes cause one event.
 const STEADY_FOR: Duration = Duration::from_secs(1);
@@ -62,9 +62,10 @@ impl MembershipWatcher {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{Role, Timestamp};
+
     use super::*;
-    use crate::model::identity::testing::key;
-    use crate::model::{Role, Timestamp};
 
     fn members(statuses: &[Status]) -> BTreeMap<NodeId, SeenMember> {
         let member = |(number, status): (u64, &Status)| {

@@ -16,26 +16,26 @@ mod ttl;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_machines::config::{ArtefactStore, Home, LoadedConfig, load};
+use raptor_machines::executor::AgentConnector;
+use raptor_machines::executor::local_machine::sibling_home;
+use raptor_model::{Genesis, Moment, NodeId};
+use raptor_planner::machines::fleet::reconcile;
+use raptor_planner::machines::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
+use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{mpsc, watch};
 
-use crate::agent::clock::{Clock, wall_clock};
-use crate::agent::configuration_problems::{is_of_absent_module, to_text};
-use crate::agent::controller::backup_scheduler::BackupScheduler;
-use crate::agent::controller::fingerprint::DriverFingerprints;
-use crate::agent::controller::hook_queue::HookQueue;
-use crate::agent::controller::local_client::LocalClient;
-use crate::agent::controller::membership_watcher::MembershipWatcher;
-use crate::agent::controller::observer::FleetObserver;
-use crate::agent::controller::step_runner::{StepResult, StepRunner};
-use crate::agent::controller_handle::{ControllerHandle, ControllerQueue};
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::machines::AgentConnector;
-use crate::agent::machines::local_machine::sibling_home;
-use crate::agent::secrets::Vault;
-use crate::config::{ArtefactStore, Home, LoadedConfig, load};
-use crate::model::{Genesis, Moment, NodeId};
-use crate::reconcile::fleet::reconcile;
-use crate::reconcile::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
+use crate::configuration_problems::{is_of_absent_module, to_text};
+use crate::controller::backup_scheduler::BackupScheduler;
+use crate::controller::fingerprint::DriverFingerprints;
+use crate::controller::hook_queue::HookQueue;
+use crate::controller::local_client::LocalClient;
+use crate::controller::membership_watcher::MembershipWatcher;
+use crate::controller::observer::FleetObserver;
+use crate::controller::step_runner::{StepResult, StepRunner};
+use crate::controller_handle::{ControllerHandle, ControllerQueue};
+use crate::handle::{AgentHandle, Command};
+use crate::secrets::Vault;
 
 pub use initial_sync::InitialSync;
 pub use observer::FleetObservation;
@@ -64,7 +64,6 @@ pub struct FleetController {
 
 impl FleetController {
     /// Creates the controller for the agent in `home`.
-    #[must_use]
     pub fn new(
         home: Home,
         genesis: Genesis,

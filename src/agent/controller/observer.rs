@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
-
-use crate::agent::controller::ttl::{TtlTracker, clock_for_expiry};
-use crate::config::Config;
-use crate::config::usable::of_document;
-use crate::document::MemberRecord;
-use crate::model::{
+use raptor_machines::config::Config;
+use raptor_machines::config::usable::of_document;
+use raptor_model::{
     CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
     RemovalMark, RequestId, ScalingRules, Status, Timestamp, Tombstones,
 };
-use crate::reconcile::{DriverListing, FleetView, ListedMachine, SeenMember};
+use raptor_planner::machines::{DriverListing, FleetView, ListedMachine, SeenMember};
+use raptor_store::document::MemberRecord;
+use serde_json::Value;
+
+use crate::controller::ttl::{TtlTracker, clock_for_expiry};
 
 /// What the event loop knows about the fleet.
 #[derive(Debug)]
@@ -44,7 +44,6 @@ pub struct FleetObservation {
 }
 
 /// The member `node` as the document and `me` see it, without its own facts.
-#[must_use]
 pub fn seen_member(
     me: NodeId,
     node: NodeId,
@@ -104,7 +103,6 @@ impl Default for FleetObserver {
 
 impl FleetObserver {
     /// An empty observation.
-    #[must_use]
     pub fn new() -> Self {
         let defaults = Config::default();
         Self {
@@ -123,7 +121,6 @@ impl FleetObserver {
     }
 
     /// The document's layer of the configuration.
-    #[must_use]
     pub fn config_layer(&self) -> &Value {
         &self.config
     }
@@ -247,11 +244,11 @@ fn know<T: Clone + PartialEq>(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::ClusterId;
+    use raptor_model::identity::testing::key;
     use serde_json::json;
 
     use super::*;
-    use crate::model::ClusterId;
-    use crate::model::identity::testing::key;
 
     #[test]
     fn invalid_rule_does_not_affect_other_rules() {

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use raptor_api::{BootstrapInfo, BootstrapPeer};
+use raptor_machines::config::Home;
+use raptor_machines::executor::AgentLocation;
+use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
+use raptor_model::{MachineAccess, MachineRecord, Name, RequestId, Status};
 use serde_json::json;
 
-use crate::agent::controller::step_runner::StepRunner;
-use crate::agent::machines::AgentLocation;
-use crate::api::{BootstrapInfo, BootstrapPeer};
-use crate::config::Home;
-use crate::model::{MachineAccess, MachineRecord, Name, RequestId, Status};
-use crate::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
+use crate::controller::step_runner::StepRunner;
 
 /// Time limit for one check: a login over a slow network and two answers.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use tokio::sync::watch;
-
-use crate::agent::controller::hook_queue::HookQueue;
-use crate::agent::machines::{
-    AgentConnector, ClusterClient, ExecutorContext, ExecutorSettings, MachineExecutor, MachineJob,
-    MachineSource, destroy_instance, evict_member, failure, local_machine,
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::{Config, Home, Modules};
+use raptor_machines::executor::{
+    AgentConnector, ClusterClient, ExecutorContext, ExecutorSettings, MachineExecutor,
+    MachineSource, MachineToAdd, destroy_instance, evict_member, failure, local_machine,
 };
-use crate::api::{DocumentChange, WriteRequest};
-use crate::compute::SecretLookup;
-use crate::config::{Config, Home, Modules};
-use crate::files::OWN_PROGRAM;
-use crate::model::{
+use raptor_model::{
     FieldPath, Genesis, HookEvent, Machine, MachineRecord, MachineSpec, Name, NoProgress, NodeId,
     RequestId,
 };
-use crate::reconcile::{ChangeSet, FleetStep, StepOutcome};
+use raptor_planner::machines::{ChangeSet, FleetStep, StepOutcome};
+use raptor_sys::files::OWN_PROGRAM;
+use tokio::sync::watch;
+
+use crate::controller::hook_queue::HookQueue;
 
 /// The result of a step.
 pub(super) struct StepResult {
@@ -189,8 +189,8 @@ impl StepRunner {
 }
 
 /// The job that creates the machine of a request.
-pub(super) fn job(request_id: RequestId, record: MachineRecord) -> MachineJob {
-    MachineJob {
+pub(super) fn job(request_id: RequestId, record: MachineRecord) -> MachineToAdd {
+    MachineToAdd {
         request_id,
         record,
         is_named: true,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::{MachineRecords, Moment, RequestId, Timestamp};
+use raptor_model::{MachineRecords, Moment, RequestId, Timestamp};
 
 /// Clocks that differ by less than this count as equal.
 const TOLERATED: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ impl TtlTracker {
 
 /// The clock that decides whether a machine has expired: the median of this machine's clock, `own`, and those
 /// of its `neighbours`. Of two different clocks the earlier one counts, because a machine that runs too long
-/// does less harm than one that is destroyed early. [`crate::document::agreed`] trusts the own clock instead.
+/// does less harm than one that is destroyed early. [`raptor_store::document::agreed`] trusts the own clock instead.
 pub(super) fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
     neighbours.push(own);
     neighbours.sort_unstable();
@@ -53,10 +53,10 @@ pub(super) fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
     use serde_json::json;
 
     use super::*;
-    use crate::model::identity::testing::key;
 
     const HOUR: Duration = Duration::from_secs(3600);
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::agent::core::Core;
-use crate::agent::handle::ReplySender;
-use crate::api::{AgentError, BootstrapInfo, BootstrapPeer};
-use crate::model::{Name, Status};
+use raptor_api::{AgentError, BootstrapInfo, BootstrapPeer};
+use raptor_model::{Name, Status};
+
+use crate::core::Core;
+use crate::handle::ReplySender;
 
 /// Limit of endpoints sent through the API or SSH. It covers all machines of one batch, so that the new
 /// member can reach at least one of them.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::core::Core;
-use crate::model::{Moment, Timestamp};
+use raptor_model::{Moment, Timestamp};
+use raptor_sys::clock::wall_clock;
+
+use crate::core::Core;
 
 /// A smaller difference is not reported.
 const TOLERATED: Duration = Duration::from_secs(60);

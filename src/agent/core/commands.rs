@@ -4,26 +4,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
+use raptor_api::{
+    AgentError, AgentStatus, DocumentChange, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo,
+    TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest, member_overview,
+};
+use raptor_model::{
+    BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, SecretKey,
+    Timestamp,
+};
+use raptor_store::document::store::{find_entry, read_history};
+use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
+use raptor_sys::clock::{self, wall_clock};
 use serde_json::json;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::core::bootstrap_peers::PEERS_MAX;
-use crate::agent::core::document_members::DocumentMembers;
-use crate::agent::core::{Core, StopReason, not_synced};
-use crate::agent::exec::CONFINED;
-use crate::agent::handle::{Command, ReplySender};
-use crate::agent::join::Ticket;
-use crate::agent::{BUILD, PROTOCOL, clock, member_overview};
-use crate::api::error::chain;
-use crate::api::{
-    AgentError, AgentStatus, DocumentChange, DocumentLogLine, LinkStatus, NewTicket, SshInfo,
-    TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest,
-};
-use crate::document::store::{find_entry, read_history};
-use crate::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
-use crate::model::{
-    FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, SecretKey, Timestamp,
-};
+use crate::PROTOCOL;
+use crate::core::bootstrap_peers::PEERS_MAX;
+use crate::core::document_members::DocumentMembers;
+use crate::core::{Core, StopReason, not_synced};
+use crate::exec::CONFINED;
+use crate::handle::{Command, ReplySender};
+use crate::join::Ticket;
 
 /// Longest validity of a ticket: a week.
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
@@ -302,7 +303,7 @@ impl Core {
             .collect()
     }
 
-    fn create_ticket(&mut self, request: &TicketRequest, reply: ReplySender<NewTicket>) {
+    fn create_ticket(&mut self, request: &TicketRequest, reply: ReplySender<IssuedTicket>) {
         if !(1..=TICKET_TTL_MS_MAX).contains(&request.ttl_ms) {
             let reason = "a ticket is valid for at most 7 days".to_owned();
             return answer(reply, Err(AgentError::Invalid(reason)));
@@ -339,7 +340,7 @@ impl Core {
             "expires_at": ticket.expires_at,
             "uses_left": request.uses,
         });
-        let made = NewTicket {
+        let made = IssuedTicket {
             id: id.clone(),
             ticket: ticket.to_text(&self.parts.key),
             expires_at: ticket.expires_at,

@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::core::Core;
-use crate::agent::handle::ReplySender;
-use crate::agent::net::DnsZone;
-use crate::agent::{BUILD, PROTOCOL, machine_facts};
-use crate::api::metrics::count;
-use crate::api::{
+use raptor_api::metrics::count;
+use raptor_api::{
     AgentError, EchoAnswer, EchoReport, EchoRequest, MemberDetails, MeshView, MeshViewInput,
     MetricFamily, MetricKind, ViewTime,
 };
-use crate::document::MemberRecord;
-use crate::mesh::{AdvertisementReport, ECHO_TTL_MAX, EchoToken, SendError};
-use crate::model::{NodeId, Status};
+use raptor_machines::machine_facts;
+use raptor_mesh::{AdvertisementReport, ECHO_TTL_MAX, EchoToken, SendError};
+use raptor_model::{BUILD, NodeId, Status};
+use raptor_store::document::MemberRecord;
+use raptor_sys::clock::wall_clock;
+
+use crate::PROTOCOL;
+use crate::core::Core;
+use crate::handle::ReplySender;
+use crate::net::DnsZone;
 
 /// Limit of pings that wait for an answer.
 const QUESTIONS_MAX: usize = 256;

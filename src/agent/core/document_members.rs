@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde_json::{Value, json};
-
-use crate::agent::artefact_fetcher::RequiredArtefacts;
-use crate::agent::certificates::CertificateState;
-use crate::agent::controller::backup_scheduler::BackupState;
-use crate::agent::core::Core;
-use crate::agent::member_overview;
-use crate::config::Artefact;
-use crate::config::layers::strip;
-use crate::config::usable::of_document;
-use crate::document::{BACKUPS, Document, MemberRecord, TicketRecord};
-use crate::model::{
+use raptor_api::member_overview;
+use raptor_machines::config::Artefact;
+use raptor_machines::config::layers::strip;
+use raptor_machines::config::usable::of_document;
+use raptor_model::{
     AppRecord, AppRecords, AppSpec, FieldPath, MachineRecords, NodeId, SecretRecords, Tombstones,
 };
+use raptor_store::document::{BACKUPS, Document, MemberRecord, TicketRecord};
+use serde_json::{Value, json};
+
+use crate::artefact_fetcher::RequiredArtefacts;
+use crate::certificates::CertificateState;
+use crate::controller::backup_scheduler::BackupState;
+use crate::core::Core;
 
 /// Members and tickets of one version of the document.
 #[derive(Debug)]

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::agent::clock;
-use crate::agent::clock::wall_clock;
-use crate::agent::core::document_members::DocumentMembers;
-use crate::agent::core::{Core, CoreEvent};
-use crate::agent::handle::ReplySender;
-use crate::agent::state::StorageResult;
-use crate::api::AgentError;
-use crate::api::error::chain;
-use crate::document::{Batch, LostUpdate, agreed};
-use crate::model::{FieldChange, FieldPath, NodeId, Timestamp};
+use raptor_api::AgentError;
+use raptor_api::error::chain;
+use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
+use raptor_store::document::{Batch, LostUpdate, agreed};
+use raptor_sys::clock::{self, wall_clock};
+
+use crate::core::document_members::DocumentMembers;
+use crate::core::{Core, CoreEvent};
+use crate::handle::ReplySender;
+use crate::state::StorageResult;
 
 /// Limits for updates that wait for a slow neighbour. Beyond them the documents are compared instead.
 const OUTBOX_COUNT_MAX: usize = 1_000;
@@ -319,7 +319,7 @@ impl Core {
     }
 
     fn report_lost(&mut self, lost: &[LostUpdate]) {
-        let config = FieldPath::root().join(crate::document::CONFIG);
+        let config = FieldPath::root().join(raptor_store::document::CONFIG);
         for lost in lost {
             // Members' own records are corrected by themselves.
             let Some(path) = lost.path.relative_to(&config) else { continue };

@@ -4,10 +4,10 @@
 
 use std::cmp::Reverse;
 
+use raptor_model::{Facts, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::core::{Core, StopReason};
-use crate::model::{Facts, Timestamp};
+use crate::core::{Core, StopReason};
 
 /// Key of the run's id in the facts.
 pub(super) const INSTANCE: &str = "instance";
@@ -26,7 +26,6 @@ pub struct AgentInstance {
 
 impl AgentInstance {
     /// Creates a run with a random `id`.
-    #[must_use]
     pub fn new(id: u64, is_original: bool) -> Self {
         Self { id, is_original, answers: None }
     }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::agent::core::Core;
-use crate::agent::net::MappingReport;
-use crate::agent::state::MachineFile;
-use crate::mesh::{LocalEndpoints, MeshSocket, interfaces};
-use crate::model::{Moment, NatKind, NodeId};
+use raptor_machines::machine_file::MachineFile;
+use raptor_mesh::{LocalEndpoints, MeshSocket, interfaces};
+use raptor_model::{Moment, NatKind, NodeId};
+
+use crate::core::Core;
+use crate::net::MappingReport;
 
 /// Minimum time between two updates of the addresses that others see. Each update goes to all members, behind
 /// some routers these addresses keep changing, and a neighbour may lie.
@@ -27,15 +28,13 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(300);
 const LOOK_AGAIN: Duration = Duration::from_millis(230);
 
 /// The first address of each member: the one that others use.
-pub(in crate::agent) fn first_addresses(
-    members: &BTreeMap<NodeId, Vec<SocketAddr>>,
-) -> Vec<IpAddr> {
+pub(crate) fn first_addresses(members: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Vec<IpAddr> {
     members.values().filter_map(|endpoints| endpoints.first()).map(SocketAddr::ip).collect()
 }
 
 /// The endpoints of this machine, as far as it knows them itself. `members` are its last known addresses of
 /// others.
-pub(in crate::agent) fn own_endpoints(
+pub(crate) fn own_endpoints(
     socket: &MeshSocket,
     file: &MachineFile,
     members: &[IpAddr],

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use raptor_api::AgentError;
+use raptor_api::member_overview::{self, RecoveryForecast};
+use raptor_machines::config::usable::of_document;
+use raptor_model::{Facts, Member, NodeId, RequestId, Status};
+use raptor_planner::machines::SeenMember;
+use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
-use crate::agent::clock::wall_clock;
-use crate::agent::controller::observer::seen_member;
-use crate::agent::controller::{FleetObservation, initial_sync};
-use crate::agent::core::duplicate_key::INSTANCE;
-use crate::agent::core::{Core, not_synced};
-use crate::agent::member_overview::RecoveryForecast;
-use crate::agent::{certificates, member_overview};
-use crate::api::AgentError;
-use crate::config::usable::of_document;
-use crate::model::{Facts, Member, NodeId, RequestId, Status};
-use crate::reconcile::SeenMember;
+use crate::certificates;
+use crate::controller::observer::seen_member;
+use crate::controller::{FleetObservation, initial_sync};
+use crate::core::duplicate_key::INSTANCE;
+use crate::core::{Core, not_synced};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
 const DRIVES: &str = "drives";

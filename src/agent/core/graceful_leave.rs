@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::agent::core::{Core, StopReason};
-use crate::model::{Moment, NodeId};
+use raptor_model::{Moment, NodeId};
+
+use crate::core::{Core, StopReason};
 
 /// Limit for passing everything on. A machine that is being destroyed is killed after a while.
 const HAND_OVER: Duration = Duration::from_secs(2);

@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
-use crate::agent::clock::wall_clock;
-use crate::agent::core::bootstrap_peers::JOIN_PEERS_MAX;
-use crate::agent::core::commands::ticket_path;
-use crate::agent::core::fleet::is_restarting;
-use crate::agent::core::{Core, CoreEvent, StopReason};
-use crate::agent::handle::ReplySender;
-use crate::agent::join::{JoinRequest, JoinResponse, TicketCheck};
-use crate::agent::member_overview::{AdmittedMember, ObservedMember};
-use crate::agent::{PROTOCOL, member_overview};
-use crate::api::{AdmitRequest, BootstrapInfo, MemberCount};
-use crate::document::{MACHINES, MEMBERS, TicketRecord};
-use crate::mesh::{JoinRequestId, Peer};
-use crate::model::{
+use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
+use raptor_api::{AdmitRequest, BootstrapInfo, MemberCount};
+use raptor_mesh::{JoinRequestId, Peer};
+use raptor_model::{
     Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, Role, SignedFacts, Status,
 };
+use raptor_store::document::{MACHINES, MEMBERS, TicketRecord};
+use raptor_sys::clock::wall_clock;
+use serde_json::{Value, json};
+
+use crate::PROTOCOL;
+use crate::core::bootstrap_peers::JOIN_PEERS_MAX;
+use crate::core::commands::ticket_path;
+use crate::core::fleet::is_restarting;
+use crate::core::{Core, CoreEvent, StopReason};
+use crate::handle::ReplySender;
+use crate::join::{JoinRequest, JoinResponse, TicketCheck};
 
 /// How long members still talk to an evicted member. It has to learn of the eviction, and to send everybody's
 /// facts to its neighbours, which may know no other member. It usually leaves within a second.
@@ -156,7 +156,7 @@ impl Core {
             node: me,
             version: self.facts_version,
             name: self.own_name(),
-            build: crate::agent::BUILD.to_owned(),
+            build: raptor_model::BUILD.to_owned(),
             protocol: PROTOCOL,
             compute_type: description.compute_type.clone(),
             server_type: description.server_type.clone(),

@@ -22,29 +22,30 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc};
-
-use crate::agent::clock::Clock;
-use crate::agent::controller::InitialSync;
-use crate::agent::controller_handle::ControllerHandle;
-use crate::agent::core::document_members::{DocumentMembers, FleetRecords};
-use crate::agent::core::document_updates::{PendingWrite, UnsentUpdates};
-use crate::agent::core::duplicate_key::AgentInstance;
-use crate::agent::core::endpoints::EndpointTracker;
-use crate::agent::core::graceful_leave::LeaveState;
-use crate::agent::handle::{AgentHandle, ReplySender};
-use crate::agent::join::JoinResponse;
-use crate::agent::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
-use crate::agent::state::{MachineFile, Storage};
-use crate::api::{AgentError, EchoReport};
-use crate::config::Home;
-use crate::document::Document;
-use crate::gossip::Gossip;
-use crate::mesh::{
+use raptor_api::{AgentError, EchoReport};
+use raptor_machines::config::Home;
+use raptor_machines::machine_file::MachineFile;
+use raptor_mesh::gossip::Gossip;
+use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, MeshSocket, PacketChannelDriver, StreamEndpoint,
 };
-use crate::model::{Genesis, Moment, Name, NodeId, SecretKey, Timestamp};
-use crate::reconcile::UnknownHolders;
+use raptor_model::{Genesis, Moment, Name, NodeId, SecretKey, Timestamp};
+use raptor_planner::machines::UnknownHolders;
+use raptor_store::document::Document;
+use raptor_sys::clock::Clock;
+use tokio::sync::{Notify, mpsc};
+
+use crate::controller::InitialSync;
+use crate::controller_handle::ControllerHandle;
+use crate::core::document_members::{DocumentMembers, FleetRecords};
+use crate::core::document_updates::{PendingWrite, UnsentUpdates};
+use crate::core::duplicate_key::AgentInstance;
+use crate::core::endpoints::EndpointTracker;
+use crate::core::graceful_leave::LeaveState;
+use crate::handle::{AgentHandle, ReplySender};
+use crate::join::JoinResponse;
+use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
+use crate::state::Storage;
 
 /// How often the document is compared with a random member's, in case a pushed update was lost.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -211,7 +212,6 @@ pub enum StopReason {
 
 impl Core {
     /// Creates the state. The agent's own tasks report to `inbox`.
-    #[must_use]
     pub fn new(
         mut parts: CoreParts,
         started_at: Timestamp,
@@ -257,26 +257,23 @@ impl Core {
             pending_pings: BTreeMap::new(),
             authorized: None,
             drives: None,
-            os: crate::agent::machine_facts::os_name(),
+            os: raptor_machines::machine_facts::os_name(),
             inbox,
             parts,
         }
     }
 
     /// This machine's node id.
-    #[must_use]
     pub fn me(&self) -> NodeId {
         self.parts.key.node_id()
     }
 
     /// Why the event loop must end; `None` while it runs.
-    #[must_use]
     pub fn stopping(&self) -> Option<StopReason> {
         self.stopping
     }
 
     /// Monotonic time.
-    #[must_use]
     pub fn now(&self) -> Moment {
         self.parts.clock.now()
     }
@@ -299,7 +296,6 @@ impl Core {
     }
 
     /// When [`Self::handle_timeout`] must be called next.
-    #[must_use]
     pub fn next_timeout(&self) -> Moment {
         [
             self.parts.mesh.poll_timeout(),

@@ -3,14 +3,14 @@
 use std::net::Ipv6Addr;
 
 use bytes::Bytes;
-
-use crate::agent::core::{Core, CoreEvent};
-use crate::agent::net::SyncResult;
-use crate::gossip::GossipOutput;
-use crate::mesh::{
+use raptor_mesh::gossip::GossipOutput;
+use raptor_mesh::{
     AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy, interfaces,
 };
-use crate::model::NodeId;
+use raptor_model::NodeId;
+
+use crate::core::{Core, CoreEvent};
+use crate::net::SyncResult;
 
 impl Core {
     /// Reads all waiting packets from the socket.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::agent::core::Core;
-use crate::agent::state::PEERS_MAX;
-use crate::api::BootstrapPeer;
+use raptor_api::BootstrapPeer;
+
+use crate::core::Core;
+use crate::state::PEERS_MAX;
 
 /// Changes are collected for this long, because many machines may join at once.
 const DELAY: Duration = Duration::from_secs(1);

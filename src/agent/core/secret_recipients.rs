@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::agent::clock;
-use crate::agent::clock::wall_clock;
-use crate::agent::core::Core;
-use crate::agent::secrets::{RewrappedKeys, rewrap};
-use crate::api::error::chain;
-use crate::model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
-use crate::reconcile::secret_recipients::{assigned_member, due_rewraps};
-use crate::reconcile::{RecipientCandidate, Recipients, Rewrap};
-use crate::secrets::envelope_encryption::seal_key;
-use crate::secrets::{AgeRecipient, Decryptor, SealError};
+use raptor_api::error::chain;
+use raptor_model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
+use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap};
+use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
+use raptor_store::secrets::envelope_encryption::seal_key;
+use raptor_store::secrets::{AgeRecipient, Decryptor, SealError};
+use raptor_sys::clock::{self, wall_clock};
+
+use crate::core::Core;
+use crate::secrets::{RewrappedKeys, rewrap};
 
 /// Why a secret could not be encrypted again.
 #[derive(Debug, thiserror::Error)]

@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
-use crate::agent::core::{Core, CoreEvent};
-use crate::agent::secrets::{authorized_keys, cluster_key};
-use crate::model::SecretRecords;
-use crate::reconcile::ADOPTED;
-use crate::ssh::InstallPaths;
+use raptor_machines::cluster_key;
+use raptor_machines::ssh::InstallPaths;
+use raptor_model::SecretRecords;
+use raptor_planner::machines::ADOPTED;
+
+use crate::core::{Core, CoreEvent};
+use crate::secrets::authorized_keys;
 
 impl Core {
     /// Replaces the cluster's previous SSH key with the current one. Machines that were added, not created,

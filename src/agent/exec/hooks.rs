@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use raptor_machines::config::Home;
+use raptor_model::{Hook, HookEvent, Hooks, MachineRecord, RequestId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::agent::exec::process;
-use crate::config::Home;
-use crate::model::{Hook, HookEvent, Hooks, MachineRecord, RequestId};
+use crate::exec::process;
 
 /// Limit of output that is kept, in bytes. The rest is dropped.
 const OUTPUT_LENGTH_MAX: usize = 64 * 1024;
@@ -38,7 +38,6 @@ pub struct HookRun {
 }
 
 /// A machine as hooks see it: its description and how to reach it.
-#[must_use]
 pub fn machine(request_id: RequestId, record: &MachineRecord) -> Value {
     json!({
         "request_id": request_id,

@@ -8,15 +8,14 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raptor_api::ExecStream;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use crate::agent::exec::transient_unit;
-use crate::agent::exec::transient_unit::UnitStdio;
-use crate::api::ExecStream;
+use crate::exec::transient_unit::{self, UnitStdio};
 
 /// Limit of output in one event, in bytes.
 const CHUNK_SIZE: usize = 16 * 1024;
@@ -278,7 +277,6 @@ pub(crate) fn own_settings() -> impl Iterator<Item = OsString> {
 }
 
 /// The exit status as shells report it.
-#[must_use]
 pub fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
 }

@@ -2,14 +2,13 @@
 
 use std::process::Stdio;
 
+use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::process::ChildStdin;
 use tokio::sync::{Mutex, watch};
 
-use crate::agent::exec::process::{ProcessGroup, exit_code, own_settings, read_until_gone};
-use crate::agent::exec::transient_unit;
-use crate::agent::exec::transient_unit::UnitStdio;
-use crate::api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
+use crate::exec::process::{ProcessGroup, exit_code, own_settings, read_until_gone};
+use crate::exec::transient_unit::{self, UnitStdio};
 
 /// Size of one read from the program, in bytes.
 const CHUNK_SIZE: usize = 8 * 1024;

@@ -5,11 +5,10 @@ use std::path::Path;
 use std::process::Stdio;
 
 use data_encoding::HEXLOWER;
+use raptor_sys::clock;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::runtime::Handle;
-
-use crate::agent::clock;
 
 /// The agent's unit sets this variable to [`SYSTEMD`]: see `provision::service`.
 const RUN_THROUGH: &str = "RAPTOR_RUN_THROUGH";

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::service::{PullPolicy, Runtime};
-use crate::model::{AppRecord, AppRecords, AppSpec, ServiceSpec};
-use crate::services::desired::current_revisions;
+use raptor_model::service::{PullPolicy, Runtime};
+use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec};
+use raptor_planner::services::desired::current_revisions;
 
 fn specs(record: &AppRecord, with_old: bool) -> impl Iterator<Item = AppSpec> {
     let texts: Vec<&str> = if with_old {

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::files::write_atomic;
-use crate::model::{ImageReference, Timestamp};
+use raptor_model::{ImageReference, Timestamp};
+use raptor_sys::files::write_atomic;
+use raptor_sys::sync::lock;
 
 /// An image that no app has needed for this long is removed.
 const UNNEEDED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
@@ -41,7 +42,7 @@ impl BroughtImages {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        lock(&self.known).is_empty()
     }
 
     /// The images that can go, when apps need those in `needed`.
@@ -50,7 +51,7 @@ impl BroughtImages {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut LastNeeded) -> T) -> T {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.known);
         let before = known.clone();
         let result = change(&mut known);
         if *known != before {

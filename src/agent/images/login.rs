@@ -1,11 +1,11 @@
 //! The login of a registry: the secret `registry-HOST`, with `USER:PASSWORD`.
 
 use data_encoding::{BASE64, BASE64URL};
+use raptor_model::ImageReference;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::agent::secrets::Vault;
-use crate::model::ImageReference;
+use crate::secrets::Vault;
 
 /// A login.
 pub(crate) struct RegistryLogin {

@@ -8,21 +8,22 @@ use hyper::Request;
 use hyper::client::conn::http1::handshake;
 use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
+use raptor_api::{
+    AgentError, ApiError, BODY_SIZE_MAX, ExportImage, FindImages, ImageContent, ImageReport,
+    PinImage, PinnedImage,
+};
+use raptor_machines::config::Artefact;
+use raptor_model::image::ImageBlob;
+use raptor_model::{Member, NodeId, Status};
+use raptor_runtime::{Image, ImageRequest, ImageSource, Stage};
+use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::clock::wall_clock;
-use crate::agent::handle::Command;
-use crate::agent::images::Images;
-use crate::agent::net::PeerClient;
-use crate::api::{
-    AgentError, ApiError, BODY_SIZE_MAX, ExportImage, FindImages, ImageBlob, ImageContent,
-    ImageReport, PinImage, PinnedImage,
-};
-use crate::config::Artefact;
-use crate::model::{Member, NodeId, Status};
-use crate::runtime::{Image, ImageRequest, ImageSource, Stage};
+use crate::handle::Command;
+use crate::images::Images;
+use crate::net::PeerClient;
 
 /// How long a member may take to say whether it has an image.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,30 +9,32 @@ mod members;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
-use tokio::time::sleep;
-
-use crate::agent::clock::wall_clock;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::images::app_images::{app_images, policy_of};
-use crate::agent::images::brought::BroughtImages;
-use crate::agent::net::PeerClient;
-use crate::agent::secrets::Vault;
-use crate::api::error::chain;
-use crate::api::{
-    AgentError, AppImage, ExportImage, ImageBlob, ImageContent, ImageLayer, ImageReport,
-    LoadReport, PinImage, PinnedImage,
+use raptor_api::error::chain;
+use raptor_api::{
+    AgentError, AppImage, ExportImage, ImageContent, ImageLayer, ImageReport, LoadReport, PinImage,
+    PinnedImage,
 };
-use crate::compute::error::ComputeCause;
-use crate::config::{ArtefactStore, Home};
-use crate::files::{create_folder, write_atomic};
-use crate::model::{ImageReference, NodeId, Timestamp};
-use crate::runtime::{
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_model::image::ImageBlob;
+use raptor_model::{ImageReference, NodeId, Timestamp};
+use raptor_runtime::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest, Turns,
 };
+use raptor_sys::clock::wall_clock;
+use raptor_sys::error::SystemError;
+use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::sync::lock;
+use tokio::time::sleep;
+
+use crate::handle::{AgentHandle, Command};
+use crate::images::app_images::{app_images, policy_of};
+use crate::images::brought::BroughtImages;
+use crate::net::PeerClient;
+use crate::secrets::Vault;
 
 pub(crate) use login::RegistryLogin;
 
@@ -84,27 +86,27 @@ struct Export {
 
 /// An engine that refuses is told apart from one that is not there.
 #[allow(clippy::needless_pass_by_value)] // What `map_err` hands over.
-fn failed(cause: ComputeCause) -> AgentError {
+fn failed(cause: SystemError) -> AgentError {
     match cause {
-        ComputeCause::Command { .. } | ComputeCause::ImageUnavailable { .. } => {
+        SystemError::Command { .. } | SystemError::ImageUnavailable { .. } => {
             AgentError::Refused(chain(&cause))
         }
         _ => AgentError::Unavailable(chain(&cause)),
     }
 }
 
-fn has_no_engine(cause: &ComputeCause) -> bool {
+fn has_no_engine(cause: &SystemError) -> bool {
     matches!(
         cause,
-        ComputeCause::ClientMissing { .. }
-            | ComputeCause::EngineUnreachable { .. }
-            | ComputeCause::EngineDenied { .. }
+        SystemError::ClientMissing { .. }
+            | SystemError::EngineUnreachable { .. }
+            | SystemError::EngineDenied { .. }
     )
 }
 
 /// Whether a registry answered that it has no such image, or none for us.
-fn is_unknown_there(cause: &ComputeCause) -> bool {
-    matches!(cause, ComputeCause::Command { status: Some(401 | 403 | 404), .. })
+fn is_unknown_there(cause: &SystemError) -> bool {
+    matches!(cause, SystemError::Command { status: Some(401 | 403 | 404), .. })
 }
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
@@ -118,7 +120,6 @@ fn before(now: Timestamp, age: Duration) -> Timestamp {
 
 impl Images {
     /// Creates it for the member `me` with this home.
-    #[must_use]
     pub fn new(
         home: &Home,
         me: NodeId,
@@ -143,13 +144,11 @@ impl Images {
     }
 
     /// Files of images that other members and people's computers send or fetch.
-    #[must_use]
     pub fn store(&self) -> &ArtefactStore {
         &self.shared.store
     }
 
     /// A runtime that gets its images here.
-    #[must_use]
     pub fn runtime(&self, settings: &DockerRuntimeSettings) -> DockerRuntime {
         let source = Arc::new(self.clone());
         DockerRuntime::with_images(settings, self.shared.docker.clone(), Some(source))
@@ -266,7 +265,7 @@ impl Images {
     }
 
     fn known_export(&self, image: &Image, layers: &[String]) -> Option<Export> {
-        let exports = self.shared.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let exports = lock(&self.shared.exports);
         let export = exports.get(&image.id)?.clone();
         drop(exports);
         let is_there = |blob: &ImageBlob| self.shared.store.find(&blob.sha256).is_some();
@@ -290,7 +289,7 @@ impl Images {
         }
         let layers = layers.iter().map(|(diff_id, file)| (diff_id.clone(), file.into()));
         let export = Export { config: config.into(), layers: layers.collect() };
-        let mut exports = self.shared.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut exports = lock(&self.shared.exports);
         if exports.len() >= EXPORTS_MAX {
             exports.clear();
         }

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
+use raptor_api::BootstrapInfo;
+use raptor_mesh::interfaces::local_endpoints;
+use raptor_mesh::{Mesh, MeshOutput, MeshSettings, MeshSocket, SocketError};
+use raptor_model::{Name, NodeId, SecretKey};
+use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::agent::clock;
-use crate::agent::clock::{Clock, RandomError, wall_clock};
-use crate::agent::join::request::{JoinRequest, JoinRequestError, JoinResponse, TicketCheck};
-use crate::agent::join::ticket::{Ticket, TicketError};
-use crate::api::BootstrapInfo;
-use crate::mesh::interfaces::local_endpoints;
-use crate::mesh::{Mesh, MeshOutput, MeshSettings, MeshSocket, SocketError};
-use crate::model::{Name, NodeId, SecretKey};
+use crate::join::request::{JoinRequest, JoinRequestError, JoinResponse, TicketCheck};
+use crate::join::ticket::{InvalidTicket, Ticket};
 
 /// Time limit for joining. It allows several attempts at each address.
 const ENTER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -21,7 +20,7 @@ const ENTER_TIMEOUT: Duration = Duration::from_secs(15);
 pub enum JoinError {
     /// The ticket is not valid.
     #[error(transparent)]
-    Ticket(#[from] TicketError),
+    Ticket(#[from] InvalidTicket),
     /// The UDP socket could not be opened.
     #[error(transparent)]
     Socket(#[from] SocketError),

@@ -6,4 +6,4 @@ pub mod ticket;
 
 pub use client::JoinError;
 pub use request::{JoinRequest, JoinResponse, TicketCheck};
-pub use ticket::{Ticket, TicketError};
+pub use ticket::{InvalidTicket, Ticket};

@@ -2,10 +2,9 @@
 
 use std::net::SocketAddr;
 
+use raptor_api::BootstrapInfo;
+use raptor_model::{ClusterId, Name, NodeId, SecretKey, Signature, SigningDomain};
 use serde::{Deserialize, Serialize};
-
-use crate::api::BootstrapInfo;
-use crate::model::{ClusterId, Name, NodeId, SecretKey, Signature, SigningDomain};
 
 /// A machine's join request. It is sent under the ticket's key and also proves the machine's own key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -53,7 +52,6 @@ pub enum JoinResponse {
 
 impl JoinRequest {
     /// A request to join `cluster` with the ticket `invitation`.
-    #[must_use]
     pub fn new(
         key: &SecretKey,
         name: Name,
@@ -66,16 +64,12 @@ impl JoinRequest {
     }
 
     /// Encodes the request.
-    #[must_use]
     pub fn write(&self) -> Vec<u8> {
         // Encoding cannot fail; an empty request would be refused.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes a request and checks its signature.
-    ///
-    /// # Errors
-    /// See [`JoinRequestError`].
     pub fn read(
         bytes: &[u8],
         cluster: &ClusterId,
@@ -94,13 +88,11 @@ impl JoinRequest {
 
 impl TicketCheck {
     /// The question's bytes.
-    #[must_use]
     pub fn write(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Reads a question; none when the bytes are something else.
-    #[must_use]
     pub fn read(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
@@ -108,13 +100,11 @@ impl TicketCheck {
 
 impl JoinResponse {
     /// Encodes the answer.
-    #[must_use]
     pub fn write(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes an answer; `None` if it is not valid.
-    #[must_use]
     pub fn read(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
@@ -126,9 +116,10 @@ fn proof_message(cluster: &ClusterId, invitation: NodeId) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Genesis;
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::model::Genesis;
-    use crate::model::identity::testing::key;
 
     #[test]
     fn join_request_must_be_signed_with_the_key_of_its_node() {

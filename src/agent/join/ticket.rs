@@ -8,10 +8,9 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD;
+use raptor_model::{Genesis, NodeId, SecretKey, Signature, SigningDomain, Timestamp};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
-
-use crate::model::{Genesis, NodeId, SecretKey, Signature, SigningDomain, Timestamp};
 
 /// Start of every ticket. The digit is the version of the format.
 const PREFIX: &str = "raptor1-";
@@ -47,7 +46,7 @@ struct TicketBody {
 
 /// Why a ticket is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TicketError {
+pub enum InvalidTicket {
     /// The text is not a ticket, or is incomplete.
     #[error("this is not a complete ticket: copy all of it, starting with \"raptor1-\"")]
     Malformed,
@@ -64,13 +63,11 @@ pub enum TicketError {
 
 impl Ticket {
     /// The ticket's id in the document: its public key.
-    #[must_use]
     pub fn id(&self) -> NodeId {
         self.key.node_id()
     }
 
     /// The ticket as text, signed by `issuer`, which must be the ticket's host.
-    #[must_use]
     pub fn to_text(&self, issuer: &SecretKey) -> String {
         let body = TicketBody {
             genesis: self.genesis.clone(),
@@ -87,12 +84,9 @@ impl Ticket {
     }
 
     /// Checks that the ticket has not expired.
-    ///
-    /// # Errors
-    /// [`TicketError::Expired`].
-    pub fn check_time(&self, now: Timestamp) -> Result<(), TicketError> {
+    pub fn check_time(&self, now: Timestamp) -> Result<(), InvalidTicket> {
         let at = self.expires_at;
-        if now > at { Err(TicketError::Expired { at, now }) } else { Ok(()) }
+        if now > at { Err(InvalidTicket::Expired { at, now }) } else { Ok(()) }
     }
 }
 
@@ -103,37 +97,37 @@ impl fmt::Debug for Ticket {
 }
 
 impl FromStr for Ticket {
-    type Err = TicketError;
+    type Err = InvalidTicket;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
-        let digits = text.strip_prefix(PREFIX).ok_or(TicketError::Malformed)?;
+        let digits = text.strip_prefix(PREFIX).ok_or(InvalidTicket::Malformed)?;
         if text.len() > TEXT_LENGTH_MAX {
-            return Err(TicketError::Malformed);
+            return Err(InvalidTicket::Malformed);
         }
         let bytes = Zeroizing::new(
             BASE32_NOPAD
                 .decode(digits.to_ascii_uppercase().as_bytes())
-                .map_err(|_| TicketError::Malformed)?,
+                .map_err(|_| InvalidTicket::Malformed)?,
         );
         let (body, signature) = bytes
             .len()
             .checked_sub(Signature::LENGTH)
             .map(|length| bytes.split_at(length))
-            .ok_or(TicketError::Malformed)?;
+            .ok_or(InvalidTicket::Malformed)?;
         let signature: [u8; Signature::LENGTH] =
-            signature.try_into().map_err(|_| TicketError::Malformed)?;
+            signature.try_into().map_err(|_| InvalidTicket::Malformed)?;
         let (read, rest): (TicketBody, _) =
-            postcard::take_from_bytes(body).map_err(|_| TicketError::Malformed)?;
+            postcard::take_from_bytes(body).map_err(|_| InvalidTicket::Malformed)?;
         if !rest.is_empty() || read.endpoints.len() > ENDPOINTS_MAX {
-            return Err(TicketError::Malformed);
+            return Err(InvalidTicket::Malformed);
         }
         let signature = Signature::from_bytes(signature);
         if !read.host.verify(SigningDomain::Ticket, body, &signature) {
-            return Err(TicketError::Forged);
+            return Err(InvalidTicket::Forged);
         }
         let seed = Zeroizing::new(read.seed);
-        let key = SecretKey::from_seed(&seed).map_err(|_| TicketError::Malformed)?;
+        let key = SecretKey::from_seed(&seed).map_err(|_| InvalidTicket::Malformed)?;
         Ok(Self {
             genesis: read.genesis,
             host: read.host,
@@ -146,8 +140,9 @@ impl FromStr for Ticket {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::model::identity::testing::key;
 
     fn ticket() -> (SecretKey, Ticket) {
         let issuer = key(1);
@@ -174,7 +169,7 @@ mod tests {
         assert_eq!(read.check_time(Timestamp::from_millis(1_000)), Ok(()));
         assert_eq!(
             read.check_time(Timestamp::from_millis(1_001)),
-            Err(TicketError::Expired {
+            Err(InvalidTicket::Expired {
                 at: Timestamp::from_millis(1_000),
                 now: Timestamp::from_millis(1_001)
             })
@@ -191,8 +186,8 @@ mod tests {
             let altered = String::from_utf8(altered).unwrap();
             assert!(altered.parse::<Ticket>().is_err(), "{position}");
         }
-        assert_eq!("raptor1-".parse::<Ticket>().unwrap_err(), TicketError::Malformed);
-        assert_eq!("hello".parse::<Ticket>().unwrap_err(), TicketError::Malformed);
+        assert_eq!("raptor1-".parse::<Ticket>().unwrap_err(), InvalidTicket::Malformed);
+        assert_eq!("hello".parse::<Ticket>().unwrap_err(), InvalidTicket::Malformed);
     }
 
     #[test]

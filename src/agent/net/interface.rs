@@ -5,15 +5,14 @@ use std::net::Ipv6Addr;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use rustix::thread::{CapabilitySet, capabilities};
-
-use crate::agent::clock::Clock;
-use crate::api::error::chain;
-use crate::mesh::tun::icmp::unreachable;
-use crate::mesh::{
+use raptor_api::error::chain;
+use raptor_mesh::tun::icmp::unreachable;
+use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, MTU_MIN, MeshSocket,
     PacketEncryptor, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
 };
+use raptor_sys::clock::Clock;
+use rustix::thread::{CapabilitySet, capabilities};
 
 /// When the interface is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -70,7 +69,6 @@ fn segments(mtu: usize) -> usize {
 
 impl Interface {
     /// Creates the interface if the settings and rights allow it. Its threads then read from `socket`.
-    #[must_use]
     pub fn open(
         settings: &InterfaceSettings,
         is_local: bool,
@@ -134,7 +132,6 @@ impl Interface {
     }
 
     /// True if there is an interface.
-    #[must_use]
     pub fn is_up(&self) -> bool {
         self.parts.is_ok()
     }
@@ -164,7 +161,6 @@ impl Interface {
     }
 
     /// One line for `raptor status`: the interface, or why there is none.
-    #[must_use]
     pub fn summary(&self) -> String {
         match &self.parts {
             Ok(RunningDevice { device, .. }) => format!("{}, MTU {}", device.name(), device.mtu()),
@@ -172,13 +168,11 @@ impl Interface {
         }
     }
 
-    #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.parts.as_ref().ok().map(|parts| parts.device.name())
     }
 
     /// Current problems.
-    #[must_use]
     pub fn problems(&self) -> Vec<String> {
         let missing = self.parts.as_ref().err().filter(|_| self.is_wanted);
         let missing = missing.map(|why| format!("no network interface: {why}"));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::document::MemberRecord;
-use crate::model::{LinkMode, Name, NodeId};
+use raptor_model::{LinkMode, Name, NodeId};
+use raptor_store::document::MemberRecord;
 
 /// The link policy from the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -15,14 +15,12 @@ pub struct LinkPolicy {
 
 impl LinkPolicy {
     /// The parent's node id, if there is a parent and it is a member.
-    #[must_use]
     pub fn parent_among(&self, members: &BTreeMap<NodeId, MemberRecord>) -> Option<NodeId> {
         let parent = self.parent.as_ref().filter(|_| self.link_mode == LinkMode::Leaf)?;
         members.iter().find(|(_, admission)| admission.name == *parent).map(|(node, _)| *node)
     }
 
     /// Why a `leaf` machine cannot link to its parent. `link_mode_of` returns a member's link mode.
-    #[must_use]
     pub fn problem(
         &self,
         members: &BTreeMap<NodeId, MemberRecord>,
@@ -50,9 +48,10 @@ impl LinkPolicy {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{Role, Timestamp};
+
     use super::*;
-    use crate::model::identity::testing::key;
-    use crate::model::{Role, Timestamp};
 
     #[test]
     fn leaf_finds_its_parent_by_name_and_explains_an_unusable_parent() {

@@ -15,7 +15,7 @@ pub use dns::service::{DnsHandle, DnsService, DnsSettings};
 pub use dns::zone::DnsZone;
 pub use interface::{Interface, InterfaceChoice, InterfaceSettings};
 pub use link_policy::LinkPolicy;
-pub use peer::client::{Duplex, PeerClient, SyncResult};
+pub use peer::client::{PeerClient, SyncResult};
 pub use peer::request::ConnectResult;
 pub use peer::server::PeerServer;
 pub use peer_table::PeerTable;

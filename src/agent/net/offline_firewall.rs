@@ -4,12 +4,14 @@
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
-use crate::agent::AgentFailure;
-use crate::agent::net::interface::{InterfaceChoice, InterfaceSettings};
-use crate::agent::state::{initialise, peer_cache};
-use crate::config::Home;
-use crate::mesh::AddressProtection;
-use crate::mesh::tun::{address_protection, dns_redirect};
+use raptor_machines::config::Home;
+use raptor_machines::initialise;
+use raptor_mesh::AddressProtection;
+use raptor_mesh::tun::{address_protection, dns_redirect};
+
+use crate::AgentFailure;
+use crate::net::interface::{InterfaceChoice, InterfaceSettings};
+use crate::state::peer_cache;
 
 /// The kernel's lists of open sockets, as in `proc_pid_net(5)`.
 const SOCKETS: [&str; 2] = ["/proc/net/tcp6", "/proc/net/udp6"];

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::{PoisonError, RwLock};
 
-use crate::mesh::TrustPolicy;
-use crate::model::{NodeId, Role};
+use raptor_mesh::TrustPolicy;
+use raptor_model::{NodeId, Role};
 
 /// The members and their roles. The event loop writes it, handshakes read it.
 #[derive(Debug, Default)]
@@ -28,14 +28,12 @@ impl PeerTable {
     }
 
     /// The members' mesh addresses.
-    #[must_use]
     pub fn addresses(&self) -> Vec<Ipv6Addr> {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         members.addresses.keys().copied().collect()
     }
 
     /// The role of `node`; `None` if it is not a member.
-    #[must_use]
     pub fn role(&self, node: NodeId) -> Option<Role> {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         members.roles.get(&node).copied()

@@ -14,8 +14,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::net::port_mapping::gateway::DefaultGateway;
-use crate::agent::net::port_mapping::request::{MappingError, PortLease};
+use crate::net::port_mapping::gateway::DefaultGateway;
+use crate::net::port_mapping::request::{MappingError, PortLease};
 
 /// The address that the router forwards, or why there is none.
 pub type MappingReport = Result<SocketAddr, String>;
@@ -42,7 +42,6 @@ pub struct PortMapping {
 impl PortMapping {
     /// Requests a mapping to UDP `port` of this machine. `moved` signals that the machine may be behind
     /// another router.
-    #[must_use]
     pub fn start(
         port: NonZeroU16,
         moved: Arc<Notify>,

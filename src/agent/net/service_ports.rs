@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use raptor_sys::sync::lock;
 
 /// Where the gateway of this computer accepts streams from other members, by the name of the service's port.
 #[derive(Debug, Clone, Default)]
@@ -10,13 +12,12 @@ pub struct ServicePorts(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
 
 impl ServicePorts {
     /// None: this member has no task of the service.
-    #[must_use]
     pub fn get(&self, port: &str) -> Option<SocketAddr> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(port).copied()
+        lock(&self.0).get(port).copied()
     }
 
     /// Replaces all ports.
     pub fn set(&self, ports: BTreeMap<String, SocketAddr>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = ports;
+        *lock(&self.0) = ports;
     }
 }

@@ -1,7 +1,6 @@
 //! TCP connections to this machine, and copying bytes between two connections.
 
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};

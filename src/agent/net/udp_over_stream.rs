@@ -6,14 +6,14 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use raptor_api::{AgentError, BootstrapInfo, BootstrapPeer};
+use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_model::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter, DuplexStream};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
-use crate::agent::handle::{AgentHandle, Command};
-use crate::api::{AgentError, BootstrapInfo, BootstrapPeer};
-use crate::mesh::stream::frame::{read_frame, write_frame};
-use crate::model::NodeId;
+use crate::handle::{AgentHandle, Command};
 
 /// The longest datagram of UDP.
 const DATAGRAM_SIZE_MAX: usize = 65_535;

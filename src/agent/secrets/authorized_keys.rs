@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::agent::exec::process;
+use crate::exec::process;
 
 /// Time limit for the script.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,20 +1,16 @@
 //! Secrets that the members create themselves, such as the keys of certificates. All full members can read
 //! them, and the recovery key.
 
+use raptor_api::DocumentChange;
+use raptor_machines::cluster_key::{ClusterKeyError, full_members};
+use raptor_machines::recovery_key;
+use raptor_model::{SecretRecord, Timestamp};
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::envelope_encryption::seal;
+use raptor_sys::clock;
 use serde_json::{Value, json};
 
-use crate::agent::clock;
-use crate::agent::secrets::cluster_key::{ClusterKeyError, full_members};
-use crate::agent::secrets::recovery_key;
-use crate::api::DocumentChange;
-use crate::document::SECRETS;
-use crate::model::{SecretRecord, Timestamp};
-use crate::secrets::envelope_encryption::seal;
-
 /// The change to `document` for a new value of the secret `name`. `public` is stored beside it in the clear.
-///
-/// # Errors
-/// See [`ClusterKeyError`].
 pub fn change(
     document: &Value,
     name: &str,
@@ -41,9 +37,10 @@ pub fn change(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_store::secrets::Decryptor;
+
     use super::*;
-    use crate::model::identity::testing::key;
-    use crate::secrets::Decryptor;
 
     #[test]
     fn full_members_read_the_secret_and_a_new_value_keeps_the_old_one() {

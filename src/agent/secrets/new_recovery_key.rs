@@ -3,19 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use raptor_api::DocumentChange;
+use raptor_model::{FieldPath, Name, NodeId, SecretRecord, SecretRecords};
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::envelope_encryption::seal_key;
+use raptor_store::secrets::{AgeRecipient, Decryptor, PROOF_SECRET};
+use raptor_sys::clock;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::agent::clock;
-use crate::api::DocumentChange;
-use crate::document::SECRETS;
-use crate::model::{FieldPath, Name, NodeId, SecretRecord, SecretRecords};
-use crate::secrets::envelope_encryption::seal_key;
-use crate::secrets::{AgeRecipient, Decryptor, PROOF_SECRET};
-
 /// The secrets that nobody could read with a new recovery key: neither one of `openers` nor a running member
 /// can decrypt them.
-#[must_use]
 pub fn unreadable<'s>(
     secrets: &'s SecretRecords,
     openers: &[Decryptor],
@@ -57,11 +55,12 @@ pub fn rewrapped(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Timestamp;
+    use raptor_model::identity::testing::key;
+    use raptor_store::secrets::AgeIdentity;
+    use raptor_store::secrets::envelope_encryption::seal;
+
     use super::*;
-    use crate::model::Timestamp;
-    use crate::model::identity::testing::key;
-    use crate::secrets::AgeIdentity;
-    use crate::secrets::envelope_encryption::seal;
 
     #[test]
     fn secret_without_a_running_reader_moves_to_the_new_recovery_key() {

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use raptor_model::{FieldChange, FieldPath, NodeId, SecretExposure, Timestamp};
+use raptor_planner::machines::Rewrap;
+use raptor_store::document::SECRETS;
 use serde_json::json;
-
-use crate::document::SECRETS;
-use crate::model::{FieldChange, FieldPath, NodeId, SecretExposure, Timestamp};
-use crate::reconcile::Rewrap;
 
 /// A value's key, encrypted for each new recipient.
 #[derive(Debug, Clone, Default)]
@@ -21,7 +20,6 @@ pub struct RewrappedKeys {
 ///
 /// An evicted member is recorded with the value that it knows. In a split network, both parts may evict a
 /// member that knows different values. Both records then stay true when the parts merge.
-#[must_use]
 pub fn changes(rewrap: &Rewrap, rewrapped: RewrappedKeys, now: Timestamp) -> Vec<FieldChange> {
     let values = FieldPath::root().join(SECRETS).join(rewrap.secret.as_str()).join("values");
     let value = values.join(&rewrap.value);
@@ -52,11 +50,12 @@ pub fn changes(rewrap: &Rewrap, rewrapped: RewrappedKeys, now: Timestamp) -> Vec
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_planner::machines::EVICTED;
+    use raptor_store::document::Document;
+    use raptor_store::document::testing::{admission, genesis, set, sync, write};
+
     use super::*;
-    use crate::document::Document;
-    use crate::document::testing::{admission, genesis, set, sync, write};
-    use crate::model::identity::testing::key;
-    use crate::reconcile::EVICTED;
 
     const AT: Timestamp = Timestamp::from_millis(5);
 

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
+use raptor_machines::compute::SecretLookup;
+use raptor_model::SecretRecords;
+use raptor_store::secrets::{Decryptor, SealError};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
-
-use crate::compute::SecretLookup;
-use crate::model::SecretRecords;
-use crate::secrets::{Decryptor, SealError};
 
 /// Decryption keys and the encrypted secrets.
 #[derive(Debug)]
@@ -32,7 +31,6 @@ pub enum VaultError {
 
 impl Vault {
     /// A vault with these keys and no secrets.
-    #[must_use]
     pub fn new(openers: Vec<Decryptor>) -> Self {
         Self { openers, records: watch::Sender::default() }
     }
@@ -47,15 +45,11 @@ impl Vault {
     }
 
     /// The encrypted secrets, and their changes.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<SecretRecords>> {
         self.records.subscribe()
     }
 
     /// Decrypts a secret.
-    ///
-    /// # Errors
-    /// See [`VaultError`].
     pub fn open(&self, name: &str) -> Result<Zeroizing<String>, VaultError> {
         let records = self.records.borrow();
         let record = records.iter().find(|(known, _)| known.as_str() == name);
@@ -73,7 +67,6 @@ impl Vault {
     }
 
     /// The id of a secret's current value; none if there is no such secret.
-    #[must_use]
     pub fn version(&self, name: &str) -> Option<String> {
         let records = self.records.borrow();
         let (_, record) = records.iter().find(|(known, _)| known.as_str() == name)?;
@@ -81,7 +74,6 @@ impl Vault {
     }
 
     /// The same as a function, for drivers.
-    #[must_use]
     pub fn source(self: &Arc<Self>) -> SecretLookup {
         let vault = Arc::clone(self);
         Arc::new(move |name| vault.open(name).map_err(|error| error.to_string()))
@@ -90,10 +82,11 @@ impl Vault {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{SecretRecord, Timestamp};
+    use raptor_store::secrets::envelope_encryption::seal;
+
     use super::*;
-    use crate::model::identity::testing::key;
-    use crate::model::{SecretRecord, Timestamp};
-    use crate::secrets::envelope_encryption::seal;
 
     #[test]
     fn only_recipients_can_decrypt_a_secret_and_get_its_latest_value() {

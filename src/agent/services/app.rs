@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::agent::services::publish::Endpoint;
-use crate::agent::services::tasks::KnownTasks;
-use crate::model::{AppRecord, AppSpec, Moment};
-use crate::services::plan::revision_of;
-use crate::services::{ServiceTarget, desired};
+use raptor_model::{AppRecord, AppSpec, Moment};
+use raptor_planner::services::plan::revision_of;
+use raptor_planner::services::{ServiceTarget, desired};
+
+use crate::services::publish::Endpoint;
+use crate::services::tasks::KnownTasks;
 
 /// An app of the document with the revisions that matter now.
 pub(super) struct KnownApp {

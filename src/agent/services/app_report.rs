@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::agent::services::app::KnownApp;
-use crate::agent::services::publish::{OPEN_PORTS_MAX, published};
-use crate::api::{AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskReport};
-use crate::model::{Name, NodeId, ServiceSpec};
-use crate::services::{AppView, ServicePlan, TaskState, TaskView};
+use raptor_api::{AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskReport};
+use raptor_model::{Name, NodeId, ServiceSpec};
+use raptor_planner::services::{AppView, ServicePlan, TaskState, TaskView};
+
+use crate::services::app::KnownApp;
+use crate::services::publish::{OPEN_PORTS_MAX, published};
 
 /// The first port that Linux gives to a program that asks for any.
 const FIRST_CHOSEN_PORT: u16 = 32_768;

@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use axum::http::Method;
 use bytes::Bytes;
+use raptor_api::{AppReport, MemberReport};
+use raptor_model::service::Runtime;
+use raptor_model::{AppRecords, Moment, NodeId, Role, ServiceSpec, Status, TaskId};
+use raptor_planner::machines::SeenMember;
+use raptor_planner::machines::fleet::assign::choose;
+use raptor_planner::services::plan::{MemberView, MemberViews, plan_all, successor, with_load};
+use raptor_planner::services::{AppView, ServicePlan, TaskView};
+use raptor_sys::clock::Clock;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::agent::RemoteExecutor;
-use crate::agent::clock::Clock;
-use crate::agent::controller::FleetObservation;
-use crate::agent::handle::Command;
-use crate::agent::secrets::Vault;
-use crate::agent::services::AppsHandle;
-use crate::agent::services::app::KnownApp;
-use crate::agent::services::app_report::{KnownReport, KnownReports, apps_with_tasks, removed_app};
-use crate::agent::services::hooks::AppHooks;
-use crate::agent::services::member_link::{MemberLink, Serials, watch_member};
-use crate::api::{AppReport, MemberReport};
-use crate::model::service::Runtime;
-use crate::model::{AppRecords, Moment, NodeId, Role, ServiceSpec, Status, TaskId};
-use crate::reconcile::SeenMember;
-use crate::reconcile::fleet::assign::choose;
-use crate::services::plan::{MemberView, MemberViews, plan_all, successor, with_load};
-use crate::services::{AppView, ServicePlan, TaskView};
+use crate::AgentContext;
+use crate::controller::FleetObservation;
+use crate::handle::Command;
+use crate::secrets::Vault;
+use crate::services::AppsHandle;
+use crate::services::app::KnownApp;
+use crate::services::app_report::{KnownReport, KnownReports, apps_with_tasks, removed_app};
+use crate::services::hooks::AppHooks;
+use crate::services::member_link::{MemberLink, Serials, watch_member};
 
 /// What the coordinator is chosen for.
 const SUBJECT: &str = "apps";
@@ -76,7 +76,7 @@ impl Drop for MemberState {
 /// The coordinator's end of each agent. It sleeps unless this member is chosen.
 pub(super) struct Coordinator {
     pub(super) me: NodeId,
-    pub(super) services: RemoteExecutor,
+    pub(super) services: AgentContext,
     pub(super) apps: AppsHandle,
     pub(super) hooks: AppHooks,
     pub(super) vault: Arc<Vault>,
@@ -291,7 +291,7 @@ fn successor_images(
 }
 
 /// Lets a member get an image, so that it can take over at once. If it fails, the member gets it when needed.
-async fn prefetch(services: RemoteExecutor, me: NodeId, node: NodeId, image: String) {
+async fn prefetch(services: AgentContext, me: NodeId, node: NodeId, image: String) {
     let done = if node == me {
         match services.apps().images.get().cloned() {
             Some(images) => images.prefetch(&image).await,

@@ -8,18 +8,17 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use raptor_api::error::chain;
+use raptor_gateway::client::{GatewayClient, GatewayClientError};
+use raptor_machines::config::Home;
+use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
+use raptor_model::{BUILD, ClusterId, NodeId};
+use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::BUILD;
-use crate::agent::exec::is_systemd_unit;
-use crate::agent::net::ServicePorts;
-use crate::api::error::chain;
-use crate::api::{GatewayClient, GatewayClientError};
-use crate::config::Home;
-use crate::files::{OWN_PROGRAM, installed_program};
-use crate::model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
-use crate::model::{ClusterId, NodeId};
+use crate::exec::is_systemd_unit;
+use crate::net::ServicePorts;
 
 /// How long a new gateway may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use raptor_machines::config::{Home, load};
+use raptor_machines::executor::local_machine::sibling_home;
+use raptor_model::{HookEvent, NodeId};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::agent::exec::hooks;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::machines::local_machine::sibling_home;
-use crate::config::{Home, load};
-use crate::model::{HookEvent, NodeId};
+use crate::exec::hooks;
+use crate::handle::{AgentHandle, Command};
 
 /// Limit of queued events. More are dropped.
 const WAITING_MAX: usize = 64;

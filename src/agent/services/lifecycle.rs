@@ -3,10 +3,11 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::agent::exec::process;
-use crate::model::service::LifecycleCommand;
-use crate::model::{TaskId, TaskPhase};
-use crate::runtime::TaskRuntime;
+use raptor_model::service::LifecycleCommand;
+use raptor_model::{TaskId, TaskPhase};
+use raptor_runtime::TaskRuntime;
+
+use crate::exec::process;
 
 /// Longest time for one command.
 const TIMEOUT: Duration = Duration::from_secs(60);

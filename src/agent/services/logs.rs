@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use raptor_api::{LogRecord, LogsRequest};
+use raptor_model::{LogQuery, TaskId, Timestamp};
+use raptor_runtime::{Runtimes, TaskRuntime};
+use raptor_sys::clock::wall_clock;
 use tokio::sync::mpsc;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::services::AppsHandle;
-use crate::api::{LogRecord, LogsRequest};
-use crate::model::{LogQuery, TaskId, Timestamp};
-use crate::runtime::{Runtimes, TaskRuntime};
+use crate::services::AppsHandle;
 
 /// Lines that wait for a slow reader.
 const QUEUE: usize = 256;
@@ -57,7 +57,6 @@ impl<'a> MergedLogs<'a> {
 impl AppsHandle {
     /// The lines of an app's tasks on this member, and [`LogEvent::Past`] after those that were there. With
     /// `follow` it goes on with the tasks that replace them, until the receiver is dropped.
-    #[must_use]
     pub fn logs(&self, app: &str, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (apps, app, request) = (self.clone(), app.to_owned(), request.clone());

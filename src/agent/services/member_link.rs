@@ -6,18 +6,18 @@ use std::time::Duration;
 use axum::http::Method;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use raptor_api::{AgentError, MemberReport, TaskAction};
+use raptor_model::{HookEvent, NodeId};
+use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::agent::RemoteExecutor;
-use crate::agent::services::app::KnownApp;
-use crate::agent::services::app_report::{KnownReports, open_ports};
-use crate::agent::services::hooks::AppHooks;
-use crate::agent::services::{AppsHandle, record};
-use crate::api::{AgentError, MemberReport, TaskAction};
-use crate::model::{HookEvent, NodeId};
-use crate::services::{AppView, ServicePlan, Step, TaskView, Traffic};
+use crate::AgentContext;
+use crate::services::app::KnownApp;
+use crate::services::app_report::{KnownReports, open_ports};
+use crate::services::hooks::AppHooks;
+use crate::services::{AppsHandle, record};
 
 /// Path of a member's report, and of orders to it.
 const PATH: &str = "/v1/apps/member";
@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends each new report of a member, until it is aborted.
 pub(super) async fn watch_member(
-    services: RemoteExecutor,
+    services: AgentContext,
     node: NodeId,
     reports: mpsc::Sender<(NodeId, MemberReport)>,
 ) {
@@ -63,7 +63,7 @@ pub(super) type Serials = BTreeMap<(String, String, u32), u64>;
 /// The coordinator's way to the members and the document.
 pub(super) struct MemberLink<'a> {
     pub(super) me: NodeId,
-    pub(super) services: &'a RemoteExecutor,
+    pub(super) services: &'a AgentContext,
     pub(super) apps: &'a AppsHandle,
 }
 

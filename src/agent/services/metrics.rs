@@ -1,9 +1,10 @@
 //! Metrics of tasks and of the gateway's routes.
 
-use crate::agent::services::AppsHandle;
-use crate::api::metrics::count;
-use crate::api::{MetricFamily, MetricKind};
-use crate::model::gateway::GatewayStatus;
+use raptor_api::metrics::count;
+use raptor_api::{MetricFamily, MetricKind};
+use raptor_model::gateway::GatewayStatus;
+
+use crate::services::AppsHandle;
 
 impl AppsHandle {
     /// The metrics of this member's tasks, and those of its cluster's routes in the computer's gateway.

@@ -25,32 +25,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc, oneshot, watch};
-
-use crate::agent::RemoteExecutor;
-use crate::agent::clock::{Clock, wall_clock};
-use crate::agent::controller_handle::ControllerHandle;
-use crate::agent::exec::is_systemd_unit;
-use crate::agent::images::Images;
-use crate::agent::net::ServicePorts;
-use crate::agent::secrets::Vault;
-use crate::agent::services::coordinator::Coordinator;
-use crate::agent::services::gateway::GatewayLink;
-use crate::agent::services::hooks::AppHooks;
-use crate::agent::services::own_tasks::OwnTasks;
-use crate::agent::services::previous_logs::PreviousLogs;
-use crate::agent::services::requests::AppViews;
-use crate::agent::services::service_names::ServiceNames;
-use crate::agent::services::task_spec::TaskPreparer;
-use crate::agent::services::worker::{MemberPlace, TaskWorker};
-use crate::api::error::chain;
-use crate::api::{AppReport, GatewayClient, TaskAction};
-use crate::config::{ArtefactStore, Home};
-use crate::files::OWN_PROGRAM;
-use crate::model::{AppRecords, ClusterId, NodeId, TaskId};
-use crate::runtime::{
+use raptor_api::error::chain;
+use raptor_api::{AppReport, TaskAction};
+use raptor_gateway::client::GatewayClient;
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_model::{AppRecords, ClusterId, NodeId, TaskId};
+use raptor_runtime::{
     DockerRuntime, DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskRuntime,
 };
+use raptor_sys::clock::{Clock, wall_clock};
+use raptor_sys::files::OWN_PROGRAM;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+use crate::AgentContext;
+use crate::controller_handle::ControllerHandle;
+use crate::exec::is_systemd_unit;
+use crate::images::Images;
+use crate::net::ServicePorts;
+use crate::secrets::Vault;
+use crate::services::coordinator::Coordinator;
+use crate::services::gateway::GatewayLink;
+use crate::services::hooks::AppHooks;
+use crate::services::own_tasks::OwnTasks;
+use crate::services::previous_logs::PreviousLogs;
+use crate::services::requests::AppViews;
+use crate::services::service_names::ServiceNames;
+use crate::services::task_spec::TaskPreparer;
+use crate::services::worker::{MemberPlace, TaskWorker};
 
 pub(crate) use coordinator::coordinator;
 pub(crate) use gateway::start_gateway;
@@ -104,7 +105,6 @@ pub struct AppsHandle {
 
 impl AppsHandle {
     /// The runtimes; none while this member has run no task.
-    #[must_use]
     pub fn runtimes(&self) -> Option<&Runtimes> {
         self.runtimes.get()
     }
@@ -125,19 +125,18 @@ pub struct AppController {
     home: Home,
     cluster: ClusterId,
     me: NodeId,
-    services: RemoteExecutor,
+    services: AgentContext,
     vault: Arc<Vault>,
     apps: AppsHandle,
 }
 
 impl AppController {
     /// Creates them for the agent in `home`.
-    #[must_use]
     pub fn new(
         home: Home,
         cluster: ClusterId,
         me: NodeId,
-        services: RemoteExecutor,
+        services: AgentContext,
         controller: &ControllerHandle,
     ) -> Self {
         let (vault, apps) = (Arc::clone(&controller.vault), controller.apps.clone());

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::services::tasks::KnownTask;
-use crate::api::{MemberReport, MemberTask, TaskReport};
-use crate::model::gateway::ListenerReport;
-use crate::model::{Moment, TaskId};
+use raptor_api::{MemberReport, MemberTask, TaskReport};
+use raptor_model::gateway::ListenerReport;
+use raptor_model::{Moment, TaskId};
+use raptor_sys::clock::wall_clock;
+
+use crate::services::tasks::KnownTask;
 
 /// What this member runs.
 #[derive(Debug, Clone, PartialEq, Default)]

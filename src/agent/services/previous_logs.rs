@@ -4,14 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use raptor_api::LogRecord;
+use raptor_api::error::chain;
+use raptor_model::{LogQuery, TaskId, Timestamp};
+use raptor_runtime::TaskRuntime;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{create_folder, write_atomic};
 use tokio::time::timeout;
-
-use crate::agent::clock::wall_clock;
-use crate::api::LogRecord;
-use crate::api::error::chain;
-use crate::files::{create_folder, write_atomic};
-use crate::model::{LogQuery, TaskId, Timestamp};
-use crate::runtime::TaskRuntime;
 
 const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -115,8 +114,9 @@ fn read(path: &Path) -> Vec<LogRecord> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::LogStream;
+
     use super::*;
-    use crate::model::LogStream;
 
     #[test]
     fn last_lines_are_kept_for_a_day_and_not_of_too_many_tasks() {

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use crate::api::ANY_ADDRESS;
-use crate::model::gateway::{
+use raptor_api::ANY_ADDRESS;
+use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Listener, ListenerReport,
     MemberPort, Protocol, Route, service_port,
 };
-use crate::model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort};
-use crate::model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
-use crate::services::{TaskState, Traffic};
+use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort};
+use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
+use raptor_planner::services::{TaskState, Traffic};
 
 /// Ports on which programs usually speak HTTP.
 const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
@@ -240,8 +240,9 @@ pub(super) fn published(
 mod tests {
     use std::time::Duration;
 
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::model::identity::testing::key;
 
     fn app(port: PublishedPort) -> AppSpec {
         let service = ServiceSpec { ports: vec![port], ..ServiceSpec::default() };

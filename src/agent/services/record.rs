@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_model::{AppRecord, FieldPath, LogQuery, NodeId, TaskId};
+use raptor_planner::services::plan::revision_of;
+use raptor_runtime::TaskRuntime;
+use raptor_store::document::APPS;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::services::AppsHandle;
-use crate::api::{DocumentChange, WriteRequest};
-use crate::document::APPS;
-use crate::model::{AppRecord, FieldPath, LogQuery, NodeId, TaskId};
-use crate::runtime::TaskRuntime;
-use crate::services::plan::revision_of;
+use crate::handle::{AgentHandle, Command};
+use crate::services::AppsHandle;
 
 /// Revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;

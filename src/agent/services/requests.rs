@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raptor_api::error::chain;
+use raptor_api::{AgentError, CommandRequest, MemberReport, PlanRequest, TaskAction};
+use raptor_model::gateway::GatewayPart;
+use raptor_model::{AppRecord, NodeId, TaskId};
+use raptor_planner::services::plan::{MemberViews, with_load};
+use raptor_planner::services::{AppView, Step, TaskState, rehearse};
+use raptor_runtime::{STOP_GRACE, TaskRuntime};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::agent::controller::FleetObservation;
-use crate::agent::secrets::Vault;
-use crate::agent::services::app::KnownApp;
-use crate::agent::services::coordinator::possible_members;
-use crate::agent::services::{AppsHandle, record};
-use crate::api::error::chain;
-use crate::api::{AgentError, CommandRequest, MemberReport, PlanRequest, TaskAction};
-use crate::model::gateway::GatewayPart;
-use crate::model::{AppRecord, NodeId, TaskId};
-use crate::runtime::{STOP_GRACE, TaskRuntime};
-use crate::services::plan::{MemberViews, with_load};
-use crate::services::{AppView, Step, TaskState, rehearse};
+use crate::controller::FleetObservation;
+use crate::secrets::Vault;
+use crate::services::app::KnownApp;
+use crate::services::coordinator::possible_members;
+use crate::services::{AppsHandle, record};
 
 /// The apps and members as the planner saw them last.
 pub(super) type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;

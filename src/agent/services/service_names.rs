@@ -6,17 +6,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use raptor_api::error::chain;
+use raptor_model::gateway::{ContainerNetwork, Listener, ListenerReport, Protocol};
+use raptor_model::service::Runtime;
+use raptor_model::{AppSpec, ClusterId};
+use raptor_runtime::DockerRuntime;
+use raptor_sys::files::{self, FileError};
 use rustix::fs::{FlockOperation, flock};
 
-use crate::agent::exec::is_installed;
-use crate::agent::services::publish::{Publisher, is_named_by_gateway};
-use crate::api::error::chain;
-use crate::files;
-use crate::files::FileError;
-use crate::model::gateway::{ContainerNetwork, Listener, ListenerReport, Protocol};
-use crate::model::service::Runtime;
-use crate::model::{AppSpec, ClusterId};
-use crate::runtime::DockerRuntime;
+use crate::exec::is_installed;
+use crate::services::publish::{Publisher, is_named_by_gateway};
 
 /// The machine's network devices.
 const DEVICES: &str = "/sys/class/net";
@@ -207,9 +206,10 @@ fn is_open(app: &str, network: &str, reports: &[ListenerReport]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{AppRecord, ServiceSpec};
+
     use super::*;
-    use crate::model::identity::testing::key;
-    use crate::model::{AppRecord, ServiceSpec};
 
     #[test]
     fn services_keep_their_numbers_and_members_of_a_computer_agree() {

@@ -1,27 +1,27 @@
 //! Makes everything ready that a task needs: its files, its secrets and its environment.
 
 use std::collections::BTreeMap;
-use std::fs::Permissions;
+use std::fs::{self, Permissions};
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
+use raptor_api::error::chain;
+use raptor_machines::config::ArtefactStore;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_model::service::{
+    CarriedFile, FolderOwner, MountSource, Runtime, SECRET_REFERENCE, ServiceSpec,
+};
+use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
+use raptor_sys::files::create_folder;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::images::RegistryLogin;
-use crate::agent::secrets::Vault;
-use crate::api::error::chain;
-use crate::config::ArtefactStore;
-use crate::config::artefact_store::digest_of;
-use crate::files::create_folder;
-use crate::model::service::{
-    CarriedFile, FolderOwner, MountSource, Runtime, SECRET_REFERENCE, ServiceSpec,
-};
-use crate::model::{AppSpec, ClusterId, TaskId, TaskSpec};
+use crate::images::RegistryLogin;
+use crate::secrets::Vault;
 
 /// Permissions of folders that a container's user must be able to read.
 const FOLDER_MODE: u32 = 0o755;
@@ -286,8 +286,9 @@ fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Erro
 
 #[cfg(test)]
 mod tests {
+    use raptor_machines::config::Home;
+
     use super::*;
-    use crate::config::Home;
 
     #[test]
     fn carried_files_are_unpacked_once_and_cannot_leave_their_folder() {

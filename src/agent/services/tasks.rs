@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::service::{DependencyCondition, HealthTest, RestartCondition};
-use crate::model::{AppSpec, Health, Moment, ServiceSpec, TaskExit, TaskId, TaskPhase, TaskStatus};
-use crate::services::{TaskState, Traffic};
+use raptor_model::service::{DependencyCondition, HealthTest, RestartCondition};
+use raptor_model::{AppSpec, Health, Moment, ServiceSpec, TaskExit, TaskId, TaskPhase, TaskStatus};
+use raptor_planner::services::{TaskState, Traffic};
 
 /// A task that could not be started is tried again after this time.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(super) struct KnownTask {
     pub(super) is_docker: bool,
     /// The revision of the app with which it was started.
     pub(super) revision: String,
-    /// What it runs. See [`crate::services::ServiceTarget::fingerprint`].
+    /// What it runs. See [`raptor_planner::services::ServiceTarget::fingerprint`].
     pub(super) fingerprint: String,
     /// Its app. The task needs it until it has stopped, when the document may have another or none.
     app: Option<Arc<AppSpec>>,

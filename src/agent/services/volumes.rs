@@ -5,14 +5,14 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use raptor_api::error::chain;
+use raptor_api::{AgentError, VolumeDriver, VolumeReport};
+use raptor_model::{AppRecords, ClusterId, NodeId};
+use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_sys::files::create_folder;
 use tokio::process::Command;
 
-use crate::agent::services::DOCKER;
-use crate::api::error::chain;
-use crate::api::{AgentError, VolumeDriver, VolumeReport};
-use crate::files::create_folder;
-use crate::model::{AppRecords, ClusterId, NodeId};
-use crate::services::volumes::{AppVolume, app_volumes};
+use crate::services::DOCKER;
 
 /// Longest name of a volume.
 const NAME_LENGTH_MAX: usize = 128;

@@ -5,24 +5,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::TaskAction;
+use raptor_api::error::chain;
+use raptor_model::service::{Runtime, UpdateOrder};
+use raptor_model::{AppRecords, HookEvent, Moment, NodeId, Progress, ServiceSpec, TaskId};
+use raptor_planner::services::{TaskState, Traffic};
+use raptor_runtime::{STOP_GRACE, TaskError, TaskRuntime};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::agent::services::app::{KnownApp, endpoints};
-use crate::agent::services::gateway::GatewayLink;
-use crate::agent::services::hooks::AppHooks;
-use crate::agent::services::own_tasks::OwnTasks;
-use crate::agent::services::publish::{Publisher, listeners};
-use crate::agent::services::service_names::ServiceNames;
-use crate::agent::services::task_spec::{TaskOrder, TaskPreparer};
-use crate::agent::services::tasks::{KnownTask, KnownTasks};
-use crate::agent::services::{AppsHandle, StepResult, lifecycle};
-use crate::api::TaskAction;
-use crate::api::error::chain;
-use crate::model::service::{Runtime, UpdateOrder};
-use crate::model::{AppRecords, HookEvent, Moment, NodeId, Progress, ServiceSpec, TaskId};
-use crate::runtime::{STOP_GRACE, TaskError, TaskRuntime};
-use crate::services::{TaskState, Traffic};
+use crate::services::app::{KnownApp, endpoints};
+use crate::services::gateway::GatewayLink;
+use crate::services::hooks::AppHooks;
+use crate::services::own_tasks::OwnTasks;
+use crate::services::publish::{Publisher, listeners};
+use crate::services::service_names::ServiceNames;
+use crate::services::task_spec::{TaskOrder, TaskPreparer};
+use crate::services::tasks::{KnownTask, KnownTasks};
+use crate::services::{AppsHandle, StepResult, lifecycle};
 
 /// Time between two looks: while a task starts, drains or stops, while one is not ready, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use raptor_api::{AdmitRequest, AgentError, DocumentChange, TicketRequest, WriteRequest};
+use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
+use raptor_model::identity::testing::key;
+use raptor_model::{NodeId, Role, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::agent::handle::Command;
-use crate::agent::join::Ticket;
-use crate::agent::join::client::{check, join_with_ticket};
-use crate::agent::state::{InitRequest, MachineDescription, NewCluster};
-use crate::api::{AdmitRequest, AgentError, DocumentChange, TicketRequest, WriteRequest};
-use crate::model::identity::testing::key;
-use crate::model::{NodeId, Role, Status};
+use crate::handle::Command;
+use crate::join::Ticket;
+use crate::join::client::{check, join_with_ticket};
 
 /// Much longer than anything here takes.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 struct Machine {
     folder: tempfile::TempDir,
     node: NodeId,
-    services: Option<RemoteExecutor>,
+    services: Option<AgentContext>,
     task: Option<JoinHandle<Result<(), AgentFailure>>>,
 }
 

@@ -1,12 +1,11 @@
 //! `agent/peers.json`: the last endpoints of the other members. Otherwise they are only in memory, and a
 //! cluster whose agents all stopped at once could not reconnect.
 
+use raptor_api::BootstrapPeer;
+use raptor_machines::config::Home;
+use raptor_model::Timestamp;
+use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
-
-use crate::api::BootstrapPeer;
-use crate::config::Home;
-use crate::files::{FileError, read_bounded, write_atomic};
-use crate::model::Timestamp;
 
 /// Version of the file's format.
 const VERSION: u32 = 1;
@@ -24,7 +23,6 @@ struct PeersFile {
 
 /// Loads the saved members. The file is optional: if it is missing, damaged or newer than this version, the
 /// result is empty.
-#[must_use]
 pub fn load(home: &Home) -> Vec<BootstrapPeer> {
     let path = home.peers_file();
     if !path.exists() {
@@ -41,16 +39,12 @@ pub fn load(home: &Home) -> Vec<BootstrapPeer> {
 }
 
 /// When the file was written.
-#[must_use]
 pub fn written_at(home: &Home) -> Option<Timestamp> {
     let written = std::fs::metadata(home.peers_file()).and_then(|metadata| metadata.modified());
     written.ok().map(Timestamp::from)
 }
 
 /// Writes the file atomically.
-///
-/// # Errors
-/// See [`FileError`].
 pub fn save(home: &Home, peers: Vec<BootstrapPeer>) -> Result<(), FileError> {
     // Encoding cannot fail; an empty file would be ignored.
     let file = PeersFile { version: VERSION, peers };
@@ -68,7 +62,7 @@ mod tests {
         std::fs::create_dir(home.agent_folder()).unwrap();
         assert!(load(&home).is_empty());
         let mut counter = 0u64;
-        let key = crate::model::SecretKey::generate(|seed| {
+        let key = raptor_model::SecretKey::generate(|seed| {
             counter += 1;
             seed[..8].copy_from_slice(&counter.to_le_bytes());
         });

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
+use raptor_api::BootstrapPeer;
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_model::Json;
+use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
+use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
+use raptor_sys::clock::wall_clock;
 use tokio::sync::mpsc;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::state::peer_cache;
-use crate::api::BootstrapPeer;
-use crate::api::error::chain;
-use crate::config::Home;
-use crate::document::store::{HistoryLimits, HistoryWriter};
-use crate::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot, store};
-use crate::model::Json;
+use crate::state::peer_cache;
 
 /// Limit of jobs that share one flush.
 const GROUP_MAX: usize = 64;
@@ -90,13 +90,11 @@ impl Storage {
 
     /// Writes and flushes `batches` after everything that was queued before. Returns false if the thread has
     /// crashed.
-    #[must_use]
     pub fn append(&self, batches: Vec<Batch>) -> bool {
         self.queue(StorageJob::Append { batches, attempt: self.attempt })
     }
 
     /// Identifies the batches that fail together.
-    #[must_use]
     pub fn attempt(&self) -> u64 {
         self.attempt
     }
@@ -126,13 +124,11 @@ impl Storage {
     }
 
     /// Writes the readable export. Returns false if an earlier one is still queued.
-    #[must_use]
     pub fn export(&self, json: impl FnOnce() -> Json) -> bool {
         !self.waiting.export.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Export(json()))
     }
 
     /// Saves the endpoints of the other members. Returns false if an earlier list is still queued.
-    #[must_use]
     pub fn remember(&self, peers: impl FnOnce() -> Vec<BootstrapPeer>) -> bool {
         !self.waiting.peers.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Peers(peers()))
     }

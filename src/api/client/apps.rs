@@ -1,38 +1,29 @@
 //! Requests about apps and their services.
 
+use raptor_planner::services::Step;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::api::apps::{
+use crate::apps::{
     AppStatus, CommandRequest, LogRecord, LogsRequest, PlanRequest, TaskCommand, VolumeReport,
     VolumeRequest,
 };
-use crate::api::certificates::CertificateStatus;
-use crate::api::client::{ApiClient, ClientError};
-use crate::api::exec_events::JsonLines;
-use crate::services::Step;
+use crate::certificates::CertificateStatus;
+use crate::client::{ApiClient, ClientError};
+use crate::exec_events::JsonLines;
 
 impl ApiClient {
     /// All apps of the cluster.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn apps(&self) -> Result<Vec<AppStatus>, ClientError> {
         self.get(&["apps"]).await
     }
 
     /// The certificates of all hosts that are published as `https`.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn certificates(&self) -> Result<Vec<CertificateStatus>, ClientError> {
         self.get(&["certificates"]).await
     }
 
     /// The steps that would follow from a revision.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn plan_app(
         &self,
         app: &str,
@@ -42,9 +33,6 @@ impl ApiClient {
     }
 
     /// The command that runs a program in a task.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn task_command(
         &self,
         app: &str,
@@ -54,9 +42,6 @@ impl ApiClient {
     }
 
     /// The lines that an app's tasks write.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn app_logs(
         &self,
         app: &str,
@@ -66,25 +51,16 @@ impl ApiClient {
     }
 
     /// The volumes of the agent's machine.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn volumes(&self) -> Result<Vec<VolumeReport>, ClientError> {
         self.get(&["volumes"]).await
     }
 
     /// Makes an empty volume on the agent's machine.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn create_volume(&self, request: &VolumeRequest) -> Result<(), ClientError> {
         self.change(reqwest::Method::POST, &["volumes"], Some(request)).await
     }
 
     /// Removes a volume from the agent's machine.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn remove_volume(&self, request: &VolumeRequest) -> Result<(), ClientError> {
         self.change(reqwest::Method::DELETE, &["volumes"], Some(request)).await
     }

@@ -2,13 +2,10 @@
 
 use reqwest::Method;
 
-use crate::api::client::{ApiClient, ClientError, refusal};
+use crate::client::{ApiClient, ClientError, refusal};
 
 impl ApiClient {
     /// Uploads the file whose SHA-256 is `digest`.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn put_artefact(&self, digest: &str, bytes: Vec<u8>) -> Result<(), ClientError> {
         let url = self.url(&["artefacts", digest]);
         let request = url.path().to_owned();
@@ -21,9 +18,6 @@ impl ApiClient {
     }
 
     /// Downloads the file whose SHA-256 is `digest`.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn artefact(&self, digest: &str) -> Result<Vec<u8>, ClientError> {
         let url = self.url(&["artefacts", digest]);
         let request = url.path().to_owned();

@@ -2,16 +2,17 @@
 
 use std::path::Path;
 
+use raptor_model::image::ImageBlob;
 use reqwest::{Body, Method};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt as _;
 
-use crate::api::client::{ApiClient, ClientError, read, refusal};
-use crate::api::images::{
-    AppImage, FindImages, FindLayers, ImageBlob, ImageContent, ImageReport, LayerReport,
-    LoadReport, PinImage, PinnedImage,
+use crate::client::{ApiClient, ClientError, read, refusal};
+use crate::images::{
+    AppImage, FindImages, FindLayers, ImageContent, ImageReport, LayerReport, LoadReport, PinImage,
+    PinnedImage,
 };
 
 /// Size of the pieces in which a file is sent, in bytes.
@@ -19,41 +20,26 @@ const PIECE: usize = 64 * 1024;
 
 impl ApiClient {
     /// The images that apps need, and who has them.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn images(&self) -> Result<Vec<AppImage>, ClientError> {
         self.get(&["images"]).await
     }
 
     /// Those images that the agent's machine has.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn find_images(&self, request: &FindImages) -> Result<Vec<ImageReport>, ClientError> {
         self.post(&["images", "find"], request).await
     }
 
     /// The reference of an image with its digest.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn pin_image(&self, request: &PinImage) -> Result<PinnedImage, ClientError> {
         self.post(&["images", "pin"], request).await
     }
 
     /// How many layers of an image the agent's machine has.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn find_layers(&self, request: &FindLayers) -> Result<LayerReport, ClientError> {
         self.post(&["images", "layers"], request).await
     }
 
     /// Loads an image into the engine of the agent's machine, or names the files that must be sent first.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
     pub async fn load_image(&self, content: &ImageContent) -> Result<LoadReport, ClientError> {
         self.post_long(&["images", "load"], content).await
     }

@@ -9,12 +9,12 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hyper_util::rt::TokioIo;
+use raptor_model::Selector;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::api::types::{DocumentChange, ExecEvent};
-use crate::model::Selector;
+use crate::types::{DocumentChange, ExecEvent};
 
 type Seen = Arc<Mutex<Vec<String>>>;
 

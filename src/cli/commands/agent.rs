@@ -6,13 +6,17 @@ use std::io::Read;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
+use raptor_agent::AgentFailure;
+use raptor_agent::net::offline_firewall;
+use raptor_api::{AgentStatus, ApiClient, ClientError, metrics};
+use raptor_machines::compute::SupervisorRecord;
+use raptor_machines::compute::local::supervisor;
+use raptor_machines::config::Home;
+use raptor_machines::initialise::{self, HomeError};
+use raptor_sys::files::SocketPath;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
-use crate::agent::AgentFailure;
-use crate::agent::net::offline_firewall;
-use crate::agent::state::{HomeError, initialise};
-use crate::api::{AgentStatus, ApiClient, ClientError, metrics};
 use crate::cli::agent_process;
 use crate::cli::commands::connect_stream::join_stdio;
 use crate::cli::commands::status;
@@ -21,11 +25,6 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{print, print_json};
-use crate::compute::SupervisorRecord;
-use crate::compute::local::supervisor;
-use crate::config::Home;
-use crate::files::SocketPath;
-use crate::gateway;
 
 /// Longest JSON that `init` and `adopt` read, in bytes.
 const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
@@ -125,64 +124,61 @@ pub struct AgentStopArguments {
 ///
 /// # Errors
 /// The agent refuses, or does not answer.
-pub async fn run(
-    invocation: &GlobalOptions,
-    command: AgentCommand,
-) -> Result<ExitStatus, CliError> {
-    if let Some(plan) = change(&command).filter(|_| invocation.dry_run) {
-        let place = place(invocation);
-        let value = serde_json::json!({"plan": plan, "home": invocation.home, "agent": place});
-        invocation.print_plan(&format!("{plan} of {place}\n"), &value)?;
+pub async fn run(globals: &GlobalOptions, command: AgentCommand) -> Result<ExitStatus, CliError> {
+    if let Some(plan) = change(&command).filter(|_| globals.dry_run) {
+        let place = place(globals);
+        let value = serde_json::json!({"plan": plan, "home": globals.home, "agent": place});
+        globals.print_plan(&format!("{plan} of {place}\n"), &value)?;
         return Ok(ExitStatus::DONE);
     }
     match command {
         AgentCommand::Init => {
-            let reply = initialise::initialise(&Home::new(&invocation.home), &read_input()?);
+            let reply = initialise::initialise(&Home::new(&globals.home), &read_input()?);
             print_json(&reply.map_err(|error| refused(&error))?)?;
         }
         AgentCommand::Adopt(arguments) => {
-            let home = Home::new(&invocation.home);
+            let home = Home::new(&globals.home);
             let bootstrap = read_input()?;
             let reply = initialise::adopt(&home, &bootstrap, arguments.force);
             let reply = reply.map_err(|error| refused(&error))?;
             // A running agent has read its file already.
-            match client(invocation)?.introduce(&bootstrap).await {
+            match client(globals)?.introduce(&bootstrap).await {
                 Ok(()) | Err(ClientError::Unreachable { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
             print_json(&reply)?;
         }
-        AgentCommand::Run => return Box::pin(agent_process::run(invocation)).await,
-        AgentCommand::Supervise => return agent_process::supervise(invocation).await,
+        AgentCommand::Run => return Box::pin(agent_process::run(globals)).await,
+        AgentCommand::Supervise => return agent_process::supervise(globals).await,
         AgentCommand::Status => {
-            let answer = status_of(invocation).await?;
-            if invocation.format.is_json() {
+            let answer = status_of(globals).await?;
+            if globals.format.is_json() {
                 print_json(&answer)?;
             } else {
                 print(&status::text(&answer, SystemTime::now().into(), true))?;
             }
         }
         AgentCommand::Metrics => {
-            let families = agent::open(invocation).await?.client.metrics().await?;
-            if invocation.format.is_json() {
+            let families = agent::open(globals).await?.client.metrics().await?;
+            if globals.format.is_json() {
                 print_json(&families)?;
             } else {
                 print(&metrics::render(&families))?;
             }
         }
-        AgentCommand::Stop(arguments) => stop_meant(invocation, arguments.leave).await?,
+        AgentCommand::Stop(arguments) => stop_meant(globals, arguments.leave).await?,
         AgentCommand::Task(command) => return task::run(&command),
-        AgentCommand::Protect(AgentProtectArguments { end: true }) => release(invocation)?,
-        AgentCommand::Protect(_) => agent_process::protect(invocation)?,
+        AgentCommand::Protect(AgentProtectArguments { end: true }) => release(globals)?,
+        AgentCommand::Protect(_) => agent_process::protect(globals)?,
         AgentCommand::Connect => {
-            let path = invocation.agent_socket();
+            let path = globals.agent_socket();
             let failed = |error| CliError::file("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;
             join_stdio(UnixStream::connect(short.as_path()).await.map_err(failed)?).await?;
         }
         AgentCommand::Gateway(GatewayArguments { replace }) => {
-            let folder = Home::new(&invocation.home).gateway_folder();
-            let ended = Box::pin(gateway::run(&folder, replace)).await;
+            let folder = Home::new(&globals.home).gateway_folder();
+            let ended = Box::pin(raptor_gateway::run(&folder, replace)).await;
             ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
         }
     }
@@ -190,17 +186,17 @@ pub async fn run(
 }
 
 /// The agent that the command is about: the one that the user named, or that of this home.
-fn place(invocation: &GlobalOptions) -> String {
-    let home = || invocation.home.display().to_string();
-    invocation.connect.as_ref().map_or_else(home, ToString::to_string)
+fn place(globals: &GlobalOptions) -> String {
+    let home = || globals.home.display().to_string();
+    globals.connect.as_ref().map_or_else(home, ToString::to_string)
 }
 
-async fn status_of(invocation: &GlobalOptions) -> Result<AgentStatus, CliError> {
-    if invocation.connect.is_some() {
-        return Ok(agent::open(invocation).await?.status);
+async fn status_of(globals: &GlobalOptions) -> Result<AgentStatus, CliError> {
+    if globals.connect.is_some() {
+        return Ok(agent::open(globals).await?.status);
     }
-    client(invocation)?.status().await.map_err(|error| {
-        let hint = failing_start(&Home::new(&invocation.home));
+    client(globals)?.status().await.map_err(|error| {
+        let hint = failing_start(&Home::new(&globals.home));
         let hint = hint.unwrap_or_else(|| "`raptor start` starts it".to_owned());
         CliError::from(error).with_hint(hint)
     })
@@ -252,12 +248,12 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
 ///
 /// # Errors
 /// The kernel refuses.
-pub fn release(invocation: &GlobalOptions) -> Result<(), CliError> {
-    let home = Home::new(&invocation.home);
+pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
+    let home = Home::new(&globals.home);
     match offline_firewall::release(&home) {
         Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
         Ok(open) => {
-            invocation.note(&format!(
+            globals.note(&format!(
                 "programs on this machine still have connections to members ({open}). The members' addresses \
                  stay blocked until you reboot, so that nothing reaches them unencrypted"
             ));
@@ -267,8 +263,8 @@ pub fn release(invocation: &GlobalOptions) -> Result<(), CliError> {
     }
 }
 
-fn client(invocation: &GlobalOptions) -> Result<ApiClient, CliError> {
-    Ok(ApiClient::new(&invocation.agent_socket())?)
+fn client(globals: &GlobalOptions) -> Result<ApiClient, CliError> {
+    Ok(ApiClient::new(&globals.agent_socket())?)
 }
 
 fn read_input<T: DeserializeOwned>() -> Result<T, CliError> {
@@ -282,21 +278,21 @@ fn read_input<T: DeserializeOwned>() -> Result<T, CliError> {
 }
 
 /// Stops the agent that the user named, or that of this home.
-async fn stop_meant(invocation: &GlobalOptions, leave: bool) -> Result<(), CliError> {
-    if invocation.connect.is_some() {
-        stop_named(invocation, leave).await?;
+async fn stop_meant(globals: &GlobalOptions, leave: bool) -> Result<(), CliError> {
+    if globals.connect.is_some() {
+        stop_named(globals, leave).await?;
     } else {
-        stop(&Home::new(&invocation.home), leave).await?;
+        stop(&Home::new(&globals.home), leave).await?;
     }
-    if invocation.format.is_json() {
-        print_json(&serde_json::json!({ "stopped": place(invocation) }))?;
+    if globals.format.is_json() {
+        print_json(&serde_json::json!({ "stopped": place(globals) }))?;
     }
     Ok(())
 }
 
 /// Stops the agent that the user named with `--connect`, and waits until it does not answer.
-async fn stop_named(invocation: &GlobalOptions, leave: bool) -> Result<(), CliError> {
-    let client = agent::open(invocation).await?.client;
+async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CliError> {
+    let client = agent::open(globals).await?.client;
     match client.stop(leave).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
         Err(error) => return Err(error.into()),

@@ -4,11 +4,16 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use raptor_api::WriteRequest;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
+use raptor_machines::provision::elf;
+use raptor_model::{FieldChange, FieldPath, Name, SecretRecord};
+use raptor_store::secrets::{AgeIdentity, age};
+use raptor_sys::{clock, files};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::agent::clock;
-use crate::api::WriteRequest;
 use crate::cli::commands::config::{ConfigSource, write};
 use crate::cli::commands::secret;
 use crate::cli::connect::Connection;
@@ -19,12 +24,6 @@ use crate::cli::input_file::{InputFile, is_standard_input};
 use crate::cli::output::mesh::bytes as readable;
 use crate::cli::output::{Table, print, print_json};
 use crate::cli::{configuration, secret_decryption};
-use crate::config::artefact_store::digest_of;
-use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
-use crate::files;
-use crate::model::{FieldChange, FieldPath, Name, SecretRecord};
-use crate::provision::elf;
-use crate::secrets::{AgeIdentity, age};
 
 /// Store files on all members
 ///
@@ -92,19 +91,19 @@ pub struct ArtefactAddArguments {
 /// # Errors
 /// No agent answers, a file cannot be read or written, or an argument is wrong.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     command: ArtefactCommand,
 ) -> Result<ExitStatus, CliError> {
-    let sources = ConfigSource::open(invocation).await?;
+    let sources = ConfigSource::open(globals).await?;
     match command {
-        ArtefactCommand::Add(arguments) => add(invocation, sources, arguments).await?,
-        ArtefactCommand::Ls => list(invocation, &artefacts(invocation, &sources)?)?,
-        ArtefactCommand::Get { name, file } => get(invocation, &sources, &name, &file).await?,
+        ArtefactCommand::Add(arguments) => add(globals, sources, arguments).await?,
+        ArtefactCommand::Ls => list(globals, &artefacts(globals, &sources)?)?,
+        ArtefactCommand::Get { name, file } => get(globals, &sources, &name, &file).await?,
         ArtefactCommand::Rm { name } => {
-            known(&artefacts(invocation, &sources)?, &name)?;
+            known(&artefacts(globals, &sources)?, &name)?;
             let note = format!("remove artefact {name}");
             let change = FieldChange::Unset { path: path_of(&name) };
-            write::with(invocation, sources, vec![change], Some(note)).await?;
+            write::with(globals, sources, vec![change], Some(note)).await?;
         }
     }
     Ok(ExitStatus::DONE)
@@ -115,10 +114,10 @@ fn path_of(name: &Name) -> FieldPath {
 }
 
 fn artefacts(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: &ConfigSource,
 ) -> Result<BTreeMap<String, Artefact>, CliError> {
-    Ok(configuration::loaded(invocation, sources.document.as_ref())?.config.artefacts)
+    Ok(configuration::loaded(globals, sources.document.as_ref())?.config.artefacts)
 }
 
 fn known<'a>(
@@ -136,7 +135,7 @@ fn known<'a>(
 }
 
 async fn add(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: ConfigSource,
     arguments: ArtefactAddArguments,
 ) -> Result<(), CliError> {
@@ -153,12 +152,12 @@ async fn add(
         Some(target) => Name::from_hostname(&format!("raptor-{target}")),
         None => Name::from_hostname(&file.file_name().unwrap_or_default().to_string_lossy()),
     });
-    if invocation.dry_run {
+    if globals.dry_run {
         let text = format!("copy {} to all members as {name}\n", file.display());
-        return invocation.print_plan(&text, &json!({ "artefact": name, "file": file }));
+        return globals.print_plan(&text, &json!({ "artefact": name, "file": file }));
     }
     let bytes = match &seal {
-        Some(secret) => sealed(invocation, &sources, secret, &bytes).await?,
+        Some(secret) => sealed(globals, &sources, secret, &bytes).await?,
         None => bytes,
     };
     let artefact = Artefact {
@@ -170,14 +169,14 @@ async fn add(
     match &sources.connection {
         Some(connection) => connection.client.put_artefact(&artefact.sha256, bytes).await?,
         // Members get the file when it is added again, after the cluster is created.
-        None => ArtefactStore::new(&Home::new(&invocation.home))
+        None => ArtefactStore::new(&Home::new(&globals.home))
             .keep(&bytes)
             .map(drop)
             .map_err(|error| CliError::caused(ErrorKind::User, &error))?,
     }
     let note = format!("add artefact {name}");
     let change = FieldChange::Set { path: path_of(&name), value: json!(artefact) };
-    write::with(invocation, sources, vec![change], Some(note)).await
+    write::with(globals, sources, vec![change], Some(note)).await
 }
 
 /// Refuses a program that cannot run on the architecture `target`, as `uname -m` prints it.
@@ -199,7 +198,7 @@ fn check_program(file: &Path, bytes: &[u8], target: &str) -> Result<(), CliError
 
 /// Encrypts `bytes` with the key in the secret, which is created if it is missing.
 async fn sealed(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: &ConfigSource,
     name: &Name,
     bytes: &[u8],
@@ -210,13 +209,13 @@ async fn sealed(
     };
     let draw = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
     let identity = if secret_decryption::records(document).contains_key(name) {
-        key(invocation, connection, document, name.as_str())?
+        key(globals, connection, document, name.as_str())?
     } else {
         let identity = AgeIdentity::from_seed(&*draw()?);
         let record =
             SecretRecord { note: "encrypts artefacts".to_owned(), ..SecretRecord::default() };
         let text = || Ok(identity.to_text());
-        let change = secret::sealed(invocation, connection, document, name, record, text).await?;
+        let change = secret::sealed(globals, connection, document, name, record, text).await?;
         let note = format!("set secret {name}");
         connection.client.write(&WriteRequest { note, changes: vec![change] }).await?;
         identity
@@ -226,12 +225,12 @@ async fn sealed(
 
 /// The key in the secret `name`.
 fn key(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &serde_json::Value,
     name: &str,
 ) -> Result<AgeIdentity, CliError> {
-    let open = secret_decryption::open(invocation, document, connection.status.cluster_id)?;
+    let open = secret_decryption::open(globals, document, connection.status.cluster_id)?;
     let text = open(name).map_err(|why| CliError::user(format!("the secret {name:?}: {why}")))?;
     AgeIdentity::from_file(&text).map_err(|_| {
         CliError::user(format!("the secret {name:?} is not a key for artefacts"))
@@ -240,13 +239,13 @@ fn key(
 }
 
 async fn get(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: &ConfigSource,
     name: &Name,
     file: &Path,
 ) -> Result<(), CliError> {
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
-    let all = artefacts(invocation, sources)?;
+    let all = artefacts(globals, sources)?;
     let artefact = known(&all, name)?;
     let (Some(connection), Some(document)) = (&sources.connection, &sources.document) else {
         return Err(CliError::user("there is no cluster to get it from"));
@@ -258,22 +257,19 @@ async fn get(
     let open = match &artefact.sealed_with {
         None => bytes,
         Some(secret) => {
-            let key = key(invocation, connection, document, secret)?;
+            let key = key(globals, connection, document, secret)?;
             age::open(&bytes, &[key]).map_err(|error| failed(&error))?
         }
     };
     files::write_atomic(file, &open).map_err(|error| failed(&error))?;
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         print_json(&json!({"artefact": name, "file": file, "bytes": open.len()}))?;
     }
     Ok(())
 }
 
-fn list(
-    invocation: &GlobalOptions,
-    artefacts: &BTreeMap<String, Artefact>,
-) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+fn list(globals: &GlobalOptions, artefacts: &BTreeMap<String, Artefact>) -> Result<(), CliError> {
+    if globals.format.is_json() {
         let row = |(name, artefact): (&String, &Artefact)| {
             json!({
                 "name": name, "bytes": artefact.bytes, "sha256": artefact.sha256,

@@ -5,22 +5,22 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::StreamExt;
+use raptor_agent::backups::create;
+use raptor_api::error::chain;
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::{Config, Home, identity_file};
+use raptor_machines::recovery_key;
+use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
+use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::agent::backups::create;
-use crate::agent::secrets::recovery_key;
-use crate::api::error::chain;
-use crate::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{print, print_json, print_message, unless_closed};
 use crate::cli::{configuration, secret_decryption};
-use crate::compute::SecretLookup;
-use crate::config::{Config, Home, identity_file};
-use crate::secrets::{BackupMacKey, PROOF_SECRET};
 
 /// Targets written in parallel.
 const CONCURRENT: usize = 4;
@@ -74,22 +74,22 @@ struct BackupOutcome {
 /// # Errors
 /// No agent answers, or no target can be opened.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: BackupArguments,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let document = connection.client.document().await?;
-    let config = configuration::loaded(invocation, Some(&document))?.config;
-    let secrets = secret_decryption::open(invocation, &document, connection.status.cluster_id)?;
-    let targets = targets(invocation, &arguments, &config, &secrets)?;
-    if invocation.dry_run {
+    let config = configuration::loaded(globals, Some(&document))?.config;
+    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id)?;
+    let targets = targets(globals, &arguments, &config, &secrets)?;
+    if globals.dry_run {
         let titles: Vec<&str> = targets.iter().map(|target| target.title.as_str()).collect();
         let line = |title: &&str| format!("write a backup to {title}\n");
         let text: String = titles.iter().map(line).collect();
-        invocation.print_plan(&text, &json!({ "write_backup_to": titles }))?;
+        globals.print_plan(&text, &json!({ "write_backup_to": titles }))?;
         return Ok(ExitStatus::DONE);
     }
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let recovery = recovery_key::load(&home.recovery_file(connection.status.cluster_id));
     let proof = match recovery.map_err(|error| user(&error))? {
@@ -97,7 +97,7 @@ pub async fn run(
         None => secrets(PROOF_SECRET).ok().and_then(|text| BackupMacKey::from_text(&text)),
     };
     if proof.is_none() {
-        invocation.note(
+        globals.note(
             "no key here can prove that this cluster made the backup; restoring it needs \
              --allow-unverified",
         );
@@ -132,17 +132,17 @@ pub async fn run(
     });
     let outcomes: Vec<BackupOutcome> =
         futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await;
-    report(invocation, &outcomes)
+    report(globals, &outcomes)
 }
 
-fn report(invocation: &GlobalOptions, outcomes: &[BackupOutcome]) -> Result<ExitStatus, CliError> {
-    if invocation.format.is_json() {
+fn report(globals: &GlobalOptions, outcomes: &[BackupOutcome]) -> Result<ExitStatus, CliError> {
+    if globals.format.is_json() {
         unless_closed(print_json(&outcomes))?;
     }
     for outcome in outcomes {
         match (&outcome.error, &outcome.name, outcome.bytes) {
             (Some(error), _, _) => print_message(&format!("error: {error}")),
-            (None, Some(name), Some(bytes)) if !invocation.format.is_json() => {
+            (None, Some(name), Some(bytes)) if !globals.format.is_json() => {
                 print(&format!("{}: {name}, {bytes} bytes, verified\n", outcome.target))?;
             }
             _ => {}
@@ -159,7 +159,7 @@ fn report(invocation: &GlobalOptions, outcomes: &[BackupOutcome]) -> Result<Exit
 }
 
 fn targets(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &BackupArguments,
     config: &Config,
     secrets: &SecretLookup,
@@ -184,7 +184,7 @@ fn targets(
             }
             None => from_file.clone(),
         };
-        let access = access(invocation, config, credentials);
+        let access = access(globals, config, credentials);
         store::open(url, access).map_err(|error| CliError::caused(ErrorKind::User, &error))
     };
     wanted.into_iter().map(open).collect()
@@ -192,13 +192,13 @@ fn targets(
 
 /// What is needed to open a target.
 pub(super) fn access(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     config: &Config,
     credentials: Option<Credentials>,
 ) -> StoreAccess {
     StoreAccess {
         credentials,
-        known_hosts: invocation.known_hosts(),
+        known_hosts: globals.known_hosts(),
         identity_file: config.ssh.identity_file.clone(),
     }
 }

@@ -6,6 +6,12 @@ use std::{fs, io};
 
 use clap::Args;
 use futures_util::future::join_all;
+use raptor_machines::compute::docker::remove_service_containers;
+use raptor_machines::compute::local::supervisor;
+use raptor_machines::config::Home;
+use raptor_machines::provision::uninstall;
+use raptor_machines::ssh::{InstallPaths, control_path};
+use raptor_model::Name;
 use serde_json::json;
 
 use crate::cli::commands::agent;
@@ -15,12 +21,6 @@ use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::output::print_message;
-use crate::compute::docker::remove_service_containers;
-use crate::compute::local::supervisor;
-use crate::config::Home;
-use crate::model::Name;
-use crate::provision::uninstall;
-use crate::ssh::{InstallPaths, control_path};
 
 /// Everything that raptor keeps in its home, except the recovery keys.
 const OWNED: [&str; 14] = [
@@ -77,22 +77,22 @@ struct CleanupPlan {
 /// # Errors
 /// Declined, an agent does not stop, or files cannot be removed.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: CleanArguments,
 ) -> Result<ExitStatus, CliError> {
-    run_below(invocation, &arguments, &InstallPaths::default()).await
+    run_below(globals, &arguments, &InstallPaths::default()).await
 }
 
 async fn run_below(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &CleanArguments,
     layout: &InstallPaths,
 ) -> Result<ExitStatus, CliError> {
-    let home = &invocation.home;
+    let home = &globals.home;
     let mut work = work(home, layout).map_err(|error| CliError::file("read", home, &error))?;
     let keys = Home::new(home).recovery_folder();
     match keys.read_dir().map(Iterator::count) {
-        Ok(count) if count > 0 && !arguments.delete_recovery_keys => invocation.note(&format!(
+        Ok(count) if count > 0 && !arguments.delete_recovery_keys => globals.note(&format!(
             "{} stays: nobody can open the clusters' backups without these keys; \
              --delete-recovery-keys deletes them",
             keys.display()
@@ -104,39 +104,39 @@ async fn run_below(
         && Path::new(&layout.library()).symlink_metadata().is_ok();
     if installed_elsewhere {
         let (library, home) = (layout.library(), layout.home());
-        invocation.note(&format!(
+        globals.note(&format!(
             "raptor is also installed on this machine, in {library} and {home}: `sudo raptor --home {home} \
              clean` removes it"
         ));
     }
     if work.remove.is_empty() && work.installed.is_empty() {
-        invocation.note(&format!("there is nothing of raptor in {}", home.display()));
-        if invocation.format.is_json() {
-            show(invocation, &work)?;
+        globals.note(&format!("there is nothing of raptor in {}", home.display()));
+        if globals.format.is_json() {
+            show(globals, &work)?;
         }
         return Ok(ExitStatus::DONE);
     }
     for cluster in clusters_elsewhere(home) {
-        invocation.note(&format!(
+        globals.note(&format!(
             "this computer will forget cluster {cluster}, but its machines elsewhere keep running; to \
              destroy them first: `raptor -c {cluster} destroy --all`"
         ));
     }
-    if invocation.dry_run {
-        show(invocation, &work)?;
+    if globals.dry_run {
+        show(globals, &work)?;
         return Ok(ExitStatus::DONE);
     }
     let text = text(&work);
-    if invocation.yes {
-        invocation.note(text.trim_end());
+    if globals.yes {
+        globals.note(text.trim_end());
     } else {
         print_message(text.trim_end());
     }
     let count = work.remove.len() + work.installed.len();
-    confirm(invocation, &format!("remove these {count} entries")).await?;
+    confirm(globals, &format!("remove these {count} entries")).await?;
     leave(&work.stop).await?;
     end_containers(home).await?;
-    agent::release(invocation)?;
+    agent::release(globals)?;
     let left = if work.installed.is_empty() { Vec::new() } else { uninstall(layout).await? };
     if !left.is_empty() {
         return Err(CliError::user(format!("could not remove {}", left.join(", ")))
@@ -153,8 +153,8 @@ async fn run_below(
     // not raptor's.
     let _ = fs::remove_dir(Home::new(home).temporary_machines_folder());
     let _ = fs::remove_dir(home);
-    if invocation.format.is_json() {
-        show(invocation, &work)?;
+    if globals.format.is_json() {
+        show(globals, &work)?;
     }
     Ok(ExitStatus::DONE)
 }
@@ -225,10 +225,10 @@ fn text(work: &CleanupPlan) -> String {
     stop.chain(paths.map(|path| format!("remove {}\n", path.display()))).collect()
 }
 
-fn show(invocation: &GlobalOptions, work: &CleanupPlan) -> Result<(), CliError> {
+fn show(globals: &GlobalOptions, work: &CleanupPlan) -> Result<(), CliError> {
     let remove: Vec<_> = work.remove.iter().chain(&work.installed).collect();
     let stop: Vec<_> = work.stop.iter().map(Home::socket_file).collect();
-    invocation.print_plan(&text(work), &json!({ "stop": stop, "remove": remove }))
+    globals.print_plan(&text(work), &json!({ "stop": stop, "remove": remove }))
 }
 
 /// This home, and those of the local machines (`machines/CLUSTER/NAME`).
@@ -285,7 +285,7 @@ mod tests {
 
     const KEEP: CleanArguments = CleanArguments { delete_recovery_keys: false };
 
-    fn invocation(home: &Path, option: &str) -> GlobalOptions {
+    fn globals(home: &Path, option: &str) -> GlobalOptions {
         let home = home.display().to_string();
         let words = ["raptor", "--quiet", "--home", &home, option, "clean"];
         GlobalOptions::new(Arguments::parse_from(words).global).unwrap()
@@ -306,11 +306,11 @@ mod tests {
         std::os::unix::fs::symlink(layout.program(), layout.command()).unwrap();
 
         let other = tempfile::tempdir().unwrap();
-        run_below(&invocation(other.path(), "--yes"), &KEEP, &layout).await.unwrap();
+        run_below(&globals(other.path(), "--yes"), &KEEP, &layout).await.unwrap();
         assert!(program.exists(), "the command removed another home's program");
-        run_below(&invocation(&home, "--dry-run"), &KEEP, &layout).await.unwrap();
+        run_below(&globals(&home, "--dry-run"), &KEEP, &layout).await.unwrap();
         assert!(program.exists());
-        run_below(&invocation(&home, "--yes"), &KEEP, &layout).await.unwrap();
+        run_below(&globals(&home, "--yes"), &KEEP, &layout).await.unwrap();
         assert!(!home.exists() && !log.exists() && !program.exists());
         assert!(Path::new(&layout.command()).symlink_metadata().is_err());
     }
@@ -325,16 +325,16 @@ mod tests {
         fs::write(home.path().join("contexts.json"), "{}").unwrap();
         fs::write(home.path().join("diary.txt"), "mine").unwrap();
 
-        run(&invocation(home.path(), "--dry-run"), KEEP).await.unwrap();
+        run(&globals(home.path(), "--dry-run"), KEEP).await.unwrap();
         assert!(machine.exists());
         fs::create_dir_all(home.path().join("vagrant/.vagrant-home/boxes")).unwrap();
         let keys = home.path().join("recovery");
         fs::create_dir(&keys).unwrap();
         fs::write(keys.join("a.key"), "k").unwrap();
-        run(&invocation(home.path(), "--yes"), KEEP).await.unwrap();
+        run(&globals(home.path(), "--yes"), KEEP).await.unwrap();
         assert!(keys.join("a.key").exists(), "the recovery key was deleted");
         let delete = CleanArguments { delete_recovery_keys: true };
-        run(&invocation(home.path(), "--yes"), delete).await.unwrap();
+        run(&globals(home.path(), "--yes"), delete).await.unwrap();
         let left: Vec<_> = fs::read_dir(home.path()).unwrap().collect();
         assert_eq!(left.len(), 1);
         assert_eq!(fs::read_to_string(home.path().join("diary.txt")).unwrap(), "mine");

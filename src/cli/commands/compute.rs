@@ -1,18 +1,18 @@
 //! `raptor compute`
 
 use clap::{Args, Subcommand};
+use raptor_machines::compute::catalog::Catalog;
+use raptor_machines::compute::{CatalogEntry, MachineSize};
 use serde_json::json;
 
-use self::conformance::ConformanceArguments;
-use self::image::ImageArguments;
+use crate::cli::commands::compute::conformance::ConformanceArguments;
+use crate::cli::commands::compute::image::ImageArguments;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations;
 use crate::cli::output::{Table, print, print_json};
-use crate::compute::catalog::Catalog;
-use crate::compute::{CatalogEntry, MachineSize};
 
 mod conformance;
 mod image;
@@ -75,23 +75,23 @@ pub struct ComputeTypeArguments {
 /// # Errors
 /// The compute type does not exist, does not answer or cannot do it.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     command: ComputeCommand,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
     match command {
-        ComputeCommand::Ls => list(invocation).await,
-        ComputeCommand::Check(arguments) => check(invocation, arguments.compute_type).await,
-        ComputeCommand::Catalog(arguments) => catalog(invocation, arguments.compute_type).await,
-        ComputeCommand::Conformance(arguments) => conformance::run(invocation, arguments).await,
-        ComputeCommand::Image(arguments) => image::run(invocation, arguments, interrupt).await,
+        ComputeCommand::Ls => list(globals).await,
+        ComputeCommand::Check(arguments) => check(globals, arguments.compute_type).await,
+        ComputeCommand::Catalog(arguments) => catalog(globals, arguments.compute_type).await,
+        ComputeCommand::Conformance(arguments) => conformance::run(globals, arguments).await,
+        ComputeCommand::Image(arguments) => image::run(globals, arguments, interrupt).await,
     }
 }
 
-async fn list(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let compute_types = operations::compute_type_summary::configured(invocation).await?;
-    let plugins = plugins::installed(invocation).await;
-    if invocation.format.is_json() {
+async fn list(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let compute_types = operations::compute_type_summary::configured(globals).await?;
+    let plugins = plugins::installed(globals).await;
+    if globals.format.is_json() {
         let compute_types: Vec<_> = compute_types
             .iter()
             .map(|it| {
@@ -123,12 +123,12 @@ async fn list(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
 /// # Errors
 /// The reason why it cannot.
 pub async fn check(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<ExitStatus, CliError> {
     let (name, summary) =
-        operations::compute_type_summary::check_available(invocation, compute_type).await?;
-    if invocation.format.is_json() {
+        operations::compute_type_summary::check_available(globals, compute_type).await?;
+    if globals.format.is_json() {
         print_json(&json!({"compute_type": name, "available": true, "summary": summary}))?;
     } else {
         print(&format!("{name}: {summary}\n"))?;
@@ -137,12 +137,11 @@ pub async fn check(
 }
 
 async fn catalog(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<ExitStatus, CliError> {
-    let (name, catalog) =
-        operations::compute_type_summary::catalog(invocation, compute_type).await?;
-    if invocation.format.is_json() {
+    let (name, catalog) = operations::compute_type_summary::catalog(globals, compute_type).await?;
+    if globals.format.is_json() {
         print_json(&json!({"compute_type": name, "catalog": catalog}))?;
         return Ok(ExitStatus::DONE);
     }
@@ -176,8 +175,9 @@ fn render(catalog: &Catalog) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raptor_machines::compute::catalog::Price;
+
     use super::*;
-    use crate::compute::catalog::Price;
 
     #[test]
     fn catalog_shows_the_price_of_a_size_if_it_is_known() {

@@ -22,10 +22,10 @@ pub struct ConnectStreamArguments {
 /// # Errors
 /// No agent answers, or the member cannot be reached.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ConnectStreamArguments,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let stream = connection.client.connect(&arguments.node, arguments.port).await?;
     join_stdio(stream).await?;
     Ok(ExitStatus::DONE)

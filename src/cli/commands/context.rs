@@ -1,6 +1,7 @@
 //! `raptor context`
 
 use clap::Subcommand;
+use raptor_model::Name;
 use serde_json::{Value, json};
 
 use crate::cli::connect::agent::read_contexts;
@@ -9,7 +10,6 @@ use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, print, print_json};
-use crate::model::Name;
 
 /// Endpoints per cluster that `context ls` shows; `context show` prints all.
 const SHOWN: usize = 2;
@@ -55,38 +55,38 @@ pub enum ContextCommand {
 ///
 /// # Errors
 /// The cluster is unknown, or the file cannot be read or written.
-pub fn run(invocation: &GlobalOptions, command: ContextCommand) -> Result<ExitStatus, CliError> {
-    let mut contexts = read_contexts(invocation)?;
-    if contexts.forget_gone() && !invocation.dry_run {
-        contexts.save(&invocation.home)?;
+pub fn run(globals: &GlobalOptions, command: ContextCommand) -> Result<ExitStatus, CliError> {
+    let mut contexts = read_contexts(globals)?;
+    if contexts.forget_gone() && !globals.dry_run {
+        contexts.save(&globals.home)?;
     }
     match command {
-        ContextCommand::Ls => list(invocation, &contexts)?,
+        ContextCommand::Ls => list(globals, &contexts)?,
         ContextCommand::Show { name } => {
-            let name = name.or_else(|| invocation.cluster.clone()).or(contexts.current.clone());
+            let name = name.or_else(|| globals.cluster.clone()).or(contexts.current.clone());
             let Some(name) = name else {
                 return Err(CliError::user("there is no cluster yet")
                     .with_hint("`raptor spawn` creates one"));
             };
-            show(invocation, &contexts, &name)?;
+            show(globals, &contexts, &name)?;
         }
         ContextCommand::Use { name } => {
-            if let Some(endpoint) = &invocation.connect {
+            if let Some(endpoint) = &globals.connect {
                 contexts.remember(&name, None, endpoint);
             }
             if !contexts.contexts.contains_key(&name) {
                 return Err(unknown(&name));
             }
             contexts.current = Some(name.clone());
-            if invocation.dry_run {
+            if globals.dry_run {
                 let plan = json!({ "use": name });
-                invocation.print_plan(&format!("use cluster {name}\n"), &plan)?;
+                globals.print_plan(&format!("use cluster {name}\n"), &plan)?;
             } else {
-                save(invocation, &contexts, &json!({ "current": name }))?;
+                save(globals, &contexts, &json!({ "current": name }))?;
             }
         }
         ContextCommand::Rm { name } => {
-            check_machines(invocation, &contexts, &name)?;
+            check_machines(globals, &contexts, &name)?;
             let before = contexts.current.clone();
             if !contexts.remove(&name) {
                 return Err(unknown(&name));
@@ -97,14 +97,14 @@ pub fn run(invocation: &GlobalOptions, command: ContextCommand) -> Result<ExitSt
                 Some(next) => Some(format!("the current cluster is {next} then")),
                 None => Some("there is no current cluster then".to_owned()),
             };
-            if invocation.dry_run {
+            if globals.dry_run {
                 let lines = [Some(format!("forget cluster {name}")), switch];
                 let text: String = lines.into_iter().flatten().map(|line| line + "\n").collect();
-                invocation.print_plan(&text, &json!({ "remove": name, "current": next }))?;
+                globals.print_plan(&text, &json!({ "remove": name, "current": next }))?;
             } else {
-                save(invocation, &contexts, &json!({ "removed": name, "current": next }))?;
+                save(globals, &contexts, &json!({ "removed": name, "current": next }))?;
                 if let Some(switch) = switch {
-                    invocation.note(switch.trim_end_matches(" then"));
+                    globals.note(switch.trim_end_matches(" then"));
                 }
             }
         }
@@ -114,12 +114,12 @@ pub fn run(invocation: &GlobalOptions, command: ContextCommand) -> Result<ExitSt
 
 /// Refuses to forget machines that run on this computer: nothing else leads to them.
 fn check_machines(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     contexts: &Contexts,
     name: &Name,
 ) -> Result<(), CliError> {
     let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
-    let count = genesis.map_or(0, |genesis| local_clusters::machines(&invocation.home, genesis));
+    let count = genesis.map_or(0, |genesis| local_clusters::machines(&globals.home, genesis));
     if count == 0 {
         return Ok(());
     }
@@ -135,13 +135,13 @@ fn unknown(name: &Name) -> CliError {
         .with_hint("`raptor context ls` lists the known ones")
 }
 
-fn save(invocation: &GlobalOptions, contexts: &Contexts, done: &Value) -> Result<(), CliError> {
-    contexts.save(&invocation.home)?;
-    if invocation.format.is_json() { print_json(done) } else { Ok(()) }
+fn save(globals: &GlobalOptions, contexts: &Contexts, done: &Value) -> Result<(), CliError> {
+    contexts.save(&globals.home)?;
+    if globals.format.is_json() { print_json(done) } else { Ok(()) }
 }
 
-fn list(invocation: &GlobalOptions, contexts: &Contexts) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+fn list(globals: &GlobalOptions, contexts: &Contexts) -> Result<(), CliError> {
+    if globals.format.is_json() {
         return print_json(contexts);
     }
     let mut table = Table::new(["Current", "Cluster", "Connections"]);
@@ -158,10 +158,10 @@ fn list(invocation: &GlobalOptions, contexts: &Contexts) -> Result<(), CliError>
     print(&table.render())
 }
 
-fn show(invocation: &GlobalOptions, contexts: &Contexts, name: &Name) -> Result<(), CliError> {
+fn show(globals: &GlobalOptions, contexts: &Contexts, name: &Name) -> Result<(), CliError> {
     let context = contexts.contexts.get(name).ok_or_else(|| unknown(name))?;
-    let id = context.genesis.as_ref().map(crate::model::Genesis::cluster_id);
-    if invocation.format.is_json() {
+    let id = context.genesis.as_ref().map(raptor_model::Genesis::cluster_id);
+    if globals.format.is_json() {
         return print_json(&json!({
             "name": name,
             "cluster_id": id,

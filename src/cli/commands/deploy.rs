@@ -11,9 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
+use raptor_api::{AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
+use raptor_compose::{Content, Reading, Request, read};
+use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_planner::services::plan::revision_of;
+use raptor_planner::services::{ServiceChange, Step, changes};
 use serde_json::json;
 
-use crate::api::{AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
 use crate::cli::commands::deploy::existing_volumes::existing_volumes;
 use crate::cli::commands::deploy::file_secrets::file_secrets;
 use crate::cli::commands::deploy::plan_text::{describe, summary};
@@ -30,10 +34,6 @@ use crate::cli::operations::apps::{
 use crate::cli::operations::confirm::confirm_unless_no;
 use crate::cli::output::progress::progress;
 use crate::cli::output::{print, print_json, print_message, unless_closed};
-use crate::model::{AppRecord, AppSpec, NodeId};
-use crate::services::compose::{Content, Reading, Request, read};
-use crate::services::plan::revision_of;
-use crate::services::{ServiceChange, Step, changes};
 
 /// Run the services of a Compose file
 ///
@@ -86,40 +86,37 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
 /// # Errors
 /// The file cannot be read, no agent answers, or the services do not get ready.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: DeployArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
     let reading = read_files(&arguments)?;
-    run_reading(invocation, reading, &arguments.services, arguments.detach, interrupt).await
+    run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
 
 /// Deploys what was read from files or arguments.
-///
-/// # Errors
-/// See [`run`].
 pub(super) async fn run_reading(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     mut reading: Reading,
     only: &[String],
     detach: bool,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
     for warning in &reading.warnings {
-        invocation.note(&format!("warning: {warning}"));
+        globals.note(&format!("warning: {warning}"));
     }
     if !reading.refusals.is_empty() {
-        return refuse(invocation, &reading);
+        return refuse(globals, &reading);
     }
     check_features(&reading.app)?;
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     if !only.is_empty() {
         reading.builds.retain(|service, _| only.contains(service));
     }
-    if !invocation.dry_run {
-        build_images(invocation, &mut reading.app, &reading.builds).await?;
+    if !globals.dry_run {
+        build_images(globals, &mut reading.app, &reading.builds).await?;
     }
-    Deploy { invocation, connection, detach }.run(reading, only, interrupt).await
+    Deploy { globals, connection, detach }.run(reading, only, interrupt).await
 }
 
 /// Says what a file may ask for and raptor does not do.
@@ -167,7 +164,7 @@ fn read_files(arguments: &DeployArguments) -> Result<Reading, CliError> {
 }
 
 /// Says everything that is wrong with the files at once.
-fn refuse(invocation: &GlobalOptions, reading: &Reading) -> Result<ExitStatus, CliError> {
+fn refuse(globals: &GlobalOptions, reading: &Reading) -> Result<ExitStatus, CliError> {
     let count = reading.refusals.len();
     let message = format!(
         "{} cannot be deployed: {count} {}",
@@ -175,7 +172,7 @@ fn refuse(invocation: &GlobalOptions, reading: &Reading) -> Result<ExitStatus, C
         if count == 1 { "reason" } else { "reasons" }
     );
     let details: Vec<String> = reading.refusals.iter().map(ToString::to_string).collect();
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let error = json!({"kind": "format_error", "message": message, "details": details});
         unless_closed(print_json(
             &json!({"app": reading.app.name, "result": null, "error": error}),
@@ -188,7 +185,7 @@ fn refuse(invocation: &GlobalOptions, reading: &Reading) -> Result<ExitStatus, C
 
 /// One run of the command.
 struct Deploy<'a> {
-    invocation: &'a GlobalOptions,
+    globals: &'a GlobalOptions,
     connection: Connection,
     detach: bool,
 }
@@ -207,10 +204,9 @@ impl Deploy<'_> {
         let record = known.get(&reading.app.name);
         let old = record.and_then(running_spec);
         let mut writes =
-            file_secrets(self.invocation, &self.connection, &document, record, &mut reading)
-                .await?;
+            file_secrets(self.globals, &self.connection, &document, record, &mut reading).await?;
         let mut spec = choose_services(old.as_ref(), &reading.app, only)?;
-        let images = pin_images(self.invocation, client, &mut spec, old.as_ref()).await?;
+        let images = pin_images(self.globals, client, &mut spec, old.as_ref()).await?;
         let (app, revision) = (spec.name.clone(), spec.revision());
         let node = self.node(record).await?;
         let (attempt, own) = deploy_changes(record, &spec, node);
@@ -225,20 +221,20 @@ impl Deploy<'_> {
         }
         let changes = changes(old.as_ref(), &spec);
         let plan = PlanRequest { revision: revision.clone(), json: spec.to_canonical_json() };
-        if self.invocation.dry_run {
+        if self.globals.dry_run {
             let steps = client.plan_app(&app, &plan).await?;
             return self.print_plan(&app, &revision, &changes, &steps);
         }
-        if !self.invocation.format.is_json() {
-            self.invocation.note(summary(&app, &revision, &changes).trim_end());
+        if !self.globals.format.is_json() {
+            self.globals.note(summary(&app, &revision, &changes).trim_end());
         }
-        writes.extend(existing_volumes(self.invocation, client, record, &spec).await?);
+        writes.extend(existing_volumes(self.globals, client, record, &spec).await?);
         if std::io::stdin().is_terminal() {
-            confirm_unless_no(self.invocation, "deploy").await?;
+            confirm_unless_no(self.globals, "deploy").await?;
         }
         self.upload(&reading).await?;
         for image in &images {
-            push_image(self.invocation, client, image).await?;
+            push_image(self.globals, client, image).await?;
         }
         let request = WriteRequest { note: format!("deploy {app} {revision}"), changes: writes };
         client.write(&request).await?;
@@ -247,7 +243,7 @@ impl Deploy<'_> {
                 DeployOutcome { result: DeployResult::Started, status: None, error: None };
             return self.finish(&app, &revision, started, &outcome, false);
         }
-        let progress = progress(self.invocation);
+        let progress = progress(self.globals);
         let outcome = follow(client, &app, &attempt, &progress, &interrupt).await?;
         // A plan assumes that every task works, so it fails only if no member can run one.
         let has_no_member =
@@ -294,7 +290,7 @@ impl Deploy<'_> {
             let _ = writeln!(text, "{}", describe(step));
         }
         let value = json!({"app": app, "revision": revision, "changes": changes, "steps": steps});
-        self.invocation.print_plan(&text, &value)?;
+        self.globals.print_plan(&text, &value)?;
         Ok(ExitStatus::DONE)
     }
 
@@ -326,7 +322,7 @@ impl Deploy<'_> {
         let services = services.unwrap_or_default();
         let places: Vec<&String> = services.iter().flat_map(|service| &service.published).collect();
         let log = outcome.status.as_ref().map(|status| status.log.clone()).unwrap_or_default();
-        if self.invocation.format.is_json() {
+        if self.globals.format.is_json() {
             let error = outcome.error.as_ref().map(|message| {
                 let kind = match outcome.result {
                     DeployResult::Superseded => "superseded",
@@ -358,7 +354,7 @@ impl Deploy<'_> {
             for note in
                 service.unpublished.iter().chain(Some(&service.note).filter(|it| !it.is_empty()))
             {
-                self.invocation.note(&format!("warning: {}: {note}", service.service));
+                self.globals.note(&format!("warning: {}: {note}", service.service));
             }
         }
         let lines = places.into_iter().cloned().chain([format!("{app} {revision}: {word}\n")]);

@@ -6,8 +6,8 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{DestroyRequest, Operation};
-use crate::cli::operations::{RunResult, plan_execution, uninstall_hosts};
+use crate::cli::operations::plan_execution::{self, DestroyRequest, Operation};
+use crate::cli::operations::{RunResult, uninstall_hosts};
 
 /// Remove machines from the cluster and destroy them
 ///
@@ -33,18 +33,18 @@ pub struct DestroyArguments {
 /// # Errors
 /// Declined, or nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: DestroyArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
     let request = DestroyRequest { all: arguments.all, nodes: arguments.nodes };
     let is_all = request.all;
-    match plan_execution::run(invocation, &Operation::Destroy(request), interrupt).await {
+    match plan_execution::run(globals, &Operation::Destroy(request), interrupt).await {
         Ok(RunResult::Nothing) => Ok(ExitStatus::DONE),
-        Ok(RunResult::Performed(done)) => plan_execution::report(invocation, &done.outcomes),
+        Ok(RunResult::Performed(done)) => plan_execution::report(globals, &done.outcomes),
         // An earlier `destroy --all` may have been interrupted: remove what it left.
         Err(error) if is_all && error.kind() == ErrorKind::Remote => {
-            uninstall_hosts::clear(invocation, error).await
+            uninstall_hosts::clear(globals, error).await
         }
         Err(error) => Err(error),
     }

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raptor_api::{AppStatus, DocumentChange, ServiceKind, WriteRequest};
+use raptor_model::{FieldPath, Member, Name};
+use raptor_store::document::DRAINED;
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
-use crate::agent::clock::wall_clock;
-use crate::api::{AppStatus, DocumentChange, ServiceKind, WriteRequest};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -15,8 +17,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::person;
 use crate::cli::output::print_json;
-use crate::document::DRAINED;
-use crate::model::{FieldPath, Member, Name};
 
 /// Time between two looks, and how long services may take to leave.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -46,11 +46,11 @@ pub struct DrainArguments {
 /// # Errors
 /// No agent answers, the member is unknown, or a service cannot run elsewhere.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: DrainArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
-    let client = agent::open(invocation).await?.client;
+    let client = agent::open(globals).await?.client;
     // The agent finds members by name, id or the beginning of an id.
     let name = client.ssh_info(&arguments.node).await?.name;
     let members = client.members().await?;
@@ -69,14 +69,14 @@ pub async fn run(
     if !arguments.undo {
         (moving, staying) = services_on(&client.apps().await?, &name);
     }
-    if invocation.dry_run {
-        show(invocation, &request, &moving, &staying)?;
+    if globals.dry_run {
+        show(globals, &request, &moving, &staying)?;
         return Ok(ExitStatus::DONE);
     }
     client.write(&request).await?;
     if arguments.undo {
         let text = "may run services again; nothing moves back by itself";
-        return finish(invocation, &name, text, &moving, &staying);
+        return finish(globals, &name, text, &moving, &staying);
     }
     let started = Instant::now();
     loop {
@@ -87,7 +87,7 @@ pub async fn run(
                 moved if moved.is_empty() => "has no services that could move".to_owned(),
                 moved => format!("is drained: {moved} moved to other members"),
             };
-            return finish(invocation, &name, &text, &moving, &staying);
+            return finish(globals, &name, &text, &moving, &staying);
         }
         if interrupt.is_raised() {
             return Err(CliError::interrupted().with_hint(format!(
@@ -107,7 +107,7 @@ fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<S
     let (mut movable, mut staying) = (BTreeSet::new(), BTreeSet::new());
     for app in apps {
         for service in &app.services {
-            let is_here = |task: &crate::api::TaskReport| {
+            let is_here = |task: &raptor_api::TaskReport| {
                 task.node.as_ref() == Some(node) && task.state != "ended"
             };
             if service.tasks.iter().any(is_here) {
@@ -127,7 +127,7 @@ fn list(services: &BTreeSet<String>) -> String {
 
 /// Prints the plan.
 fn show(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &WriteRequest,
     moving: &BTreeSet<String>,
     staying: &BTreeSet<String>,
@@ -138,24 +138,24 @@ fn show(
     let value = json!({
         "note": request.note, "changes": request.changes, "moving": moving, "staying": staying,
     });
-    invocation.print_plan(&text, &value)
+    globals.print_plan(&text, &value)
 }
 
 fn finish(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     name: &Name,
     text: &str,
     moved: &BTreeSet<String>,
     staying: &BTreeSet<String>,
 ) -> Result<ExitStatus, CliError> {
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         print_json(&json!({"node": name, "moved": moved, "staying": staying}))?;
         return Ok(ExitStatus::DONE);
     }
-    invocation.note(&format!("{name} {text}"));
+    globals.note(&format!("{name} {text}"));
     if !staying.is_empty() {
         let list = list(staying);
-        invocation.note(&format!("these stay with their data, and stop with the machine: {list}"));
+        globals.note(&format!("these stay with their data, and stop with the machine: {list}"));
     }
     Ok(ExitStatus::DONE)
 }

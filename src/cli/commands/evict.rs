@@ -28,11 +28,11 @@ pub struct EvictArguments {
 /// # Errors
 /// Declined, no agent answers, or the member is unknown.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: EvictArguments,
 ) -> Result<ExitStatus, CliError> {
     let node = arguments.node;
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
     let _ = connection.client.ssh_info(&node).await?;
     let members = connection.client.members().await?;
@@ -40,19 +40,19 @@ pub async fn run(
         return Err(CliError::user(format!("{node} is the last member of the cluster"))
             .with_hint("`raptor destroy --all` destroys the cluster"));
     }
-    if invocation.dry_run {
+    if globals.dry_run {
         let cluster = &connection.status.cluster;
         let text = format!("evict {node} from {cluster}\n");
-        invocation.print_plan(&text, &json!({ "evict": node, "cluster": cluster }))?;
+        globals.print_plan(&text, &json!({ "evict": node, "cluster": cluster }))?;
         return Ok(ExitStatus::DONE);
     }
-    warn_if_cut_off(invocation, &connection);
-    confirm(invocation, &format!("evict {node} from {}", connection.status.cluster)).await?;
+    warn_if_cut_off(globals, &connection);
+    confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
     connection.client.evict(&node).await?;
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         print_json(&json!({ "evicted": node }))?;
     } else {
-        invocation.note(&format!(
+        globals.note(&format!(
             "{node} is evicted: the other members refuse it. Its machine still exists (and may cost money): \
              `raptor destroy {node}` removes it"
         ));

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use clap::Args;
 use data_encoding::BASE64;
+use raptor_api::ExecRequest;
+use raptor_api::exec_events::ExecEvents;
+use raptor_machines::ssh::quote::quote_all;
+use raptor_model::{Selector, Status};
 use serde_json::json;
 
-use crate::api::ExecRequest;
-use crate::api::exec_events::ExecEvents;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{ExecPrinter, OutputText, duration, unless_closed};
-use crate::model::{Selector, Status};
-use crate::ssh::quote::quote_all;
 
 /// Maximum length of standard input, in bytes: the API accepts requests of up to 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
@@ -105,7 +105,7 @@ fn is_input_waiting() -> bool {
 /// # Errors
 /// No agent answers, no member matches, or the agent ended.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ExecArguments,
 ) -> Result<ExitStatus, CliError> {
     let on = arguments.on.unwrap_or_default();
@@ -113,20 +113,20 @@ pub async fn run(
         .map_err(|_| CliError::usage("--timeout is too long"))?;
     check_order(&arguments.argv)?;
     let argv = in_shell(arguments.argv);
-    let connection = agent::open(invocation).await?;
-    if invocation.dry_run {
+    let connection = agent::open(globals).await?;
+    if globals.dry_run {
         let place = if on.is_empty() { "all members".to_owned() } else { on.to_string() };
         let text = format!("run on {place}: {}\n", quote_all(&argv));
-        invocation.print_plan(&text, &json!({ "on": on, "argv": argv }))?;
+        globals.print_plan(&text, &json!({ "on": on, "argv": argv }))?;
         return Ok(ExitStatus::DONE);
     }
     let input = if arguments.stdin { read_input()? } else { String::new() };
     if !arguments.stdin && is_input_waiting() {
-        invocation.note("standard input is ignored; `raptor exec -i` passes it to the programs");
+        globals.note("standard input is ignored; `raptor exec -i` passes it to the programs");
     }
     let request = ExecRequest { on: on.clone(), argv, timeout_ms, input };
     let mut events = connection.client.exec(&request).await?;
-    let mut printer = ExecPrinter::new(invocation.format.is_json());
+    let mut printer = ExecPrinter::new(globals.format.is_json());
     match print_events(&mut events, &mut printer).await {
         Err(error) if error.kind() == ErrorKind::ClosedPipe => {
             return Ok(printer.exit_status_so_far());
@@ -138,7 +138,7 @@ pub async fn run(
             .with_hint("`raptor members` lists all members"));
     }
     unless_closed(write(&printer.end()))?;
-    print_left_out(invocation, &connection, &on, &printer).await;
+    print_left_out(globals, &connection, &on, &printer).await;
     Ok(printer.exit_status())
 }
 
@@ -159,7 +159,7 @@ async fn print_events(events: &mut ExecEvents, printer: &mut ExecPrinter) -> Res
 
 /// Names the selected members that were skipped because they do not answer.
 async fn print_left_out(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     on: &Selector,
     printer: &ExecPrinter,
@@ -172,7 +172,7 @@ async fn print_left_out(
     });
     let names: Vec<&str> = failed.map(|member| member.name.as_str()).collect();
     if !names.is_empty() {
-        invocation.note(&format!("skipped, not reachable: {}", names.join(", ")));
+        globals.note(&format!("skipped, not reachable: {}", names.join(", ")));
     }
 }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use clap::Args;
+use raptor_api::member_overview;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::agent::member_overview;
 use crate::cli::connect::{ReconnectingClient, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -37,10 +37,10 @@ pub struct ForwardArguments {
 /// # Errors
 /// No agent answers, a member is unknown, or a port cannot be opened. No port is open then.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ForwardArguments,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let members = connection.client.members().await?;
     let mut wanted = Vec::new();
     for mut forward in arguments.forwards {
@@ -50,22 +50,22 @@ pub async fn run(
         forward.node = member.name.to_string();
         wanted.push((member.id.to_string(), forward));
     }
-    if invocation.dry_run {
+    if globals.dry_run {
         return wanted
             .iter()
-            .try_for_each(|(_, forward)| print_forward(invocation, forward))
+            .try_for_each(|(_, forward)| print_forward(globals, forward))
             .map(|()| ExitStatus::DONE);
     }
     let mut listeners = Vec::new();
     for (node, mut forward) in wanted {
-        let listener = LocalListener::open(invocation, forward.local).await?;
+        let listener = LocalListener::open(globals, forward.local).await?;
         forward.local = listener.local;
         listeners.push((listener, node, forward));
     }
-    let client = Arc::new(ReconnectingClient::new(invocation, connection));
+    let client = Arc::new(ReconnectingClient::new(globals, connection));
     let mut serving = JoinSet::new();
     for (listener, node, forward) in listeners {
-        print_forward(invocation, &forward)?;
+        print_forward(globals, &forward)?;
         let client = Arc::clone(&client);
         let port = forward.port;
         serving.spawn(
@@ -76,8 +76,8 @@ pub async fn run(
     Err(CliError::bug("a listener closed unexpectedly"))
 }
 
-fn print_forward(invocation: &GlobalOptions, forward: &ForwardSpec) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+fn print_forward(globals: &GlobalOptions, forward: &ForwardSpec) -> Result<(), CliError> {
+    if globals.format.is_json() {
         let ForwardSpec { local, node, port } = forward;
         return print(&format!("{}\n", json!({ "local": local, "node": node, "port": port })));
     }

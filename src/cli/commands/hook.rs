@@ -3,18 +3,18 @@
 use std::io::{IsTerminal, Read};
 
 use clap::Args;
+use raptor_agent::exec::{HookOutcome, HookRun, hooks};
+use raptor_machines::config::Home;
+use raptor_machines::config::error::nearest;
+use raptor_model::{Hook, HookEvent};
 use serde_json::{Value, json};
 
-use crate::agent::exec::{HookOutcome, HookRun, hooks};
 use crate::cli::commands::config::ConfigSource;
 use crate::cli::configuration;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{print, print_json, print_message, unless_closed};
-use crate::config::Home;
-use crate::config::error::nearest;
-use crate::model::{Hook, HookEvent};
 
 /// Maximum size of the event on standard input, in bytes.
 const PAYLOAD_SIZE_MAX: u64 = 16 * 1024 * 1024;
@@ -37,11 +37,11 @@ pub struct HookArguments {
 /// # Errors
 /// There is no hook and no event of that name.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &HookArguments,
 ) -> Result<ExitStatus, CliError> {
-    let document = ConfigSource::open(invocation).await?.document;
-    let all = configuration::loaded(invocation, document.as_ref())?.config.hooks;
+    let document = ConfigSource::open(globals).await?.document;
+    let all = configuration::loaded(globals, document.as_ref())?.config.hooks;
     let name = arguments.name.as_str();
     let event = HookEvent::ALL.into_iter().find(|event| event.name() == name);
     if event.is_none() && !all.contains_key(name) {
@@ -54,24 +54,24 @@ pub async fn run(
     }
     let meant = |(hook, it): &(&String, &Hook)| *hook == name || Some(it.event) == event;
     let chosen: Vec<_> = all.iter().filter(meant).collect();
-    if invocation.dry_run {
+    if globals.dry_run {
         let line = |(name, hook): &(&String, &Hook)| format!("{name}: {}\n", hook.command);
         let row = |(name, hook): &(&String, &Hook)| {
             json!({"hook": name, "event": hook.event, "predicate": hook.predicate,
                 "command": hook.command})
         };
         let rows: Vec<Value> = chosen.iter().map(row).collect();
-        invocation.print_plan(&chosen.iter().map(line).collect::<String>(), &rows)?;
+        globals.print_plan(&chosen.iter().map(line).collect::<String>(), &rows)?;
         return Ok(ExitStatus::DONE);
     }
     let given = payload()?;
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     let mut runs = Vec::new();
     for (name, hook) in chosen {
         let payload = given.clone().unwrap_or_else(|| json!({"event": hook.event}));
         runs.push(hooks::run(name, hook, &payload, &home).await);
     }
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         unless_closed(print_json(&runs))?;
     } else {
         for run in &runs {

@@ -1,17 +1,17 @@
 //! `raptor image`: the images of services.
 
 use clap::Subcommand;
+use raptor_api::AppImage;
+use raptor_model::{ImageReference, Name};
+use raptor_runtime::DockerImages;
 use serde_json::json;
 
-use crate::api::AppImage;
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::apps::{LocalImage, push_image};
 use crate::cli::output::{Table, print, print_json};
-use crate::model::{ImageReference, Name};
-use crate::runtime::DockerImages;
 
 /// Manage the images of services
 ///
@@ -43,15 +43,12 @@ pub enum ImageCommand {
 ///
 /// # Errors
 /// No agent answers, or there is no such image.
-pub async fn run(
-    invocation: &GlobalOptions,
-    command: ImageCommand,
-) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+pub async fn run(globals: &GlobalOptions, command: ImageCommand) -> Result<ExitStatus, CliError> {
+    let connection = agent::open(globals).await?;
     match command {
         ImageCommand::Ls => {
             let images = connection.client.images().await?;
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&images)?;
             } else {
                 print(&table(&images))?;
@@ -65,15 +62,15 @@ pub async fn run(
                 CliError::user(format!("this computer has no image {reference}"))
                     .with_hint("`docker image ls` lists those that it has")
             })?;
-            if invocation.dry_run {
+            if globals.dry_run {
                 let plan = json!({"plan": "push image", "image": reference});
-                invocation.print_plan(&format!("push image {reference}\n"), &plan)?;
+                globals.print_plan(&format!("push image {reference}\n"), &plan)?;
                 return Ok(ExitStatus::DONE);
             }
             let local = LocalImage { reference, image };
-            let sent = push_image(invocation, &connection.client, &local).await?;
+            let sent = push_image(globals, &connection.client, &local).await?;
             let name = &local.reference;
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&json!({"image": name, "sent_bytes": sent}))?;
             } else {
                 print(&format!("{name}: the cluster has it\n"))?;

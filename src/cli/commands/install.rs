@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
+use raptor_machines::config::module::found_in;
+use raptor_machines::config::{Home, InlineModule};
+use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -13,9 +16,6 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, print, print_json};
-use crate::config::module::found_in;
-use crate::config::{Home, InlineModule};
-use crate::model::{FieldChange, FieldPath};
 
 /// Install modules on the whole cluster: your own server types and compute types
 ///
@@ -51,16 +51,16 @@ enum ModuleSource {
 /// # Errors
 /// The module does not exist or is invalid, or the cluster refuses it.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: InstallArguments,
 ) -> Result<ExitStatus, CliError> {
     let Some(module) = arguments.module else {
-        list(invocation).await?;
+        list(globals).await?;
         return Ok(ExitStatus::DONE);
     };
     if arguments.remove {
-        let sources = ConfigSource::open(invocation).await?;
-        let known = installed(invocation, &sources)?;
+        let sources = ConfigSource::open(globals).await?;
+        let known = installed(globals, &sources)?;
         if known.get(&module).is_none() {
             let names: Vec<&str> = known.keys().map(String::as_str).collect();
             let error = CliError::user(format!("no module {module:?} is installed"));
@@ -72,29 +72,29 @@ pub async fn run(
             });
         }
         let note = format!("remove module {module}");
-        if invocation.dry_run && !invocation.format.is_json() {
+        if globals.dry_run && !globals.format.is_json() {
             print(&format!("{note}\n"))?;
             return Ok(ExitStatus::DONE);
         }
         let change = FieldChange::Unset { path: path_of(&module) };
-        write::with(invocation, sources, vec![change], Some(note)).await?;
+        write::with(globals, sources, vec![change], Some(note)).await?;
         return Ok(ExitStatus::DONE);
     }
-    let origin = origin(&module, &Home::new(&invocation.home))?;
+    let origin = origin(&module, &Home::new(&globals.home))?;
     let modules = tokio::task::spawn_blocking(move || fetch(&origin))
         .await
         .map_err(|error| CliError::bug(format!("reading modules was interrupted: {error}")))??;
-    let sources = ConfigSource::open(invocation).await?;
-    let plan = plan(&modules, &installed(invocation, &sources)?);
-    if invocation.dry_run && !invocation.format.is_json() {
+    let sources = ConfigSource::open(globals).await?;
+    let plan = plan(&modules, &installed(globals, &sources)?);
+    if globals.dry_run && !globals.format.is_json() {
         if plan.is_empty() {
-            invocation.note("no changes");
+            globals.note("no changes");
         }
         print(&plan.concat())?;
         return Ok(ExitStatus::DONE);
     }
     for (name, inline) in &modules {
-        invocation.note(&format!("{name}: {}", describe(inline)));
+        globals.note(&format!("{name}: {}", describe(inline)));
     }
     let set = |(name, inline): &(String, InlineModule)| FieldChange::Set {
         path: path_of(name),
@@ -103,7 +103,7 @@ pub async fn run(
     let changes = modules.iter().map(set).collect();
     let names: Vec<&str> = modules.iter().map(|(name, _)| name.as_str()).collect();
     let note = format!("install {}", names.join(", "));
-    write::with(invocation, sources, changes, Some(note)).await?;
+    write::with(globals, sources, changes, Some(note)).await?;
     Ok(ExitStatus::DONE)
 }
 
@@ -135,20 +135,20 @@ fn path_of(name: &str) -> FieldPath {
 
 /// The installed modules of the configuration, by name.
 fn installed(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: &ConfigSource,
 ) -> Result<serde_json::Map<String, Value>, CliError> {
-    let effective = configuration::load(invocation, sources.document.as_ref())?;
+    let effective = configuration::load(globals, sources.document.as_ref())?;
     let modules = effective.get("modules").and_then(Value::as_object).cloned();
     let mut modules = modules.unwrap_or_default();
     modules.retain(|name, _| !name.starts_with("_comment"));
     Ok(modules)
 }
 
-async fn list(invocation: &GlobalOptions) -> Result<(), CliError> {
-    let modules = installed(invocation, &ConfigSource::open(invocation).await?)?;
+async fn list(globals: &GlobalOptions) -> Result<(), CliError> {
+    let modules = installed(globals, &ConfigSource::open(globals).await?)?;
     let text = |module: &Value, key: &str| module[key].as_str().unwrap_or_default().to_owned();
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let rows: Vec<Value> = modules
             .iter()
             .map(|(name, module)| {

@@ -8,8 +8,8 @@ use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::Operation;
-use crate::cli::operations::{JoinOptions, RunResult, plan_execution};
+use crate::cli::operations::plan_execution::{self, Operation};
+use crate::cli::operations::{JoinOptions, RunResult};
 use crate::cli::terminal::password;
 
 /// Prefix of every ticket.
@@ -38,16 +38,16 @@ pub struct JoinArguments {
 /// # Errors
 /// The text is neither a host nor a ticket, or nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: JoinArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
     let request = request(&Zeroizing::new(arguments.place))?;
-    match plan_execution::run(invocation, &Operation::Join(request), interrupt).await? {
+    match plan_execution::run(globals, &Operation::Join(request), interrupt).await? {
         RunResult::Nothing => Ok(ExitStatus::DONE),
         RunResult::Performed(done) => {
-            let status = plan_execution::report(invocation, &done.outcomes)?;
-            members::show_after_change(invocation, status, done.members).await?;
+            let status = plan_execution::report(globals, &done.outcomes)?;
+            members::show_after_change(globals, status, done.members).await?;
             Ok(status)
         }
     }

@@ -4,13 +4,13 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use clap::Args;
+use raptor_api::{LogRecord, LogsRequest};
 
-use crate::api::{LogRecord, LogsRequest};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::ServiceTarget;
+use crate::cli::operations::apps::ServiceSelector;
 use crate::cli::output::duration;
 use crate::cli::output::table::printable;
 
@@ -27,7 +27,7 @@ use crate::cli::output::table::printable;
 pub struct LogsArguments {
     /// App or service, such as shop or shop/web
     #[arg(value_name = "APP/SERVICE")]
-    pub target: ServiceTarget,
+    pub target: ServiceSelector,
 
     /// Wait for new lines
     #[arg(short, long)]
@@ -51,10 +51,10 @@ pub struct LogsArguments {
 /// # Errors
 /// No agent answers, or there is no such app.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: LogsArguments,
 ) -> Result<ExitStatus, CliError> {
-    let client = agent::open(invocation).await?.client;
+    let client = agent::open(globals).await?.client;
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
     let request = LogsRequest {
@@ -66,7 +66,7 @@ pub async fn run(
     };
     let mut lines = client.app_logs(&app.app, &request).await?;
     while let Some(line) = lines.next().await? {
-        write(invocation.format.is_json(), &line)?;
+        write(globals.format.is_json(), &line)?;
     }
     Ok(ExitStatus::DONE)
 }

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use clap::Args;
+use raptor_model::Member;
 
 use crate::cli::connect::agent;
 use crate::cli::connect::reconnect_members::introduce;
@@ -10,7 +11,6 @@ use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::members::print_members;
-use crate::model::Member;
 
 /// List the members and their status
 #[derive(Debug, Args)]
@@ -30,16 +30,16 @@ pub struct MembersArguments {
 /// # Errors
 /// No agent answers.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &MembersArguments,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
-    if arguments.rejoin && !invocation.dry_run {
+    let connection = agent::open(globals).await?;
+    if arguments.rejoin && !globals.dry_run {
         connection.client.rejoin().await?;
     }
     let members = connection.client.members().await?;
-    let members = introduce(invocation, &connection, members).await;
-    print_members(invocation.format, members, SystemTime::now().into())?;
+    let members = introduce(globals, &connection, members).await;
+    print_members(globals.format, members, SystemTime::now().into())?;
     Ok(ExitStatus::DONE)
 }
 
@@ -50,22 +50,20 @@ pub async fn run(
 /// # Errors
 /// No agent answers.
 pub async fn show_after_change(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     status: ExitStatus,
     members: Option<Vec<Member>>,
 ) -> Result<(), CliError> {
-    if invocation.format.is_json()
-        || [ExitStatus::FAILED, ExitStatus::INTERRUPTED].contains(&status)
-    {
+    if globals.format.is_json() || [ExitStatus::FAILED, ExitStatus::INTERRUPTED].contains(&status) {
         return Ok(());
     }
     let members = match members {
         Some(members) => members,
-        None => agent::open(invocation).await?.client.members().await?,
+        None => agent::open(globals).await?.client.members().await?,
     };
     let example = members.first().map(|member| member.name.to_string()).unwrap_or_default();
-    print_members(invocation.format, members, SystemTime::now().into())?;
-    invocation.note(&format!(
+    print_members(globals.format, members, SystemTime::now().into())?;
+    globals.note(&format!(
         "\ntry next:\n  raptor exec -- uname -a\n  raptor ssh {example}\n  \
          raptor status\n  raptor destroy --all"
     ));

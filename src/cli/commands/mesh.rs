@@ -28,12 +28,12 @@ pub struct MeshArguments {
 /// # Errors
 /// No agent answers, or the member is unknown or unreachable.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &MeshArguments,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let view = connection.client.mesh(arguments.node.as_deref()).await?;
-    match invocation.format {
+    match globals.format {
         OutputFormat::Json => print_json(&view)?,
         format => {
             print(&mesh::text(&view, format == OutputFormat::Wide, SystemTime::now().into()))?;

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 
+use raptor_machines::ssh::unlock;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -14,7 +15,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::{Interrupt, InterruptSender, interrupt};
 use crate::cli::output::print_message;
 use crate::cli::{clone3_fallback, configuration};
-use crate::ssh::unlock;
 
 pub mod agent;
 pub mod artefact;
@@ -75,20 +75,20 @@ pub fn run(arguments: Arguments) -> Result<ExitStatus, CliError> {
     clone3_fallback::enable()
         .map_err(|error| CliError::user(format!("cannot start threads: {error}")))?;
     let asks_sudo_password = arguments.global.ask_sudo_pass && !arguments.global.dry_run;
-    let mut invocation = GlobalOptions::new(arguments.global)?;
-    if invocation.connect.is_some() && arguments.command.is_local() {
+    let mut globals = GlobalOptions::new(arguments.global)?;
+    if globals.connect.is_some() && arguments.command.is_local() {
         return Err(CliError::usage(
             "--connect names another agent, but this command is about this computer",
         )
         .with_hint("run the command on that machine: `raptor ssh NODE` opens a shell there"));
     }
-    let ownership = HomeOwner::of(&invocation.home);
-    start_logging(&invocation, arguments.command.is_service());
+    let ownership = HomeOwner::of(&globals.home);
+    start_logging(&globals, arguments.command.is_service());
     if arguments.command.needs_configuration() {
-        configuration::load(&invocation, None)?;
+        configuration::load(&globals, None)?;
     }
     if asks_sudo_password {
-        invocation.ask_sudo_password()?;
+        globals.ask_sudo_password()?;
     }
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         unlock::ask_at_terminal(|file| {
@@ -108,7 +108,7 @@ pub fn run(arguments: Arguments) -> Result<ExitStatus, CliError> {
         .enable_all()
         .build()
         .map_err(|error| CliError::bug(format!("cannot start the runtime: {error}")))?;
-    let result = runtime.block_on(run_until_interrupted(&invocation, arguments.command));
+    let result = runtime.block_on(run_until_interrupted(&globals, arguments.command));
     // Do not wait for a pending read of the terminal.
     runtime.shutdown_background();
     if let Some(ownership) = ownership {
@@ -118,13 +118,13 @@ pub fn run(arguments: Arguments) -> Result<ExitStatus, CliError> {
 }
 
 async fn run_until_interrupted(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     command: Command,
 ) -> Result<ExitStatus, CliError> {
     let (sender, interrupt) = interrupt();
     let cooperative = command.handles_interrupt();
     tokio::select! {
-        result = dispatch(invocation, command, interrupt) => result,
+        result = dispatch(globals, command, interrupt) => result,
         error = watch_interrupt(sender, cooperative) => Err(error),
     }
 }
@@ -145,64 +145,62 @@ async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CliError
 }
 
 async fn dispatch(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     command: Command,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
     match command {
-        Command::Spawn(arguments) => spawn::run(invocation, arguments, interrupt).await,
-        Command::Slave(arguments) => slave::run(invocation, arguments, interrupt).await,
-        Command::Join(arguments) => join::run(invocation, arguments, interrupt).await,
-        Command::Ticket(command) => ticket::run(invocation, command).await,
-        Command::Members(arguments) => members::run(invocation, &arguments).await,
-        Command::Mesh(arguments) => mesh::run(invocation, &arguments).await,
-        Command::Ping(arguments) => ping::run(invocation, arguments, interrupt).await,
-        Command::Trace(arguments) => trace::run(invocation, &arguments).await,
-        Command::Status(_) => status::run(invocation).await,
-        Command::Start(_) => Box::pin(start::run(invocation)).await,
-        Command::Ssh(arguments) => ssh::run(invocation, arguments).await,
-        Command::Exec(arguments) => exec::run(invocation, arguments).await,
-        Command::Forward(arguments) => forward::run(invocation, arguments).await,
-        Command::Proxy(arguments) => proxy::run(invocation, arguments).await,
-        Command::Relay(arguments) => Box::pin(relay::run(invocation, arguments)).await,
-        Command::Evict(arguments) => evict::run(invocation, arguments).await,
-        Command::Destroy(arguments) => destroy::run(invocation, arguments, interrupt).await,
-        Command::Prune(arguments) => prune::run(invocation, arguments, interrupt).await,
-        Command::Clean(arguments) => clean::run(invocation, arguments).await,
-        Command::Compute(command) => compute::run(invocation, command, interrupt).await,
-        Command::Plan(_) => plan::run(invocation).await,
-        Command::Scale(arguments) => scale::run(invocation, arguments).await,
-        Command::Hook(arguments) => hook::run(invocation, &arguments).await,
-        Command::Rule(command) => rule::run(invocation, command).await,
-        Command::Artefact(command) => artefact::run(invocation, command).await,
-        Command::Install(arguments) => install::run(invocation, arguments).await,
-        Command::Backup(arguments) => backup::run(invocation, arguments).await,
-        Command::Restore(arguments) => {
-            Box::pin(restore::run(invocation, arguments, interrupt)).await
-        }
-        Command::Deploy(arguments) => Box::pin(deploy::run(invocation, arguments, interrupt)).await,
-        Command::Run(arguments) => Box::pin(run::run(invocation, arguments, interrupt)).await,
-        Command::Services(_) => services::run(invocation).await,
-        Command::Service(command) => Box::pin(service::run(invocation, command, interrupt)).await,
-        Command::Volume(command) => Box::pin(volume::run(invocation, command)).await,
-        Command::Image(command) => image::run(invocation, command).await,
-        Command::Logs(arguments) => logs::run(invocation, arguments).await,
-        Command::Drain(arguments) => drain::run(invocation, arguments, interrupt).await,
-        Command::Secret(command) => secret::run(invocation, command).await,
-        Command::Config(command) => config::run(invocation, command).await,
-        Command::Context(command) => context::run(invocation, command),
-        Command::Agent(command) => Box::pin(agent::run(invocation, command)).await,
-        Command::ConnectStream(arguments) => connect_stream::run(invocation, arguments).await,
+        Command::Spawn(arguments) => spawn::run(globals, arguments, interrupt).await,
+        Command::Slave(arguments) => slave::run(globals, arguments, interrupt).await,
+        Command::Join(arguments) => join::run(globals, arguments, interrupt).await,
+        Command::Ticket(command) => ticket::run(globals, command).await,
+        Command::Members(arguments) => members::run(globals, &arguments).await,
+        Command::Mesh(arguments) => mesh::run(globals, &arguments).await,
+        Command::Ping(arguments) => ping::run(globals, arguments, interrupt).await,
+        Command::Trace(arguments) => trace::run(globals, &arguments).await,
+        Command::Status(_) => status::run(globals).await,
+        Command::Start(_) => Box::pin(start::run(globals)).await,
+        Command::Ssh(arguments) => ssh::run(globals, arguments).await,
+        Command::Exec(arguments) => exec::run(globals, arguments).await,
+        Command::Forward(arguments) => forward::run(globals, arguments).await,
+        Command::Proxy(arguments) => proxy::run(globals, arguments).await,
+        Command::Relay(arguments) => Box::pin(relay::run(globals, arguments)).await,
+        Command::Evict(arguments) => evict::run(globals, arguments).await,
+        Command::Destroy(arguments) => destroy::run(globals, arguments, interrupt).await,
+        Command::Prune(arguments) => prune::run(globals, arguments, interrupt).await,
+        Command::Clean(arguments) => clean::run(globals, arguments).await,
+        Command::Compute(command) => compute::run(globals, command, interrupt).await,
+        Command::Plan(_) => plan::run(globals).await,
+        Command::Scale(arguments) => scale::run(globals, arguments).await,
+        Command::Hook(arguments) => hook::run(globals, &arguments).await,
+        Command::Rule(command) => rule::run(globals, command).await,
+        Command::Artefact(command) => artefact::run(globals, command).await,
+        Command::Install(arguments) => install::run(globals, arguments).await,
+        Command::Backup(arguments) => backup::run(globals, arguments).await,
+        Command::Restore(arguments) => Box::pin(restore::run(globals, arguments, interrupt)).await,
+        Command::Deploy(arguments) => Box::pin(deploy::run(globals, arguments, interrupt)).await,
+        Command::Run(arguments) => Box::pin(run::run(globals, arguments, interrupt)).await,
+        Command::Services(_) => services::run(globals).await,
+        Command::Service(command) => Box::pin(service::run(globals, command, interrupt)).await,
+        Command::Volume(command) => Box::pin(volume::run(globals, command)).await,
+        Command::Image(command) => image::run(globals, command).await,
+        Command::Logs(arguments) => logs::run(globals, arguments).await,
+        Command::Drain(arguments) => drain::run(globals, arguments, interrupt).await,
+        Command::Secret(command) => secret::run(globals, command).await,
+        Command::Config(command) => config::run(globals, command).await,
+        Command::Context(command) => context::run(globals, command),
+        Command::Agent(command) => Box::pin(agent::run(globals, command)).await,
+        Command::ConnectStream(arguments) => connect_stream::run(globals, arguments).await,
         Command::Completion(arguments) => completion::run(&arguments),
-        Command::Version(_) => version::run(invocation.format),
+        Command::Version(_) => version::run(globals.format),
     }
 }
 
 /// Logs go to standard error. `RAPTOR_LOG` selects them in more detail than `-v`. A service logs one
 /// level more, because its log is all that people see of it. quinn is silenced: its only error says that
 /// its socket has closed, which is normal when the agent ends.
-fn start_logging(invocation: &GlobalOptions, is_service: bool) {
-    let level = match invocation.verbosity.saturating_add(u8::from(is_service)) {
+fn start_logging(globals: &GlobalOptions, is_service: bool) {
+    let level = match globals.verbosity.saturating_add(u8::from(is_service)) {
         0 => "warn,quinn::endpoint=off",
         1 => "raptor=info,warn,quinn::endpoint=off",
         2 => "raptor=debug,info,quinn::endpoint=off",

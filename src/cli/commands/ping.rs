@@ -4,9 +4,10 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raptor_api::{EchoReport, EchoRequest};
+use raptor_model::Member;
 use serde_json::json;
 
-use crate::api::{EchoReport, EchoRequest};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -14,7 +15,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::output::table::printable;
 use crate::cli::output::{duration, print, unless_closed};
-use crate::model::Member;
 
 /// Shortest interval between pings: a member answers a limited number of them.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -74,11 +74,11 @@ struct PingSummary {
 /// # Errors
 /// No agent answers, or the member is unknown.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: PingArguments,
     mut interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let member = connection.member(&arguments.node).await?;
     let request = EchoRequest {
         node: member.id.to_string(),
@@ -95,7 +95,7 @@ pub async fn run(
         };
         summary.sent += 1;
         summary.rtts_ms.extend(report.answer.as_ref().map(|answer| answer.rtt_ms));
-        print_answer(invocation, &member, summary.sent, &report)?;
+        print_answer(globals, &member, summary.sent, &report)?;
         if summary.sent == arguments.count {
             break;
         }
@@ -105,7 +105,7 @@ pub async fn run(
             () = interrupt.raised() => break,
         }
     }
-    unless_closed(print_summary(invocation, &member, &summary))?;
+    unless_closed(print_summary(globals, &member, &summary))?;
     if interrupt.is_raised() {
         return Ok(ExitStatus::INTERRUPTED);
     }
@@ -113,13 +113,13 @@ pub async fn run(
 }
 
 fn print_answer(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     member: &Member,
     sequence: u64,
     report: &EchoReport,
 ) -> Result<(), CliError> {
     let answer = report.answer.as_ref();
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let line = json!({
             "sequence": sequence,
             "node": member.name,
@@ -130,7 +130,7 @@ fn print_answer(
         });
         return print(&format!("{line}\n"));
     }
-    if invocation.quiet {
+    if globals.quiet {
         return Ok(());
     }
     let what = match (answer, &report.error) {
@@ -146,7 +146,7 @@ fn print_answer(
 }
 
 fn print_summary(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     member: &Member,
     summary: &PingSummary,
 ) -> Result<(), CliError> {
@@ -155,7 +155,7 @@ fn print_summary(
     let lost = sent.saturating_sub(received);
     let lost_percent = if *sent == 0 { 0 } else { lost * 100 / sent };
     let spread = spread(rtts_ms);
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let line = json!({
             "summary": {
                 "node": member.name,

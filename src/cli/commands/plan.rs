@@ -21,10 +21,10 @@ pub struct PlanArguments {}
 ///
 /// # Errors
 /// No agent answers.
-pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let client = agent::open(invocation).await?.client;
+pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let client = agent::open(globals).await?.client;
     let (plan, waiting) = (client.plan().await?, service_problems(&client.apps().await?));
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let mut value = serde_json::to_value(&plan)
             .map_err(|error| CliError::bug(format!("the plan has no JSON form: {error}")))?;
         value["services"] = serde_json::json!(waiting);

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use raptor_agent::net::dns::answer::DOMAIN;
+use raptor_api::ClientError;
+use raptor_model::Name;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::agent::net::dns::answer::DOMAIN;
-use crate::api::ClientError;
 use crate::cli::connect::{ReconnectingClient, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -23,7 +24,6 @@ use crate::cli::output::{print, print_message};
 use crate::cli::tunnel::{
     ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply, listener, socks,
 };
-use crate::model::Name;
 
 /// Time limit for a client to send its request.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,7 +84,7 @@ enum ProxyDestination {
 /// # Errors
 /// No agent answers, or the port cannot be opened.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ProxyArguments,
 ) -> Result<ExitStatus, CliError> {
     let ListenAddress(wanted) = arguments.local;
@@ -95,24 +95,24 @@ pub async fn run(
         ))
         .with_hint("ask for a password with --login-file FILE, or omit the address"));
     }
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let cluster = connection.status.cluster.clone();
-    if invocation.dry_run {
-        return print_address(invocation, wanted, &cluster).map(|()| ExitStatus::DONE);
+    if globals.dry_run {
+        return print_address(globals, wanted, &cluster).map(|()| ExitStatus::DONE);
     }
-    let listener = LocalListener::open(invocation, wanted).await?;
-    print_address(invocation, listener.local, &cluster)?;
-    let client = ReconnectingClient::new(invocation, connection);
+    let listener = LocalListener::open(globals, wanted).await?;
+    print_address(globals, listener.local, &cluster)?;
+    let client = ReconnectingClient::new(globals, connection);
     let proxy = Arc::new(Proxy { client, cluster, direct: arguments.direct, login });
     listener.serve(move |socket| Arc::clone(&proxy).serve(socket)).await
 }
 
 fn print_address(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     local: std::net::SocketAddr,
     cluster: &Name,
 ) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         return print(&format!("{}\n", json!({ "local": local, "cluster": cluster })));
     }
     print(&format!("{local} -> *.{DOMAIN}, *.{cluster}.{DOMAIN}\n"))

@@ -7,9 +7,9 @@ use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::RunResult;
 use crate::cli::operations::image::destroy_leftovers;
-use crate::cli::operations::plan_execution::{Operation, PruneRequest};
-use crate::cli::operations::{RunResult, plan_execution};
+use crate::cli::operations::plan_execution::{self, Operation, PruneRequest};
 use crate::cli::output::progress::progress;
 
 /// Remove failed and departed members, and machines that are not needed any more
@@ -36,22 +36,21 @@ pub struct PruneArguments {
 /// # Errors
 /// Declined, or nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: PruneArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
-    let left = destroy_leftovers(invocation, progress(invocation), interrupt.clone()).await?;
+    let left = destroy_leftovers(globals, progress(globals), interrupt.clone()).await?;
     if left > 0 {
-        let done = if invocation.dry_run { "would destroy" } else { "destroyed" };
-        invocation
-            .note(&format!("{done} {left} machines that interrupted image builds left behind"));
-        if agent::read_contexts(invocation)?.contexts.is_empty() {
+        let done = if globals.dry_run { "would destroy" } else { "destroyed" };
+        globals.note(&format!("{done} {left} machines that interrupted image builds left behind"));
+        if agent::read_contexts(globals)?.contexts.is_empty() {
             return Ok(ExitStatus::DONE);
         }
     }
     let request = PruneRequest { nodes: arguments.nodes, force: arguments.force };
-    match plan_execution::run(invocation, &Operation::Prune(request), interrupt).await? {
+    match plan_execution::run(globals, &Operation::Prune(request), interrupt).await? {
         RunResult::Nothing => Ok(ExitStatus::DONE),
-        RunResult::Performed(done) => plan_execution::report(invocation, &done.outcomes),
+        RunResult::Performed(done) => plan_execution::report(globals, &done.outcomes),
     }
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raptor_model::{JumpHosts, Name, SshDestination};
 use serde_json::json;
 
 use crate::cli::connect::{Endpoint, SshEndpoint, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::model::{JumpHosts, Name, SshDestination};
 
 /// Pause before the first new attempt; it doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -47,15 +47,15 @@ pub struct RelayArguments {
 /// # Errors
 /// The first attempt failed. Later attempts are repeated.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: RelayArguments,
 ) -> Result<ExitStatus, CliError> {
     let RelayArguments { host, identity_file, via } = arguments;
     let way = SshEndpoint { destination: host, via, identity_file };
-    if invocation.dry_run {
+    if globals.dry_run {
         let text = format!("link this machine to {} through SSH\n", way.destination);
         let host = way.destination.to_string();
-        invocation.print_plan(&text, &json!({ "relay": host }))?;
+        globals.print_plan(&text, &json!({ "relay": host }))?;
         return Ok(ExitStatus::DONE);
     }
     let mut pause = PAUSE_MIN;
@@ -63,9 +63,9 @@ pub async fn run(
     loop {
         let started = Instant::now();
         let mut is_linked = false;
-        let outcome = link(invocation, &way, |near, far| {
+        let outcome = link(globals, &way, |near, far| {
             is_linked = true;
-            invocation
+            globals
                 .note(&format!("{near} and {far} are linked through SSH until you press Ctrl-C"));
         });
         let why = match outcome.await {
@@ -78,25 +78,25 @@ pub async fn run(
             pause = PAUSE_MIN;
         }
         let seconds = pause.as_secs();
-        invocation.note(&format!("{}: {why}; trying again in {seconds} s", way.destination));
+        globals.note(&format!("{}: {why}; trying again in {seconds} s", way.destination));
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
 async fn link(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     way: &SshEndpoint,
     linked: impl FnOnce(&Name, &Name),
 ) -> Result<(), CliError> {
     let endpoint = Endpoint::Ssh(way.clone());
-    let far = agent::reach(invocation, &endpoint, None).await.map_err(|unreached| {
+    let far = agent::reach(globals, &endpoint, None).await.map_err(|unreached| {
         let error = CliError::remote(format!("{endpoint}: {unreached}"));
         unreached.hint.into_iter().fold(error, CliError::with_hint)
     })?;
     let far_status = &far.status;
     let itself = BTreeSet::from([far_status.node]);
-    let near = agent::open_excluding(invocation, &far_status.cluster, &itself).await;
+    let near = agent::open_excluding(globals, &far_status.cluster, &itself).await;
     let near = near.filter(|near| near.status.cluster_id == far_status.cluster_id);
     let near = near.ok_or_else(|| {
         let error = format!("no other member of the cluster {} answers", far_status.cluster);

@@ -9,16 +9,18 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use clap::Args;
+use raptor_agent::backups::create::install_modules;
+use raptor_agent::backups::restore;
+use raptor_api::WriteRequest;
+use raptor_machines::config::Home;
+use raptor_machines::executor::PendingCluster;
+use raptor_machines::recovery_key;
+use raptor_model::Labels;
+use raptor_store::backup::Archive;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::file_lock::StateLock;
 use serde_json::json;
 
-use crate::agent::backups::create::install_modules;
-use crate::agent::backups::restore;
-use crate::agent::clock::wall_clock;
-use crate::agent::machines::PendingCluster;
-use crate::agent::secrets::recovery_key;
-use crate::agent::state::StateLock;
-use crate::api::WriteRequest;
-use crate::backup::Archive;
 use crate::cli::commands::restore::destination::RestoreDestination;
 use crate::cli::commands::restore::find_backup::Backup;
 use crate::cli::configuration;
@@ -27,11 +29,9 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{Operation, SpawnRequest};
-use crate::cli::operations::{RunResult, plan_execution};
+use crate::cli::operations::RunResult;
+use crate::cli::operations::plan_execution::{self, Operation, SpawnRequest};
 use crate::cli::output::members::print_members;
-use crate::config::Home;
-use crate::model::Labels;
 
 /// Create a cluster again from a backup and the recovery key
 ///
@@ -91,51 +91,51 @@ pub struct RestoreArguments {
 /// # Errors
 /// The backup cannot be read or opened, the cluster still runs, or nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: RestoreArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
-    let mut backup = find_backup::read(invocation, &arguments).await?;
-    let mut invocation = invocation.clone();
+    let mut backup = find_backup::read(globals, &arguments).await?;
+    let mut globals = globals.clone();
     let head = &backup.archive.head;
     let name = if arguments.drill { drill::name(&head.cluster) } else { head.cluster.clone() };
-    invocation.cluster = Some(name);
+    globals.cluster = Some(name);
     // A second restore in the same home must see the cluster of the first.
-    let _turn = if invocation.dry_run { None } else { Some(RestoreLock::take(&invocation).await?) };
+    let _turn = if globals.dry_run { None } else { Some(RestoreLock::take(&globals).await?) };
     let summary = find_backup::summary(&backup);
     let place = if arguments.drill {
-        drill::check_free(&invocation).await?;
+        drill::check_free(&globals).await?;
         RestoreDestination::default()
     } else {
-        destination::find(&invocation, &backup, &arguments).await?
+        destination::find(&globals, &backup, &arguments).await?
     };
-    if invocation.dry_run {
-        return dry_run(&invocation, &backup, &summary, &place).map(|()| ExitStatus::DONE);
+    if globals.dry_run {
+        return dry_run(&globals, &backup, &summary, &place).map(|()| ExitStatus::DONE);
     }
-    invocation.note(&format!("restoring {summary}"));
+    globals.note(&format!("restoring {summary}"));
     if arguments.drill {
-        drill::calm(&invocation, &mut backup.archive.content.document)?;
+        drill::calm(&globals, &mut backup.archive.content.document)?;
     }
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     install_modules(&backup.archive.content.modules, &home)
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let is_founded = place.living.is_none();
     let connection = match place.living {
         Some(connection) => connection,
-        None => match create_cluster(&mut invocation, &arguments, &backup, interrupt).await? {
+        None => match create_cluster(&mut globals, &arguments, &backup, interrupt).await? {
             Ok(connection) => connection,
             Err(status) => return Ok(status),
         },
     };
-    write(&invocation, &connection, &backup, is_founded).await?;
+    write(&globals, &connection, &backup, is_founded).await?;
     let left =
-        if arguments.destroy_old { destination::destroy(&invocation, place.old).await } else { 0 };
-    if !invocation.format.is_json() {
+        if arguments.destroy_old { destination::destroy(&globals, place.old).await } else { 0 };
+    if !globals.format.is_json() {
         let members = connection.client.members().await?;
-        print_members(invocation.format, members, SystemTime::now().into())?;
+        print_members(globals.format, members, SystemTime::now().into())?;
     }
     if arguments.drill {
-        drill::print_next_steps(&invocation);
+        drill::print_next_steps(&globals);
     }
     Ok(if left == 0 { ExitStatus::DONE } else { ExitStatus::PARTIAL })
 }
@@ -147,8 +147,8 @@ struct RestoreLock {
 }
 
 impl RestoreLock {
-    async fn take(invocation: &GlobalOptions) -> Result<Self, CliError> {
-        let home = Home::new(&invocation.home);
+    async fn take(globals: &GlobalOptions) -> Result<Self, CliError> {
+        let home = Home::new(&globals.home);
         let lock = plan_execution::lock_folder(home.recovery_folder()).await?;
         Ok(Self { _lock: lock, home })
     }
@@ -163,7 +163,7 @@ impl Drop for RestoreLock {
 }
 
 fn dry_run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     backup: &Backup,
     summary: &str,
     place: &RestoreDestination,
@@ -174,26 +174,26 @@ fn dry_run(
         None => ("create", "create_cluster"),
     };
     let plan = json!({
-        "restore": does, "cluster": invocation.cluster, "restored_from": head.cluster_id,
+        "restore": does, "cluster": globals.cluster, "restored_from": head.cluster_id,
         "from": backup.name, "made_at": head.created_at,
         "document_updates": content.document_updates,
     });
-    invocation.print_plan(&format!("{verb} {summary}\n"), &plan)
+    globals.print_plan(&format!("{verb} {summary}\n"), &plan)
 }
 
 /// Creates the first machine of the new cluster, which gets a new id.
 async fn create_cluster(
-    invocation: &mut GlobalOptions,
+    globals: &mut GlobalOptions,
     arguments: &RestoreArguments,
     backup: &Backup,
     interrupt: Interrupt,
 ) -> Result<Result<Connection, ExitStatus>, CliError> {
     let document = &backup.archive.content.document;
-    invocation.assumed_document = Some(Arc::new(document.clone()));
+    globals.assumed_document = Some(Arc::new(document.clone()));
     // Check the configuration before anything is created: it may need what this computer lacks.
-    configuration::loaded(invocation, Some(document))?;
-    let home = Home::new(&invocation.home);
-    let name = invocation.cluster.clone().unwrap_or_else(|| backup.archive.head.cluster.clone());
+    configuration::loaded(globals, Some(document))?;
+    let home = Home::new(&globals.home);
+    let name = globals.cluster.clone().unwrap_or_else(|| backup.archive.head.cluster.clone());
     // Continue an interrupted restore: it may have created its machine.
     let earlier = PendingCluster::load(&home, &name)?;
     let mut founding = match earlier {
@@ -217,12 +217,12 @@ async fn create_cluster(
         provision: true,
         join: true,
     });
-    let status = match plan_execution::run(invocation, &request, interrupt).await? {
+    let status = match plan_execution::run(globals, &request, interrupt).await? {
         RunResult::Nothing => ExitStatus::FAILED,
-        RunResult::Performed(done) => plan_execution::report(invocation, &done.outcomes)?,
+        RunResult::Performed(done) => plan_execution::report(globals, &done.outcomes)?,
     };
     if status == ExitStatus::DONE {
-        return agent::open(invocation).await.map(Ok);
+        return agent::open(globals).await.map(Ok);
     }
     if PendingCluster::load(&home, &name).is_ok_and(|left| left.is_none()) {
         recovery_key::forget_copy(&home, founding.cluster_id());
@@ -232,7 +232,7 @@ async fn create_cluster(
 
 /// Writes the backup's document. The parts that create machines come last.
 async fn write(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     backup: &Backup,
     is_founded: bool,
@@ -254,7 +254,7 @@ async fn write(
         connection.client.write(&WriteRequest { note, changes }).await?;
     }
     for name in restored.lost {
-        invocation.note(&format!("the secret {name} is encrypted for another key: set it again"));
+        globals.note(&format!("the secret {name} is encrypted for another key: set it again"));
     }
     Ok(())
 }

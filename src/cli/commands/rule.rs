@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use raptor_model::{FieldChange, FieldPath, Name, ScalingRule, ScalingRules, Selector};
 use serde_json::json;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::configuration;
-use crate::cli::configuration::DOCUMENT_KEY;
+use crate::cli::configuration::{self, DOCUMENT_KEY};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, duration, print, print_json};
-use crate::model::{FieldChange, FieldPath, Name, ScalingRule, ScalingRules, Selector};
 
 /// Manage rules: how many machines the cluster keeps running
 #[derive(Debug, Subcommand)]
@@ -103,18 +102,17 @@ impl From<RuleAddArguments> for ScalingRule {
 ///
 /// # Errors
 /// No agent answers, or the rule is invalid.
-pub async fn run(invocation: &GlobalOptions, command: RuleCommand) -> Result<ExitStatus, CliError> {
-    let sources = ConfigSource::of_cluster(invocation).await?;
-    let rules = configuration::loaded(invocation, sources.document.as_ref())?.config.rules;
+pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> Result<ExitStatus, CliError> {
+    let sources = ConfigSource::of_cluster(globals).await?;
+    let rules = configuration::loaded(globals, sources.document.as_ref())?.config.rules;
     match command {
-        RuleCommand::Ls if invocation.format.is_json() => print_json(&rules)?,
+        RuleCommand::Ls if globals.format.is_json() => print_json(&rules)?,
         RuleCommand::Ls => print(&table(&rules))?,
         RuleCommand::Add(arguments) => {
             let name = arguments.name.clone();
             let value = json!(ScalingRule::from(*arguments));
             let change = FieldChange::Set { path: path(&name), value: without_nulls(value) };
-            write::with(invocation, sources, vec![change], Some(format!("add rule {name}")))
-                .await?;
+            write::with(globals, sources, vec![change], Some(format!("add rule {name}"))).await?;
         }
         RuleCommand::Rm { name } => {
             // Invalid rules, which the cluster ignores, can be removed, too.
@@ -126,7 +124,7 @@ pub async fn run(invocation: &GlobalOptions, command: RuleCommand) -> Result<Exi
                 return Err(CliError::unknown("rule", name.as_str(), known, hint));
             }
             let change = FieldChange::Unset { path: path(&name) };
-            write::with(invocation, sources, vec![change], Some(format!("remove rule {name}")))
+            write::with(globals, sources, vec![change], Some(format!("remove rule {name}")))
                 .await?;
         }
     }

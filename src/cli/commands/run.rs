@@ -1,6 +1,7 @@
 //! `raptor run`: an app of one service, without a file.
 
 use clap::Args;
+use raptor_compose::{LocalPath, ProjectFiles, Request, read};
 use serde_json::{Map, Value, json};
 
 use crate::cli::commands::deploy;
@@ -9,7 +10,6 @@ use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::Project;
-use crate::services::compose::{LocalPath, ProjectFiles, Request, read};
 
 /// The file that is made of the arguments. There is none on disk.
 const FILE_NAME: &str = "raptor-run.json";
@@ -58,7 +58,7 @@ pub struct RunArguments {
 /// # Errors
 /// An argument is invalid, no agent answers, or the service does not get ready.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: RunArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
@@ -68,7 +68,7 @@ pub async fn run(
     let path = format!("{}/{FILE_NAME}", folder.trim_end_matches('/'));
     let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };
     let reading = read(&Request { files: vec![path], folder, ..Request::default() }, &files);
-    deploy::run_reading(invocation, reading, &[], arguments.detach, interrupt).await
+    deploy::run_reading(globals, reading, &[], arguments.detach, interrupt).await
 }
 
 /// The arguments as a Compose file.
@@ -121,8 +121,9 @@ impl ProjectFiles for Generated {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::service::Runtime;
+
     use super::*;
-    use crate::model::service::Runtime;
 
     #[test]
     fn arguments_become_an_app_with_one_service() {

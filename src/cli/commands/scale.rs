@@ -1,6 +1,7 @@
 //! `raptor scale`: changes the number of machines in a rule.
 
 use clap::Args;
+use raptor_model::{DEFAULT_RULE, FieldChange, Name};
 use serde_json::json;
 
 use crate::cli::commands::config::{ConfigSource, write};
@@ -8,7 +9,6 @@ use crate::cli::commands::rule::path;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::model::{DEFAULT_RULE, FieldChange, Name};
 
 /// Set the number of members
 ///
@@ -33,15 +33,15 @@ pub struct ScaleArguments {
 /// # Errors
 /// No agent answers, or the number is above the fleet's limit.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ScaleArguments,
 ) -> Result<ExitStatus, CliError> {
     // Without a cluster, no member would follow the rule.
-    let sources = ConfigSource::of_cluster(invocation).await?;
+    let sources = ConfigSource::of_cluster(globals).await?;
     let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));
     let bounds = ["min", "max"]
         .map(|key| FieldChange::Set { path: path(&name).join(key), value: json!(arguments.count) });
     let note = format!("scale {name} to {}", arguments.count);
-    write::with(invocation, sources, bounds.into(), Some(note)).await?;
+    write::with(globals, sources, bounds.into(), Some(note)).await?;
     Ok(ExitStatus::DONE)
 }

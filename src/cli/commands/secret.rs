@@ -7,13 +7,21 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::cluster_key::{self, CLUSTER_KEY};
+use raptor_machines::recovery_key;
+use raptor_model::text_decoding::is_quoted;
+use raptor_model::{
+    FieldPath, Member, Name, NodeId, Role, SecretRecord, SecretRecords, Selector, Timestamp,
+};
+use raptor_planner::machines::RecipientCandidate;
+use raptor_store::document::{MEMBERS, SECRETS};
+use raptor_store::secrets::envelope_encryption::seal;
+use raptor_store::secrets::{AgeRecipient, PROOF_SECRET, VALUE_SIZE_MAX};
+use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::agent::clock;
-use crate::agent::clock::wall_clock;
-use crate::agent::secrets::{CLUSTER_KEY, cluster_key, recovery_key};
-use crate::api::{DocumentChange, WriteRequest};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
@@ -22,14 +30,6 @@ use crate::cli::operations::confirm::confirm;
 use crate::cli::output::{Table, duration, print, print_json};
 use crate::cli::secret_decryption;
 use crate::cli::terminal::password;
-use crate::document::{MEMBERS, SECRETS};
-use crate::model::text_decoding::is_quoted;
-use crate::model::{
-    FieldPath, Member, Name, NodeId, Role, SecretRecord, SecretRecords, Selector, Timestamp,
-};
-use crate::reconcile::RecipientCandidate;
-use crate::secrets::envelope_encryption::seal;
-use crate::secrets::{AgeRecipient, PROOF_SECRET, VALUE_SIZE_MAX};
 
 /// Manage secrets: tokens, passwords and keys that only selected members can read
 ///
@@ -130,14 +130,11 @@ struct SecretRow<'a> {
 ///
 /// # Errors
 /// No agent answers, or an argument is wrong.
-pub async fn run(
-    invocation: &GlobalOptions,
-    command: SecretCommand,
-) -> Result<ExitStatus, CliError> {
-    let connection = match agent::open(invocation).await {
+pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> Result<ExitStatus, CliError> {
+    let connection = match agent::open(globals).await {
         // The recovery key is needed most when no member answers.
         Err(error) if matches!(command, SecretCommand::Recovery { new: false }) => {
-            return recovery::show_kept(invocation, error);
+            return recovery::show_kept(globals, error);
         }
         opened => opened?,
     };
@@ -147,9 +144,9 @@ pub async fn run(
         SecretCommand::Ls => {
             let names = names(&document);
             let rows = rows(&records, &names);
-            if invocation.format.is_json() { print_json(&rows)? } else { print(&table(&rows))? }
+            if globals.format.is_json() { print_json(&rows)? } else { print(&table(&rows))? }
         }
-        SecretCommand::Get { name } => get(invocation, &connection, &document, &name)?,
+        SecretCommand::Get { name } => get(globals, &connection, &document, &name)?,
         SecretCommand::Set(arguments) => {
             let SecretSetArguments { name, select, note } = arguments;
             check_settable(&name)?;
@@ -161,12 +158,12 @@ pub async fn run(
             }
             let record = SecretRecord { select, note, ..SecretRecord::default() };
             let verb = if records.contains_key(&name) { "replace" } else { "set" };
-            write(invocation, &connection, &document, &name, record, verb).await?;
+            write(globals, &connection, &document, &name, record, verb).await?;
         }
         SecretCommand::Rotate { name } if name.as_str() == CLUSTER_KEY => {
             let change = cluster_key::new_one(&document, wall_clock());
             let change = change.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-            change_document(invocation, &connection, format!("rotate secret {name}"), vec![change])
+            change_document(globals, &connection, format!("rotate secret {name}"), vec![change])
                 .await?;
         }
         SecretCommand::Rotate { name } if name.as_str() == PROOF_SECRET => {
@@ -181,16 +178,16 @@ pub async fn run(
                 rest: known.rest.clone(),
                 ..SecretRecord::default()
             };
-            write(invocation, &connection, &document, &name, record, "rotate").await?;
+            write(globals, &connection, &document, &name, record, "rotate").await?;
         }
         SecretCommand::Rm { name } => {
             if !records.contains_key(&name) {
                 return Err(unknown(&name, &records));
             }
-            remove(invocation, &connection, &document, &name).await?;
+            remove(globals, &connection, &document, &name).await?;
         }
         SecretCommand::Recovery { new } => {
-            recovery::run(invocation, &connection, &document, new).await?;
+            recovery::run(globals, &connection, &document, new).await?;
         }
     }
     Ok(ExitStatus::DONE)
@@ -198,7 +195,7 @@ pub async fn run(
 
 /// Removes a secret, after a confirmation if something needs it.
 async fn remove(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     name: &Name,
@@ -207,13 +204,13 @@ async fn remove(
     let mut note = format!("remove secret {name}");
     if !users.is_empty() {
         note = format!("{note}, which is in use: {users}");
-        if !invocation.dry_run {
-            confirm(invocation, &note).await?;
+        if !globals.dry_run {
+            confirm(globals, &note).await?;
         }
     }
     let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
     let change = DocumentChange::Unset { path };
-    change_document(invocation, connection, note, vec![change]).await
+    change_document(globals, connection, note, vec![change]).await
 }
 
 /// Refuses the secrets that raptor creates itself.
@@ -228,7 +225,7 @@ fn check_settable(name: &Name) -> Result<(), CliError> {
 
 /// Prints a value, if a key of this home can decrypt it.
 fn get(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     name: &Name,
@@ -237,7 +234,7 @@ fn get(
     if !records.contains_key(name) {
         return Err(unknown(name, &records));
     }
-    let secrets = secret_decryption::open(invocation, document, connection.status.cluster_id)?;
+    let secrets = secret_decryption::open(globals, document, connection.status.cluster_id)?;
     let value = secrets(name.as_str()).map_err(|why| {
         CliError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
             "run it as root on a member that can read the secret: `raptor secret ls -o json` lists \
@@ -251,7 +248,7 @@ fn get(
 
 /// Encrypts a new value, and replaces the old ones with it.
 async fn write(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     name: &Name,
@@ -259,26 +256,26 @@ async fn write(
     verb: &str,
 ) -> Result<(), CliError> {
     let note = format!("{verb} secret {name}");
-    if invocation.dry_run {
+    if globals.dry_run {
         let plan = json!({ "note": note, "secret": name, "select": record.select.to_string() });
-        return invocation.print_plan(&format!("{note}\n"), &plan);
+        return globals.print_plan(&format!("{note}\n"), &plan);
     }
     let text = || {
         let text = password::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
         if is_quoted(&text) {
-            invocation.note("the value is in quotes, and they are stored with it");
+            globals.note("the value is in quotes, and they are stored with it");
         }
         Ok(text)
     };
-    let change = sealed(invocation, connection, document, name, record, text).await?;
-    change_document(invocation, connection, note, vec![change]).await?;
-    invocation.note(&format!("`raptor secret get {name}` prints it on members that can read it"));
+    let change = sealed(globals, connection, document, name, record, text).await?;
+    change_document(globals, connection, note, vec![change]).await?;
+    globals.note(&format!("`raptor secret get {name}` prints it on members that can read it"));
     Ok(())
 }
 
 /// The change that stores `text` as the only value of the secret `record`.
 pub(in crate::cli::commands) async fn sealed(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     name: &Name,
@@ -296,7 +293,7 @@ pub(in crate::cli::commands) async fn sealed(
             ));
     }
     if holders.is_empty() {
-        invocation.note("no member can read it yet, only the recovery key");
+        globals.note("no member can read it yet, only the recovery key");
     }
     let text = text()?;
     let random = |error| CliError::caused(ErrorKind::User, &error);
@@ -310,18 +307,18 @@ pub(in crate::cli::commands) async fn sealed(
 }
 
 async fn change_document(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     note: String,
     changes: Vec<DocumentChange>,
 ) -> Result<(), CliError> {
-    if invocation.dry_run {
+    if globals.dry_run {
         let request = WriteRequest { note, changes };
-        return invocation.print_plan(&format!("{}\n", request.note), &request);
+        return globals.print_plan(&format!("{}\n", request.note), &request);
     }
     let done = json!({ "done": note });
     connection.client.write(&WriteRequest { note, changes }).await?;
-    if invocation.format.is_json() { print_json(&done) } else { Ok(()) }
+    if globals.format.is_json() { print_json(&done) } else { Ok(()) }
 }
 
 /// The members that may read a secret with this selector, as far as is known.

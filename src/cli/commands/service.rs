@@ -9,11 +9,12 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use raptor_api::{AppStatus, CommandRequest, DocumentChange, ServiceReport, WriteRequest};
+use raptor_model::{AppRecord, Deploy};
+use raptor_planner::services::plan::revision_of;
+use raptor_sys::clock::{self, wall_clock};
 use serde_json::json;
 
-use crate::agent::clock;
-use crate::agent::clock::wall_clock;
-use crate::api::{AppStatus, CommandRequest, DocumentChange, ServiceReport, WriteRequest};
 use crate::cli::commands::service::certificates::CertificatesArguments;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
@@ -22,13 +23,11 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::attempt::attempt_name;
 use crate::cli::operations::apps::{
-    DeployResult, ServiceTarget, app_path, follow, person, records,
+    DeployResult, ServiceSelector, app_path, follow, person, records,
 };
 use crate::cli::output::progress::progress;
 use crate::cli::output::{Table, duration, print, print_json};
 use crate::cli::terminal::session;
-use crate::model::{AppRecord, Deploy};
-use crate::services::plan::revision_of;
 
 /// How long a change of a service may take.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -114,7 +113,7 @@ pub enum ServiceCommand {
 pub struct OneService {
     /// App and service, such as shop/web
     #[arg(value_name = "APP/SERVICE")]
-    pub target: ServiceTarget,
+    pub target: ServiceSelector,
 }
 
 /// Options of `service exec`.
@@ -122,7 +121,7 @@ pub struct OneService {
 pub struct ServiceExecArguments {
     /// App and service, such as shop/web
     #[arg(value_name = "APP/SERVICE")]
-    pub target: ServiceTarget,
+    pub target: ServiceSelector,
 
     /// Program and its arguments
     #[arg(last = true, required = true, value_name = "CMD")]
@@ -134,10 +133,10 @@ pub struct ServiceExecArguments {
 pub struct ScaleArguments {
     /// Service and its number of tasks, such as shop/web=3
     #[arg(value_name = "APP/SERVICE=N", value_parser = parse_scale)]
-    pub target: (ServiceTarget, u32),
+    pub target: (ServiceSelector, u32),
 }
 
-fn parse_scale(text: &str) -> Result<(ServiceTarget, u32), String> {
+fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
     let (target, count) = text.rsplit_once('=').ok_or("write APP/SERVICE=N, such as shop/web=3")?;
     let count = count.parse().map_err(|_| format!("{count:?} is not a number"))?;
     if count > SCALE_MAX {
@@ -164,16 +163,16 @@ pub struct RollbackArguments {
 /// # Errors
 /// No agent answers, or there is no such service.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     command: ServiceCommand,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     if let ServiceCommand::Certificates(arguments) = &command {
-        return certificates::run(invocation, &connection.client, arguments).await;
+        return certificates::run(globals, &connection.client, arguments).await;
     }
     let apps = connection.client.apps().await?;
-    let service = Service { invocation, connection, apps, interrupt };
+    let service = Service { globals, connection, apps, interrupt };
     match command {
         ServiceCommand::Inspect(one) => service.inspect(&one.target),
         ServiceCommand::Tasks(one) => service.tasks(&one.target),
@@ -201,14 +200,14 @@ fn name_of(app: &AppStatus, service: &ServiceReport) -> String {
 }
 
 struct Service<'a> {
-    invocation: &'a GlobalOptions,
+    globals: &'a GlobalOptions,
     connection: Connection,
     apps: Vec<AppStatus>,
     interrupt: Interrupt,
 }
 
 impl Service<'_> {
-    fn inspect(&self, target: &ServiceTarget) -> Result<ExitStatus, CliError> {
+    fn inspect(&self, target: &ServiceSelector) -> Result<ExitStatus, CliError> {
         let (app, service) = target.find(&self.apps)?;
         match service {
             Some(service) => print_json(&json!({
@@ -220,12 +219,12 @@ impl Service<'_> {
         Ok(ExitStatus::DONE)
     }
 
-    fn tasks(&self, target: &ServiceTarget) -> Result<ExitStatus, CliError> {
+    fn tasks(&self, target: &ServiceSelector) -> Result<ExitStatus, CliError> {
         let (app, service) = target.find(&self.apps)?;
         let services =
             app.services.iter().filter(|it| service.is_none_or(|one| one.service == it.service));
         let tasks: Vec<_> = services.flat_map(|service| &service.tasks).collect();
-        if self.invocation.format.is_json() {
+        if self.globals.format.is_json() {
             print_json(&tasks)?;
             return Ok(ExitStatus::DONE);
         }
@@ -258,7 +257,7 @@ impl Service<'_> {
         session::run(client, &command.node.to_string(), command.argv).await
     }
 
-    async fn restart(&self, target: &ServiceTarget) -> Result<ExitStatus, CliError> {
+    async fn restart(&self, target: &ServiceSelector) -> Result<ExitStatus, CliError> {
         let (app, service) = target.find_service(&self.apps)?;
         let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
         let path = app_path(&app.app, &["restarts", &service.service]);
@@ -274,7 +273,7 @@ impl Service<'_> {
 
     async fn set_stopped(
         &self,
-        target: &ServiceTarget,
+        target: &ServiceSelector,
         is_stopped: bool,
     ) -> Result<ExitStatus, CliError> {
         let (app, service) = target.find_service(&self.apps)?;
@@ -306,12 +305,12 @@ impl Service<'_> {
 
     /// Writes `request`, or only shows it with `--dry-run`. True if it was written.
     async fn write(&self, request: &WriteRequest) -> Result<bool, CliError> {
-        if self.invocation.dry_run {
-            self.invocation.print_plan(&format!("{}\n", request.note), request)?;
+        if self.globals.dry_run {
+            self.globals.print_plan(&format!("{}\n", request.note), request)?;
         } else {
             self.connection.client.write(request).await?;
         }
-        Ok(!self.invocation.dry_run)
+        Ok(!self.globals.dry_run)
     }
 
     /// Ends the wait after Ctrl-C.
@@ -348,11 +347,10 @@ impl Service<'_> {
                 return Err(CliError::user(format!("{name} was removed meanwhile")));
             };
             if is_done(now) {
-                if self.invocation.format.is_json() {
+                if self.globals.format.is_json() {
                     print_json(now)?;
                 } else {
-                    self.invocation
-                        .note(&format!("{name}: {} / {} ready", now.ready, now.replicas));
+                    self.globals.note(&format!("{name}: {} / {} ready", now.ready, now.replicas));
                 }
                 return Ok(ExitStatus::DONE);
             }
@@ -393,13 +391,13 @@ impl Service<'_> {
         if !self.write(&request).await? {
             return Ok(ExitStatus::DONE);
         }
-        let progress = progress(self.invocation);
+        let progress = progress(self.globals);
         let outcome = follow(client, &app, &attempt, &progress, &self.interrupt).await?;
         if let Some(error) = outcome.error {
             return Err(CliError::user(format!("{app} {revision}: {error}")));
         }
         let is_done = outcome.result == DeployResult::Deployed;
-        if self.invocation.format.is_json() {
+        if self.globals.format.is_json() {
             print_json(&json!({"app": app, "revision": revision, "result": outcome.result}))?;
         } else {
             print(&format!("{app} {revision}: deployed\n"))?;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use raptor_api::{AppStatus, ServiceReport};
+use raptor_model::Name;
 use serde_json::{Value, json};
 
-use crate::api::{AppStatus, ServiceReport};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, print, print_json};
-use crate::model::Name;
 
 /// List the services of all apps
 #[derive(Debug, Args)]
@@ -24,13 +24,13 @@ pub struct ServicesArguments {}
 ///
 /// # Errors
 /// No agent answers.
-pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let connection = agent::open(globals).await?;
     let mut apps = connection.client.apps().await?;
     for app in &mut apps {
         connection.name_places(app);
     }
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let rows: Vec<Value> = apps.iter().flat_map(rows).collect();
         print_json(&rows)?;
     } else {

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use raptor_machines::ssh::{SshTarget, unlock};
+use raptor_model::{JumpHosts, Labels, Name, SshDestination};
 
 use crate::cli::commands::members;
 use crate::cli::configuration;
@@ -10,10 +12,8 @@ use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{Operation, SlaveRequest};
-use crate::cli::operations::{MachineOptions, RunResult, SlaveTarget, inventory, plan_execution};
-use crate::model::{JumpHosts, Labels, Name, SshDestination};
-use crate::ssh::{SshTarget, unlock};
+use crate::cli::operations::plan_execution::{self, Operation, SlaveRequest};
+use crate::cli::operations::{MachineOptions, RunResult, SlaveTarget, inventory};
 
 /// Add existing machines to the cluster over SSH
 ///
@@ -69,7 +69,7 @@ pub struct SlaveArguments {
 /// # Errors
 /// The arguments contradict each other, or nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: SlaveArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
@@ -80,8 +80,8 @@ pub async fn run(
         std::fs::File::open(path).and_then(|_| std::path::absolute(path)).map_err(failed)
     });
     let identity_file = identity_file.transpose()?;
-    if let Some(first) = targets.first().filter(|_| !invocation.dry_run) {
-        unlock_key(invocation, &first.destination, identity_file.clone()).await?;
+    if let Some(first) = targets.first().filter(|_| !globals.dry_run) {
+        unlock_key(globals, &first.destination, identity_file.clone()).await?;
     }
     let request = SlaveRequest {
         targets,
@@ -91,12 +91,12 @@ pub async fn run(
         join: !arguments.outfit.no_join,
         force: arguments.force,
     };
-    match plan_execution::run(invocation, &Operation::Slave(request), interrupt).await? {
+    match plan_execution::run(globals, &Operation::Slave(request), interrupt).await? {
         RunResult::Nothing => Ok(ExitStatus::DONE),
         RunResult::Performed(done) => {
-            let status = plan_execution::report(invocation, &done.outcomes)?;
+            let status = plan_execution::report(globals, &done.outcomes)?;
             if !arguments.outfit.no_join {
-                members::show_after_change(invocation, status, done.members).await?;
+                members::show_after_change(globals, status, done.members).await?;
             }
             Ok(status)
         }
@@ -105,12 +105,12 @@ pub async fn run(
 
 /// Asks for the passphrase of a locked key before progress is displayed.
 async fn unlock_key(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     destination: &SshDestination,
     identity_file: Option<PathBuf>,
 ) -> Result<(), CliError> {
-    let ssh = configuration::loaded(invocation, None)?.config.ssh;
-    let mut target = SshTarget::new(destination.clone(), invocation.known_hosts());
+    let ssh = configuration::loaded(globals, None)?.config.ssh;
+    let mut target = SshTarget::new(destination.clone(), globals.known_hosts());
     target.identity_file = identity_file.or(ssh.identity_file);
     target.config_file = ssh.config_file;
     unlock::prepare(&target).await;

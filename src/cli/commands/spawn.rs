@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use raptor_model::Name;
 
 use crate::cli::commands::{compute, members};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{Operation, SpawnRequest};
-use crate::cli::operations::{MachineOptions, RunResult, plan_execution};
+use crate::cli::operations::plan_execution::{self, Operation, SpawnRequest};
+use crate::cli::operations::{MachineOptions, RunResult};
 use crate::cli::output::duration;
-use crate::model::Name;
 
 /// Create machines and add them to the cluster
 ///
@@ -77,7 +77,7 @@ impl From<SpawnArguments> for SpawnRequest {
 /// # Errors
 /// Nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: SpawnArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
@@ -86,16 +86,16 @@ pub async fn run(
         return Err(error.with_hint("leave out --name: raptor numbers the machines"));
     }
     if arguments.check_available {
-        return compute::check(invocation, arguments.compute_type).await;
+        return compute::check(globals, arguments.compute_type).await;
     }
     let request = SpawnRequest::from(arguments);
     let shows_members = request.join;
-    match plan_execution::run(invocation, &Operation::Spawn(request), interrupt).await? {
+    match plan_execution::run(globals, &Operation::Spawn(request), interrupt).await? {
         RunResult::Nothing => Ok(ExitStatus::DONE),
         RunResult::Performed(done) => {
-            let status = plan_execution::report(invocation, &done.outcomes)?;
+            let status = plan_execution::report(globals, &done.outcomes)?;
             if shows_members {
-                members::show_after_change(invocation, status, done.members).await?;
+                members::show_after_change(globals, status, done.members).await?;
             }
             Ok(status)
         }

@@ -6,12 +6,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use raptor_api::SshInfo;
+use raptor_machines::cluster_key::CLUSTER_KEY;
+use raptor_machines::config::Home;
+use raptor_machines::executor::spawned_key_file;
+use raptor_machines::ssh::quote::{quote, quote_all};
+use raptor_machines::ssh::{KnownHosts, SecretFile};
+use raptor_model::Status;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
-use crate::agent::machines::executor::spawned_key_file;
-use crate::agent::secrets::CLUSTER_KEY;
-use crate::api::SshInfo;
 use crate::cli::connect::{Connection, Endpoint, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
@@ -19,10 +23,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::quote::quote_for_ssh_option;
 use crate::cli::secret_decryption;
 use crate::cli::terminal::{SshResult, session, ssh_login};
-use crate::config::Home;
-use crate::model::Status;
-use crate::ssh::quote::{quote, quote_all};
-use crate::ssh::{KnownHosts, SecretFile};
 
 /// Time limit for an address to answer, before raptor connects through the members.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -66,17 +66,14 @@ pub struct SshArguments {
 ///
 /// # Errors
 /// No agent answers, the member is unknown, or no shell can be opened.
-pub async fn run(
-    invocation: &GlobalOptions,
-    arguments: SshArguments,
-) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> Result<ExitStatus, CliError> {
+    let connection = agent::open(globals).await?;
     let node = match &arguments.node {
         Some(node) => node.clone(),
-        None => first_alive(invocation, &connection).await?,
+        None => first_alive(globals, &connection).await?,
     };
     let info = connection.client.ssh_info(&node).await?;
-    let shows = arguments.info_only || invocation.dry_run;
+    let shows = arguments.info_only || globals.dry_run;
     let mut port = info.port;
     let direct = match port {
         Some(port) => first_reachable(&info.hosts, port).await,
@@ -88,23 +85,23 @@ pub async fn run(
     }
     let Some(port) = port else {
         if shows {
-            return without_sshd(invocation, &info, &arguments);
+            return without_sshd(globals, &info, &arguments);
         }
         return session::run(&connection.client, &node, shell(&arguments.argv)).await;
     };
     if !info.host_keys.is_empty() {
-        let path = invocation.known_hosts();
+        let path = globals.known_hosts();
         let known = KnownHosts::new(&path).set(&alias(&info), &info.host_keys);
         known.map_err(|error| CliError::file("write", &path, &error))?;
     }
-    let words = command(invocation, &info, port, direct, arguments.tty, &arguments.argv)?;
+    let words = command(globals, &info, port, direct, arguments.tty, &arguments.argv)?;
     if shows {
         let text = format!("{}\n", quote_all(&words));
-        invocation.print_plan(&text, &serde_json::json!({ "command": words }))?;
+        globals.print_plan(&text, &serde_json::json!({ "command": words }))?;
         return Ok(ExitStatus::DONE);
     }
     // The key file must exist as long as ssh runs.
-    let key = cluster_key(invocation, &connection, &info).await;
+    let key = cluster_key(globals, &connection, &info).await;
     let key = key.map(|key| (format!("IdentityFile={}", key.path().display()), key));
     // The agent can open the session without a password, so ssh asks for one only once.
     let mut options = vec!["-o".to_owned(), "NumberOfPasswordPrompts=1".to_owned()];
@@ -116,7 +113,7 @@ pub async fn run(
             Ok(ExitStatus::of_program(255))
         }
         SshResult::Refused => {
-            invocation.note(&format!(
+            globals.note(&format!(
                 "ssh cannot log in to {}; its agent opens the session instead",
                 info.name
             ));
@@ -127,7 +124,7 @@ pub async fn run(
 
 /// With `--dry-run`, prints that the agent opens the terminal. There is no command for `--info-only`.
 fn without_sshd(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     info: &SshInfo,
     arguments: &SshArguments,
 ) -> Result<ExitStatus, CliError> {
@@ -141,7 +138,7 @@ fn without_sshd(
         argv => format!("run on {name} through its agent: {}\n", argv.join(" ")),
     };
     let plan = serde_json::json!({ "command": null, "node": name, "argv": arguments.argv });
-    invocation.print_plan(&text, &plan)?;
+    globals.print_plan(&text, &plan)?;
     Ok(ExitStatus::DONE)
 }
 
@@ -152,26 +149,22 @@ fn no_ssh(error: &std::io::Error) -> CliError {
 
 /// The cluster's own SSH key, for a machine that raptor created, if this home may read it.
 async fn cluster_key(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     info: &SshInfo,
 ) -> Option<SecretFile> {
     info.request_id?;
     let document = connection.client.document().await.ok()?;
-    let secrets =
-        secret_decryption::open(invocation, &document, connection.status.cluster_id).ok()?;
+    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id).ok()?;
     SecretFile::new(&secrets(CLUSTER_KEY).ok()?).ok()
 }
 
-async fn first_alive(
-    invocation: &GlobalOptions,
-    connection: &Connection,
-) -> Result<String, CliError> {
+async fn first_alive(globals: &GlobalOptions, connection: &Connection) -> Result<String, CliError> {
     let mut members = connection.client.members().await?;
     members.retain(|member| member.status == Status::Alive);
     let first = members.iter().map(|member| &member.name).min();
     let first = first.ok_or_else(|| CliError::remote("no member is alive"))?;
-    invocation.note(&format!("{first}:"));
+    globals.note(&format!("{first}:"));
     Ok(first.to_string())
 }
 
@@ -186,14 +179,14 @@ fn shell(argv: &[String]) -> Vec<String> {
 /// The `ssh` command to run. The host key is stored under the member's id, so that it is found for every
 /// endpoint, even if other machines use the same address.
 fn command(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     info: &SshInfo,
     port: u16,
     direct: Option<IpAddr>,
     tty: bool,
     argv: &[String],
 ) -> Result<Vec<String>, CliError> {
-    let known_hosts = invocation.known_hosts().display().to_string();
+    let known_hosts = globals.known_hosts().display().to_string();
     let strictness = if info.host_keys.is_empty() { "accept-new" } else { "yes" };
     let mut words = vec![
         "ssh".to_owned(),
@@ -215,12 +208,12 @@ fn command(
         words.extend(["-o", "RemoteCommand=none", "-o", terminal].map(str::to_owned));
     }
     // Offered besides the user's own keys: it opens the machines that this home created.
-    let key_file = spawned_key_file(&Home::new(&invocation.home));
+    let key_file = spawned_key_file(&Home::new(&globals.home));
     if info.request_id.is_some() && key_file.exists() {
         let path = quote_option_path(&key_file.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }
-    for path in known_keys(invocation) {
+    for path in known_keys(globals) {
         let path = quote_option_path(&path.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }
@@ -230,7 +223,7 @@ fn command(
     let host = if let Some(address) = direct {
         address.to_string()
     } else {
-        words.extend(["-o".to_owned(), proxy_option(invocation, info, port)?]);
+        words.extend(["-o".to_owned(), proxy_option(globals, info, port)?]);
         info.name.to_string()
     };
     words.extend(["--".to_owned(), host]);
@@ -239,9 +232,9 @@ fn command(
 }
 
 /// The SSH keys that were used to add machines of known clusters.
-fn known_keys(invocation: &GlobalOptions) -> BTreeSet<PathBuf> {
+fn known_keys(globals: &GlobalOptions) -> BTreeSet<PathBuf> {
     // If the list cannot be read, the search for the agent has reported it.
-    let contexts = agent::read_contexts(invocation).unwrap_or_default();
+    let contexts = agent::read_contexts(globals).unwrap_or_default();
     let ways = contexts.contexts.into_values().flat_map(|context| context.connections);
     ways.filter_map(|endpoint| match endpoint {
         Endpoint::Ssh(way) => way.identity_file,
@@ -255,19 +248,19 @@ fn alias(info: &SshInfo) -> String {
     info.request_id.map_or_else(|| info.node.to_string(), |request_id| request_id.to_string())
 }
 
-fn proxy_option(invocation: &GlobalOptions, info: &SshInfo, port: u16) -> Result<String, CliError> {
+fn proxy_option(globals: &GlobalOptions, info: &SshInfo, port: u16) -> Result<String, CliError> {
     let program = std::env::current_exe().map_err(|error| {
         CliError::bug(format!("cannot find the program file of raptor: {error}"))
     })?;
     let mut words = vec![
         program.display().to_string(),
         "--home".to_owned(),
-        invocation.home.display().to_string(),
+        globals.home.display().to_string(),
     ];
-    if let Some(cluster) = &invocation.cluster {
+    if let Some(cluster) = &globals.cluster {
         words.extend(["--cluster".to_owned(), cluster.to_string()]);
     }
-    if let Some(endpoint) = &invocation.connect {
+    if let Some(endpoint) = &globals.connect {
         words.extend(["--connect".to_owned(), endpoint.to_string()]);
     }
     words.extend(["connect-stream".to_owned(), info.node.to_string(), port.to_string()]);
@@ -326,12 +319,12 @@ async fn is_ssh_server(mut stream: impl AsyncRead + Unpin) -> bool {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use raptor_model::identity::testing::key;
 
     use super::*;
     use crate::cli::arguments::Arguments;
-    use crate::model::identity::testing::key;
 
-    fn invocation() -> GlobalOptions {
+    fn globals() -> GlobalOptions {
         let words = ["raptor", "--home", "/a b/100%", "-c", "two", "ssh"];
         GlobalOptions::new(Arguments::parse_from(words).global).unwrap()
     }
@@ -351,7 +344,7 @@ mod tests {
 
     #[test]
     fn ssh_through_other_members_uses_a_proxy_command() {
-        let words = command(&invocation(), &info(), 2222, None, false, &["ls".to_owned()]).unwrap();
+        let words = command(&globals(), &info(), 2222, None, false, &["ls".to_owned()]).unwrap();
         let proxy = words.iter().find(|word| word.starts_with("ProxyCommand=")).unwrap();
         let tail = format!("--cluster two connect-stream {} 2222", info().node);
         assert!(proxy.contains("--home '/a b/100%%'") && proxy.ends_with(&tail), "{proxy}");
@@ -363,7 +356,7 @@ mod tests {
     #[test]
     fn ssh_connects_directly_to_a_reachable_member_and_checks_its_host_key() {
         let direct = "10.0.0.7".parse().ok();
-        let words = command(&invocation(), &info(), 2222, direct, false, &[]).unwrap();
+        let words = command(&globals(), &info(), 2222, direct, false, &[]).unwrap();
         assert!(!words.iter().any(|word| word.starts_with("ProxyCommand=")));
         assert!(words.contains(&format!("HostKeyAlias={}", info().node)));
         assert_eq!(words.last().unwrap(), "10.0.0.7");

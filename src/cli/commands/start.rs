@@ -8,11 +8,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use futures_util::future::join_all;
+use raptor_api::ApiClient;
+use raptor_machines::compute::local::supervisor;
+use raptor_machines::config::Home;
+use raptor_machines::executor::local_machine;
+use raptor_machines::initialise;
+use raptor_machines::provision::service::revival_script;
+use raptor_machines::ssh::InstallPaths;
+use raptor_model::Status;
 use serde::Serialize;
 
-use crate::agent::machines::local_machine;
-use crate::agent::state::initialise;
-use crate::api::ApiClient;
 use crate::cli::commands::clean;
 use crate::cli::commands::start::machines::StoppedMachine;
 use crate::cli::connect::{Context, Endpoint, SshEndpoint, agent};
@@ -22,11 +27,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::restart_agents;
 use crate::cli::output::members::print_members;
 use crate::cli::output::{print_json, unless_closed};
-use crate::compute::local::supervisor;
-use crate::config::Home;
-use crate::model::Status;
-use crate::provision::service::revival_script;
-use crate::ssh::InstallPaths;
 
 /// Time limit for a started agent to answer.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,7 +75,7 @@ impl StoppedAgent {
         }
     }
 
-    async fn start(&self, invocation: &GlobalOptions) -> Result<(), String> {
+    async fn start(&self, globals: &GlobalOptions) -> Result<(), String> {
         match self {
             Self::Service(home) => {
                 start_service().await?;
@@ -87,7 +87,7 @@ impl StoppedAgent {
                 let log_start = log_start.map_err(|error| format!("{error:#}"))?;
                 wait_until_ready(&home, Some(log_start)).await
             }
-            Self::Remote(way) => restart_agents::start(invocation, way).await,
+            Self::Remote(way) => restart_agents::start(globals, way).await,
             Self::Machine(off) => off.start().await,
         }
     }
@@ -97,50 +97,50 @@ impl StoppedAgent {
 ///
 /// # Errors
 /// This home knows no member, or none of its agents can be started.
-pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let contexts = agent::read_contexts(invocation)?;
-    let name = invocation.cluster.as_ref().or(contexts.current.as_ref());
+pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let contexts = agent::read_contexts(globals)?;
+    let name = globals.cluster.as_ref().or(contexts.current.as_ref());
     let context = name.and_then(|name| contexts.contexts.get(name));
-    let stopped = stopped_here(invocation, context);
+    let stopped = stopped_here(globals, context);
     let remote = remote(context);
-    if invocation.dry_run {
-        let connection = agent::open_if_any(invocation).await.ok().flatten();
-        let off = machines::find(invocation, context, connection.as_ref()).await?;
+    if globals.dry_run {
+        let connection = agent::open_if_any(globals).await.ok().flatten();
+        let off = machines::find(globals, context, connection.as_ref()).await?;
         let off = off.into_iter().map(StoppedAgent::Machine).collect();
         let stopped = [stopped, off, remote].concat();
         let agents: Vec<String> = stopped.iter().map(StoppedAgent::agent).collect();
         let lines: Vec<String> = agents.iter().map(|agent| format!("start {agent}\n")).collect();
-        invocation.print_plan(&lines.concat(), &serde_json::json!({ "start": agents }))?;
+        globals.print_plan(&lines.concat(), &serde_json::json!({ "start": agents }))?;
         return Ok(ExitStatus::DONE);
     }
-    let mut started = start_all(invocation, &stopped).await;
-    let mut connection = agent::open_if_any(invocation).await;
+    let mut started = start_all(globals, &stopped).await;
+    let mut connection = agent::open_if_any(globals).await;
     let member = connection.as_ref().ok().and_then(Option::as_ref);
-    let off = machines::find(invocation, context, member).await?;
+    let off = machines::find(globals, context, member).await?;
     if !off.is_empty() {
         let machines: Vec<_> = off.iter().cloned().map(StoppedAgent::Machine).collect();
-        let these = start_all(invocation, &machines).await;
+        let these = start_all(globals, &machines).await;
         let back = off.iter().zip(&these).filter(|(_, started)| started.error.is_none());
         let names = back.map(|(off, _)| off.machine.name.clone()).collect();
-        connection = machines::wait_for(invocation, &names).await;
+        connection = machines::wait_for(globals, &names).await;
         started.extend(these);
     }
     if !matches!(connection, Ok(Some(_))) && !remote.is_empty() {
-        started.extend(start_all(invocation, &remote).await);
-        connection = agent::open_if_any(invocation).await;
+        started.extend(start_all(globals, &remote).await);
+        connection = agent::open_if_any(globals).await;
     }
     let failed = started.iter().filter(|one| one.error.is_some()).count();
     let status = ExitStatus::of_failures(failed, started.len());
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         unless_closed(print_json(&serde_json::json!({ "started": started })))?;
         return Ok(status);
     }
-    let connection = connection?.ok_or_else(|| CliError::from(agent::none(invocation)))?;
+    let connection = connection?.ok_or_else(|| CliError::from(agent::none(globals)))?;
     let members = connection.client.members().await?;
     if started.is_empty() {
         let silent = members.iter().filter(|member| member.status != Status::Alive);
         let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
-        invocation.note(&if silent.is_empty() {
+        globals.note(&if silent.is_empty() {
             "all agents are running".to_owned()
         } else {
             format!(
@@ -149,18 +149,18 @@ pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
             )
         });
     }
-    print_members(invocation.format, members, SystemTime::now().into())?;
+    print_members(globals.format, members, SystemTime::now().into())?;
     Ok(status)
 }
 
-async fn start_all(invocation: &GlobalOptions, stopped: &[StoppedAgent]) -> Vec<StartResult> {
+async fn start_all(globals: &GlobalOptions, stopped: &[StoppedAgent]) -> Vec<StartResult> {
     let each = stopped.iter().map(|one| async move {
         let agent = one.agent();
         let what = if matches!(one, StoppedAgent::Machine(_)) { "it" } else { "its agent" };
-        invocation.note(&format!("{agent}: starting {what}"));
-        let error = one.start(invocation).await.err();
+        globals.note(&format!("{agent}: starting {what}"));
+        let error = one.start(globals).await.err();
         if let Some(error) = &error {
-            invocation.note(&format!("{agent}: cannot start {what}: {error}"));
+            globals.note(&format!("{agent}: cannot start {what}: {error}"));
         }
         StartResult { agent, error }
     });
@@ -168,8 +168,8 @@ async fn start_all(invocation: &GlobalOptions, stopped: &[StoppedAgent]) -> Vec<
 }
 
 /// The agents of this home and of its `local` machines that are not running.
-fn stopped_here(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<StoppedAgent> {
-    let home = Home::new(&invocation.home);
+fn stopped_here(globals: &GlobalOptions, context: Option<&Context>) -> Vec<StoppedAgent> {
+    let home = Home::new(&globals.home);
     let is_stopped = |home: &Home| {
         let member = match initialise::load(home) {
             Ok((_, machine)) if machine.evicted || machine.copied => None,
@@ -177,7 +177,7 @@ fn stopped_here(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<St
             // The agent reports what is damaged.
             Err(_) => return home.identity_file().exists() && !supervisor::is_running(home.root()),
         };
-        let is_meant = match (&invocation.cluster, member) {
+        let is_meant = match (&globals.cluster, member) {
             (_, None) => false,
             (None, Some(_)) => true,
             (Some(name), Some(genesis)) => genesis.name == *name,
@@ -196,7 +196,7 @@ fn stopped_here(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<St
             StoppedAgent::Supervised(path)
         });
     }
-    let wanted = invocation.cluster.as_ref().and(context);
+    let wanted = globals.cluster.as_ref().and(context);
     let wanted = wanted.and_then(|context| context.genesis.as_ref());
     let clusters = match wanted {
         Some(genesis) => vec![home.machines_folder().join(genesis.cluster_id().to_string())],

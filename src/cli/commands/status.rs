@@ -4,16 +4,16 @@ use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use raptor_api::{AgentStatus, AppState, AppStatus, ServiceReport};
+use raptor_model::Timestamp;
 use tokio::time::timeout;
 
-use crate::api::{AgentStatus, AppState, AppStatus, ServiceReport};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::table::printable;
 use crate::cli::output::{Table, duration, print, print_json};
-use crate::model::Timestamp;
 
 /// How long to wait for the state of the services.
 const APPS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,12 +29,12 @@ pub struct StatusArguments {}
 ///
 /// # Errors
 /// No agent answers.
-pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    let connection = agent::open(globals).await?;
     let (mut status, plan) = (connection.status, connection.client.plan().await.ok());
     let apps = timeout(APPS_TIMEOUT, connection.client.apps()).await;
     status.problems.extend(service_problems(&apps.ok().and_then(Result::ok).unwrap_or_default()));
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let mut value = serde_json::to_value(&status)
             .map_err(|error| CliError::bug(format!("the status has no JSON form: {error}")))?;
         value["fleet"] = serde_json::json!(plan);
@@ -50,7 +50,6 @@ pub async fn run(invocation: &GlobalOptions) -> Result<ExitStatus, CliError> {
 }
 
 /// The services that do not run as they should.
-#[must_use]
 pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
     let mut problems = Vec::new();
     for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
@@ -70,7 +69,6 @@ pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
 }
 
 /// The status for people. `is_settled` is true if the fleet needs no changes.
-#[must_use]
 pub fn text(status: &AgentStatus, now: Timestamp, is_settled: bool) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
     let up = duration::show(now.since(status.started_at));

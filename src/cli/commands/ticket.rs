@@ -3,15 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
+use raptor_api::{TICKET_USES_MAX, TicketRequest, TicketRow};
+use raptor_model::Timestamp;
 use serde_json::json;
 
-use crate::api::{TICKET_USES_MAX, TicketRequest, TicketRow};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, duration, print, print_json};
-use crate::model::Timestamp;
 
 /// Manage tickets: each lets machines join the cluster for a limited time
 #[derive(Debug, Subcommand)]
@@ -60,20 +60,17 @@ pub struct TicketCreateArguments {
 ///
 /// # Errors
 /// No agent answers, or it refuses.
-pub async fn run(
-    invocation: &GlobalOptions,
-    command: TicketCommand,
-) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> Result<ExitStatus, CliError> {
+    let connection = agent::open(globals).await?;
     let client = &connection.client;
     match command {
         TicketCommand::Create(arguments) => {
             let ttl_ms = u64::try_from(arguments.ttl.as_millis())
                 .map_err(|_| CliError::usage("--ttl is too long"))?;
-            if invocation.dry_run {
+            if globals.dry_run {
                 let (uses, ttl) = (arguments.uses, duration::show(arguments.ttl));
                 let machines = if uses == 1 { "machine" } else { "machines" };
-                invocation.print_plan(
+                globals.print_plan(
                     &format!("create a ticket for {uses} {machines}, valid for {ttl}\n"),
                     &json!({ "create_ticket": { "uses": uses, "ttl_ms": ttl_ms } }),
                 )?;
@@ -81,10 +78,10 @@ pub async fn run(
             }
             let request = TicketRequest { ttl_ms, uses: arguments.uses };
             let ticket = client.create_ticket(&request).await?;
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&ticket)?;
             } else {
-                invocation.note(&format!(
+                globals.note(&format!(
                     "ticket {} is valid until {}; run `raptor join -` on the new machine and paste it",
                     ticket.id, ticket.expires_at
                 ));
@@ -93,25 +90,24 @@ pub async fn run(
         }
         TicketCommand::Ls => {
             let tickets = client.tickets().await?;
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&tickets)?;
             } else {
                 print(&table(&tickets, SystemTime::now().into()))?;
             }
         }
         TicketCommand::Revoke { id } => {
-            if invocation.dry_run {
-                invocation
-                    .print_plan(&format!("revoke ticket {id}\n"), &json!({ "revoke": id }))?;
+            if globals.dry_run {
+                globals.print_plan(&format!("revoke ticket {id}\n"), &json!({ "revoke": id }))?;
                 return Ok(ExitStatus::DONE);
             }
             client.revoke_ticket(&id).await.map_err(|error| {
                 CliError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
             })?;
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&json!({ "revoked": id }))?;
             } else {
-                invocation.note(&format!("ticket {id} is revoked"));
+                globals.note(&format!("ticket {id} is revoked"));
             }
         }
     }

@@ -1,15 +1,15 @@
 //! `raptor trace`
 
 use clap::Args;
+use raptor_api::EchoRequest;
+use raptor_model::Member;
 use serde::Serialize;
 
-use crate::api::EchoRequest;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, print, print_json, unless_closed};
-use crate::model::Member;
 
 /// Time limit for a hop to answer, in milliseconds.
 const ANSWER_TIMEOUT_MS: u64 = 1_000;
@@ -73,10 +73,10 @@ struct TraceHop {
 /// # Errors
 /// No agent answers, or the member is unknown.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &TraceArguments,
 ) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+    let connection = agent::open(globals).await?;
     let member = connection.member(&arguments.node).await?;
     let mut hops = Vec::new();
     let mut silent = 0;
@@ -90,7 +90,7 @@ pub async fn run(
         }
     }
     let reached = hops.iter().any(|hop| hop.is_end);
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         unless_closed(print_json(&hops))?;
     } else {
         unless_closed(print(&table(&hops)))?;

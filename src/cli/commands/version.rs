@@ -1,9 +1,9 @@
 //! `raptor version`
 
 use clap::Args;
+use raptor_api::API_VERSION;
 use serde_json::json;
 
-use crate::api::API_VERSION;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::output::{OutputFormat, print, print_json};

@@ -4,16 +4,19 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
+use raptor_api::{
+    AppStatus, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
+};
+use raptor_machines::config::Home;
+use raptor_machines::recovery_key;
+use raptor_model::{Name, NodeId};
+use raptor_planner::services::volumes::AppVolume;
+use raptor_store::backup::{BackupLocation, Credentials, store};
+use raptor_store::secrets::age;
+use raptor_sys::clock::{self, wall_clock};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::agent::clock;
-use crate::agent::clock::wall_clock;
-use crate::agent::secrets::recovery_key;
-use crate::api::{
-    AppStatus, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
-};
-use crate::backup::{BackupLocation, Credentials, store};
 use crate::cli::commands::backup;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
@@ -25,10 +28,6 @@ use crate::cli::operations::volumes::{VolumeMember, describe, uses};
 use crate::cli::output::mesh::bytes;
 use crate::cli::output::{Table, print, print_json};
 use crate::cli::{configuration, secret_decryption};
-use crate::config::Home;
-use crate::model::{Name, NodeId};
-use crate::secrets::age;
-use crate::services::volumes::AppVolume;
 
 /// Manage volumes: data that outlives services
 #[derive(Debug, Subcommand)]
@@ -131,15 +130,12 @@ pub struct CopyArguments {
 ///
 /// # Errors
 /// No agent answers, or there is no such volume.
-pub async fn run(
-    invocation: &GlobalOptions,
-    command: VolumeCommand,
-) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(invocation).await?;
+pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> Result<ExitStatus, CliError> {
+    let connection = agent::open(globals).await?;
     match command {
         VolumeCommand::Ls => {
             let volumes = connection.client.volumes().await?;
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&volumes)?;
             } else {
                 print(&table(&volumes))?;
@@ -150,50 +146,45 @@ pub async fn run(
                 DriverArgument::Docker => VolumeDriver::Docker,
                 DriverArgument::Folder => VolumeDriver::Folder,
             };
-            if !is_plan_only(invocation, "create volume", &name)? {
+            if !is_plan_only(globals, "create volume", &name)? {
                 let node = node.or_else(|| Some(connection.status.name.clone()));
                 let request = VolumeRequest { name, driver, node };
                 connection.client.create_volume(&request).await?;
-                print_done(invocation, "created", &request)?;
+                print_done(globals, "created", &request)?;
             }
         }
         VolumeCommand::Rm { name, node } => {
             let volumes = connection.client.volumes().await?;
             let volume = find(&volumes, &name, node.as_ref())?;
-            if !is_plan_only(invocation, "delete volume", &name)? {
+            if !is_plan_only(globals, "delete volume", &name)? {
                 let what = describe(std::slice::from_ref(volume));
-                confirm(invocation, &format!("delete the volume {what} with its data")).await?;
+                confirm(globals, &format!("delete the volume {what} with its data")).await?;
                 let VolumeReport { driver, node, .. } = volume.clone();
                 let request = VolumeRequest { name, driver, node };
                 connection.client.remove_volume(&request).await?;
-                print_done(invocation, "deleted", &request)?;
+                print_done(globals, "deleted", &request)?;
             }
         }
-        VolumeCommand::Backup(arguments) => back_up(invocation, &connection, arguments).await?,
-        VolumeCommand::Restore(arguments) => restore(invocation, &connection, arguments).await?,
+        VolumeCommand::Backup(arguments) => back_up(globals, &connection, arguments).await?,
+        VolumeCommand::Restore(arguments) => restore(globals, &connection, arguments).await?,
     }
     Ok(ExitStatus::DONE)
 }
 
 /// Tells programs what was done.
-fn print_done(
-    invocation: &GlobalOptions,
-    verb: &str,
-    volume: &VolumeRequest,
-) -> Result<(), CliError> {
-    if !invocation.format.is_json() {
+fn print_done(globals: &GlobalOptions, verb: &str, volume: &VolumeRequest) -> Result<(), CliError> {
+    if !globals.format.is_json() {
         return Ok(());
     }
     print_json(&json!({(verb): volume.name, "driver": volume.driver, "node": volume.node}))
 }
 
 /// With `--dry-run`, prints what would be done.
-fn is_plan_only(invocation: &GlobalOptions, verb: &str, name: &str) -> Result<bool, CliError> {
-    if invocation.dry_run {
-        invocation
-            .print_plan(&format!("{verb} {name}\n"), &json!({"plan": verb, "volume": name}))?;
+fn is_plan_only(globals: &GlobalOptions, verb: &str, name: &str) -> Result<bool, CliError> {
+    if globals.dry_run {
+        globals.print_plan(&format!("{verb} {name}\n"), &json!({"plan": verb, "volume": name}))?;
     }
-    Ok(invocation.dry_run)
+    Ok(globals.dry_run)
 }
 
 fn table(volumes: &[VolumeReport]) -> String {
@@ -245,17 +236,17 @@ fn member<'c>(connection: &'c Connection, volume: &VolumeReport) -> VolumeMember
 }
 
 async fn back_up(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     arguments: CopyArguments,
 ) -> Result<(), CliError> {
     let volumes = connection.client.volumes().await?;
     let volume = find(&volumes, &arguments.name, arguments.node.as_ref())?;
-    if is_plan_only(invocation, "back up volume", &arguments.name)? {
+    if is_plan_only(globals, "back up volume", &arguments.name)? {
         return Ok(());
     }
     let document = connection.client.document().await?;
-    let target = open_target(invocation, connection, &document, &arguments)?;
+    let target = open_target(globals, connection, &document, &arguments)?;
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let recipients = recovery_key::recipients(&document).map_err(|error| failed(&error))?;
     if recipients.is_empty() {
@@ -278,14 +269,14 @@ async fn back_up(
             target.title
         )));
     }
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         return print_json(&json!({"volume": volume.name, "name": name, "bytes": sealed.len()}));
     }
     print(&format!("{}: {name}, {} bytes, verified\n", target.title, sealed.len()))
 }
 
 async fn restore(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     arguments: CopyArguments,
 ) -> Result<(), CliError> {
@@ -294,13 +285,13 @@ async fn restore(
     let document = client.document().await?;
     let uses = uses(&records(&document), &arguments.name);
     let volumes = client.volumes().await?;
-    let target = open_target(invocation, connection, &document, &arguments)?;
+    let target = open_target(globals, connection, &document, &arguments)?;
     let file = target.file.as_ref().ok_or_else(|| {
         CliError::usage("the backup's file is missing: write its whole name, which ends in .raptor")
     })?;
     let sealed = target.store.get(file).await.map_err(|error| failed(&error))?;
     let sealed = sealed.ok_or_else(|| CliError::user(format!("there is no {}", target.title)))?;
-    let path = Home::new(&invocation.home).recovery_file(connection.status.cluster_id);
+    let path = Home::new(&globals.home).recovery_file(connection.status.cluster_id);
     let key = recovery_key::load(&path).map_err(|error| failed(&error))?;
     let key = key.ok_or_else(|| {
         CliError::user("the recovery key is not here, and only it opens the copy")
@@ -314,10 +305,10 @@ async fn restore(
         (Err(error), _, _) => return Err(error),
     };
     check_unused(&client.apps().await?, &uses)?;
-    if is_plan_only(invocation, "restore volume", &arguments.name)? {
+    if is_plan_only(globals, "restore volume", &arguments.name)? {
         return Ok(());
     }
-    confirm(invocation, &format!("replace the content of the volume {}", volume.name)).await?;
+    confirm(globals, &format!("replace the content of the volume {}", volume.name)).await?;
     let volume = if volume.path.is_empty() { create(connection, volume).await? } else { volume };
     member(connection, &volume).replace(&volume, &content).await?;
     let restored = VolumeRequest {
@@ -325,7 +316,7 @@ async fn restore(
         driver: volume.driver,
         node: volume.node.clone(),
     };
-    print_done(invocation, "restored", &restored)?;
+    print_done(globals, "restored", &restored)?;
     let members = client.members().await?;
     let new = members.iter().find(|member| Some(&member.name) == volume.node.as_ref());
     let Some(new) = new else { return Ok(()) };
@@ -335,7 +326,7 @@ async fn restore(
     }
     let note = format!("the volume {} is on {}", volume.name, new.name);
     client.write(&WriteRequest { note: note.clone(), changes }).await?;
-    invocation.note(&note);
+    globals.note(&note);
     Ok(())
 }
 
@@ -391,16 +382,15 @@ fn move_changes(uses: &[AppVolume], new: NodeId) -> Vec<DocumentChange> {
 }
 
 fn open_target(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &serde_json::Value,
     arguments: &CopyArguments,
 ) -> Result<BackupLocation, CliError> {
-    let config = configuration::loaded(invocation, Some(document))?.config;
+    let config = configuration::loaded(globals, Some(document))?.config;
     let credentials = match &arguments.secret {
         Some(name) => {
-            let secrets =
-                secret_decryption::open(invocation, document, connection.status.cluster_id)?;
+            let secrets = secret_decryption::open(globals, document, connection.status.cluster_id)?;
             let text = secrets(name).map_err(|why| {
                 CliError::user(format!("the secret {name:?} cannot be used: {why}"))
             })?;
@@ -408,7 +398,7 @@ fn open_target(
         }
         None => backup::credentials(arguments.credentials_file.as_ref())?,
     };
-    let access = backup::access(invocation, &config, credentials);
+    let access = backup::access(globals, &config, credentials);
     store::open(&arguments.target, access)
         .map_err(|error| CliError::caused(ErrorKind::User, &error))
 }

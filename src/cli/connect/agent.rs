@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use raptor_api::{AgentStatus, ApiClient, ClientError};
+use raptor_machines::config::Home;
+use raptor_machines::initialise;
+use raptor_model::{Name, NodeId};
 
-use crate::agent::state::initialise;
-use crate::api::{AgentStatus, ApiClient, ClientError};
 use crate::cli::connect::contexts::{Context, Contexts, ContextsError};
 use crate::cli::connect::endpoint::Endpoint;
 use crate::cli::connect::failure::{ConnectError, FailedAttempt, FailureCause};
@@ -20,8 +22,6 @@ use crate::cli::connect::ssh_tunnel::TunnelListener;
 use crate::cli::connect::{endpoint_cache, local_clusters};
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
-use crate::config::Home;
-use crate::model::{Name, NodeId};
 
 pub use connection::Connection;
 
@@ -46,25 +46,24 @@ pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; the
 ///
 /// # Errors
 /// No agent answers ([`ConnectError`]), or `contexts.json` cannot be read.
-pub async fn open(invocation: &GlobalOptions) -> Result<Connection, CliError> {
-    open_if_any(invocation).await?.ok_or_else(|| none(invocation).into())
+pub async fn open(globals: &GlobalOptions) -> Result<Connection, CliError> {
+    open_if_any(globals).await?.ok_or_else(|| none(globals).into())
 }
 
 /// Why there is no connection if this home knows no cluster. It may be the home of a member whose agent
 /// is not running.
-#[must_use]
-pub fn none(invocation: &GlobalOptions) -> ConnectError {
-    let own = initialise::load(&Home::new(&invocation.home)).ok();
+pub fn none(globals: &GlobalOptions) -> ConnectError {
+    let own = initialise::load(&Home::new(&globals.home)).ok();
     if let Some((_, machine)) = own.as_ref().filter(|(_, machine)| machine.copied) {
         return ConnectError::Copied(machine.description.name.clone());
     }
     let is_evicted = own.as_ref().is_some_and(|(_, machine)| machine.evicted);
     let genesis = own.and_then(|(_, machine)| machine.genesis);
-    let is_meant = |name: &Name| invocation.cluster.as_ref().is_none_or(|wanted| wanted == name);
+    let is_meant = |name: &Name| globals.cluster.as_ref().is_none_or(|wanted| wanted == name);
     match genesis.map(|genesis| genesis.name).filter(is_meant) {
         Some(name) if is_evicted => ConnectError::Evicted(name),
         Some(name) => ConnectError::AgentNotRunning(name),
-        None => ConnectError::NoCluster(invocation.cluster.clone()),
+        None => ConnectError::NoCluster(globals.cluster.clone()),
     }
 }
 
@@ -72,39 +71,37 @@ pub fn none(invocation: &GlobalOptions) -> ConnectError {
 ///
 /// # Errors
 /// Like [`open`].
-pub async fn open_if_any(invocation: &GlobalOptions) -> Result<Option<Connection>, CliError> {
-    let mut contexts = read_contexts(invocation)?;
-    let wanted = invocation.cluster.clone().or_else(|| contexts.current.clone());
+pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, CliError> {
+    let mut contexts = read_contexts(globals)?;
+    let wanted = globals.cluster.clone().or_else(|| contexts.current.clone());
     let context = wanted.as_ref().and_then(|name| contexts.contexts.get(name)).cloned();
-    let candidates = candidates(invocation, context.as_ref());
+    let candidates = candidates(globals, context.as_ref());
     if candidates.is_empty() {
-        return match &invocation.cluster {
-            Some(_) => Err(none(invocation).into()),
+        return match &globals.cluster {
+            Some(_) => Err(none(globals).into()),
             None => Ok(None),
         };
     }
     let members = context.clone();
     let members = members.as_ref();
     // If the user names an agent, use that agent, whatever this home knows about the cluster.
-    let (checked, context) = match &invocation.connect {
-        Some(_) => (&invocation.cluster, None),
+    let (checked, context) = match &globals.connect {
+        Some(_) => (&globals.cluster, None),
         None => (&wanted, context),
     };
     let mut attempts = Vec::new();
     for is_again in [false, true] {
         let known = if is_again {
-            endpoints_from_drivers(invocation, context.as_ref(), &candidates).await
+            endpoints_from_drivers(globals, context.as_ref(), &candidates).await
         } else {
             candidates.clone()
         };
         let is_meant = |connection: &Connection| {
             matches(&connection.status, checked.as_ref(), context.as_ref())
         };
-        if let Some(connection) =
-            first_of(invocation, known, members, is_meant, &mut attempts).await
-        {
-            let connection = best_connected(invocation, connection, &candidates, members).await;
-            remember(invocation, &mut contexts, &connection).await;
+        if let Some(connection) = first_of(globals, known, members, is_meant, &mut attempts).await {
+            let connection = best_connected(globals, connection, &candidates, members).await;
+            remember(globals, &mut contexts, &connection).await;
             return Ok(Some(connection));
         }
     }
@@ -115,7 +112,7 @@ pub async fn open_if_any(invocation: &GlobalOptions) -> Result<Option<Connection
 /// tried alone. The others are tried in parallel, because many of them may be gone. A member without the
 /// cluster's document can answer few commands, so it is only used if no other one answers.
 async fn first_of(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: Vec<Endpoint>,
     members: Option<&Context>,
     is_meant: impl Fn(&Connection) -> Result<(), String>,
@@ -125,7 +122,7 @@ async fn first_of(
     let (first, others) = known.split_at(known.len().min(1));
     for batch in std::iter::once(first).chain(others.chunks(TRIED_AT_ONCE)) {
         let tries = batch.iter().map(|endpoint| async move {
-            (endpoint.clone(), reach(invocation, endpoint, members).await)
+            (endpoint.clone(), reach(globals, endpoint, members).await)
         });
         let mut tries: FuturesUnordered<_> = tries.collect();
         while let Some((endpoint, reached)) = tries.next().await {
@@ -139,7 +136,7 @@ async fn first_of(
                 }
                 Ok(connection) => return Some(connection),
                 Err(unreached) => {
-                    invocation.detail(&format!("{endpoint}: {unreached}"));
+                    globals.detail(&format!("{endpoint}: {unreached}"));
                     attempts.push(FailedAttempt { endpoint, unreached });
                 }
             }
@@ -153,16 +150,16 @@ async fn first_of(
 ///
 /// # Errors
 /// Like [`open`].
-pub async fn open_if_known(invocation: &GlobalOptions) -> Result<Option<Connection>, CliError> {
-    if invocation.connect.is_none()
-        && let Some(name) = &invocation.cluster
-        && !read_contexts(invocation)?.contexts.contains_key(name)
+pub async fn open_if_known(globals: &GlobalOptions) -> Result<Option<Connection>, CliError> {
+    if globals.connect.is_none()
+        && let Some(name) = &globals.cluster
+        && !read_contexts(globals)?.contexts.contains_key(name)
     {
-        let own = reach(invocation, &Endpoint::Unix(invocation.agent_socket()), None).await;
+        let own = reach(globals, &Endpoint::Unix(globals.agent_socket()), None).await;
         return Ok(own.ok().filter(|connection| connection.status.cluster == *name));
     }
-    let opened = open_if_any(invocation).await?;
-    match none(invocation) {
+    let opened = open_if_any(globals).await?;
+    match none(globals) {
         stopped @ ConnectError::AgentNotRunning(_) if opened.is_none() => Err(stopped.into()),
         _ => Ok(opened),
     }
@@ -170,14 +167,14 @@ pub async fn open_if_known(invocation: &GlobalOptions) -> Result<Option<Connecti
 
 /// An agent of the same cluster that is not one of `removed`, to use while those are removed.
 pub async fn open_excluding(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     cluster: &Name,
     removed: &BTreeSet<NodeId>,
 ) -> Option<Connection> {
-    let contexts = read_contexts(invocation).ok()?;
+    let contexts = read_contexts(globals).ok()?;
     let context = contexts.contexts.get(cluster);
-    for endpoint in candidates(invocation, context).into_iter().take(SPARED_TRIES_MAX) {
-        if let Ok(connection) = reach(invocation, &endpoint, None).await
+    for endpoint in candidates(globals, context).into_iter().take(SPARED_TRIES_MAX) {
+        if let Ok(connection) = reach(globals, &endpoint, None).await
             && matches(&connection.status, Some(cluster), context).is_ok()
             && !removed.contains(&connection.status.node)
         {
@@ -192,8 +189,8 @@ pub async fn open_excluding(
 ///
 /// # Errors
 /// The file is damaged and nobody knows better, or it cannot be read.
-pub fn read_contexts(invocation: &GlobalOptions) -> Result<Contexts, CliError> {
-    let home = &invocation.home;
+pub fn read_contexts(globals: &GlobalOptions) -> Result<Contexts, CliError> {
+    let home = &globals.home;
     let error = match Contexts::load(home) {
         Ok(_) if !Contexts::path(home).exists() => return Ok(local_clusters::find(home)),
         Ok(contexts) => return Ok(contexts),
@@ -204,8 +201,8 @@ pub fn read_contexts(invocation: &GlobalOptions) -> Result<Contexts, CliError> {
     }
     if let ContextsError::Malformed { path, .. } = &error {
         let found = local_clusters::find(home);
-        if !found.contexts.is_empty() || invocation.connect.is_some() {
-            set_aside(invocation, path);
+        if !found.contexts.is_empty() || globals.connect.is_some() {
+            set_aside(globals, path);
             return Ok(found);
         }
     }
@@ -215,10 +212,10 @@ pub fn read_contexts(invocation: &GlobalOptions) -> Result<Contexts, CliError> {
 }
 
 /// Renames a damaged file, and tells the user.
-fn set_aside(invocation: &GlobalOptions, path: &Path) {
-    let kept = Contexts::damaged_path(&invocation.home);
-    if !invocation.dry_run && std::fs::rename(path, &kept).is_ok() {
-        invocation.note(&format!(
+fn set_aside(globals: &GlobalOptions, path: &Path) {
+    let kept = Contexts::damaged_path(&globals.home);
+    if !globals.dry_run && std::fs::rename(path, &kept).is_ok() {
+        globals.note(&format!(
             "{} is damaged; moved it to {}. If a cluster is missing in `raptor context ls`, run `raptor \
              --connect USER@HOST members` with one of its members",
             path.display(),
@@ -228,12 +225,11 @@ fn set_aside(invocation: &GlobalOptions, path: &Path) {
 }
 
 /// The endpoints to try, in order, without duplicates.
-#[must_use]
-pub fn candidates(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<Endpoint> {
-    if let Some(endpoint) = &invocation.connect {
+pub fn candidates(globals: &GlobalOptions, context: Option<&Context>) -> Vec<Endpoint> {
+    if let Some(endpoint) = &globals.connect {
         return vec![endpoint.clone()];
     }
-    let own = invocation.agent_socket();
+    let own = globals.agent_socket();
     let mut found: Vec<Endpoint> =
         own.exists().then_some(Endpoint::Unix(own)).into_iter().collect();
     let kept = context
@@ -244,7 +240,7 @@ pub fn candidates(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<
             found.push(endpoint.clone());
         }
     }
-    for endpoint in neighbours(invocation, context) {
+    for endpoint in neighbours(globals, context) {
         if !found.contains(&endpoint) {
             found.push(endpoint);
         }
@@ -254,11 +250,11 @@ pub fn candidates(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<
 
 /// The agents of the cluster's `local` machines on this computer. Members create some of them by
 /// themselves, so this home may not know them.
-fn neighbours(invocation: &GlobalOptions, context: Option<&Context>) -> Vec<Endpoint> {
+fn neighbours(globals: &GlobalOptions, context: Option<&Context>) -> Vec<Endpoint> {
     let Some(genesis) = context.and_then(|context| context.genesis.as_ref()) else {
         return Vec::new();
     };
-    let machines = Home::new(&invocation.home).machines_folder();
+    let machines = Home::new(&globals.home).machines_folder();
     let folder = machines.join(genesis.cluster_id().to_string());
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let sockets = entries.map(|entry| Home::new(entry.path()).socket_file());
@@ -292,13 +288,13 @@ fn matches(
 /// # Errors
 /// No agent answers there, or it belongs to another cluster.
 pub async fn open_at(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     endpoint: &Endpoint,
     cluster: &Name,
 ) -> Result<Connection, FailureCause> {
-    let contexts = read_contexts(invocation).map_err(|error| error.render(false))?;
+    let contexts = read_contexts(globals).map_err(|error| error.render(false))?;
     let context = contexts.contexts.get(cluster);
-    let connection = reach(invocation, endpoint, context).await?;
+    let connection = reach(globals, endpoint, context).await?;
     matches(&connection.status, Some(cluster), context)?;
     Ok(connection)
 }
@@ -308,7 +304,7 @@ pub async fn open_at(
 /// # Errors
 /// No agent answers there in time.
 pub async fn reach(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     endpoint: &Endpoint,
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
@@ -316,25 +312,24 @@ pub async fn reach(
         Endpoint::Unix(_) => LOCAL_TIMEOUT,
         Endpoint::Ssh(_) | Endpoint::Spawned { .. } => SSH_TIMEOUT,
     };
-    tokio::time::timeout(timeout, dial(invocation, endpoint, members))
+    tokio::time::timeout(timeout, dial(globals, endpoint, members))
         .await
         .unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs()).into()))
 }
 
 async fn dial(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     endpoint: &Endpoint,
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
     let (socket, tunnel) = match endpoint {
         Endpoint::Unix(path) => (path.clone(), None),
         Endpoint::Ssh(way) => {
-            let listener = TunnelListener::open(invocation, way, members).await?;
+            let listener = TunnelListener::open(globals, way, members).await?;
             (listener.socket().to_owned(), Some(listener))
         }
         Endpoint::Spawned { request_id, destination } => {
-            let opened =
-                TunnelListener::open_spawned(invocation, *request_id, destination, members);
+            let opened = TunnelListener::open_spawned(globals, *request_id, destination, members);
             let listener = opened.await?;
             (listener.socket().to_owned(), Some(listener))
         }
@@ -360,15 +355,15 @@ async fn dial(
 
 /// Moves the endpoint that answered to the front, and stores the endpoints of the other members. The
 /// command goes on if the list cannot be written.
-async fn remember(invocation: &GlobalOptions, contexts: &mut Contexts, connection: &Connection) {
+async fn remember(globals: &GlobalOptions, contexts: &mut Contexts, connection: &Connection) {
     let cluster = &connection.status.cluster;
-    if let Some(named) = &invocation.connect {
-        if learn(invocation, contexts, &connection.status, named) {
-            save(invocation, contexts);
+    if let Some(named) = &globals.connect {
+        if learn(globals, contexts, &connection.status, named) {
+            save(globals, contexts);
         }
         return;
     }
-    let own = connection.endpoint == Endpoint::Unix(invocation.agent_socket());
+    let own = connection.endpoint == Endpoint::Unix(globals.agent_socket());
     // This home's own agent is found without the list. A machine that only belongs to a cluster keeps no
     // list.
     if own && !contexts.contexts.contains_key(cluster) {
@@ -377,16 +372,16 @@ async fn remember(invocation: &GlobalOptions, contexts: &mut Contexts, connectio
     let mut is_new =
         contexts.remember(cluster, Some(&connection.status.genesis), &connection.endpoint);
     if let Some(context) = contexts.contexts.get_mut(cluster) {
-        is_new |= endpoint_cache::remember_endpoints(invocation, context, connection).await;
+        is_new |= endpoint_cache::remember_endpoints(globals, context, connection).await;
     }
     if is_new {
-        save(invocation, contexts);
+        save(globals, contexts);
     }
 }
 
-fn save(invocation: &GlobalOptions, contexts: &Contexts) {
-    if let Err(error) = contexts.save(&invocation.home) {
-        invocation.detail(&with_causes(&error));
+fn save(globals: &GlobalOptions, contexts: &Contexts) {
+    if let Err(error) = contexts.save(&globals.home) {
+        globals.detail(&with_causes(&error));
     }
 }
 
@@ -394,7 +389,7 @@ fn save(invocation: &GlobalOptions, contexts: &Contexts) {
 /// address, or if this home knows no cluster: the user may have a new computer. Otherwise `context use
 /// --connect` stores one. Returns whether it is new.
 fn learn(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     contexts: &mut Contexts,
     status: &AgentStatus,
     named: &Endpoint,
@@ -407,8 +402,8 @@ fn learn(
         Some(genesis) if genesis.is_none_or(|genesis| *genesis == status.genesis) => {
             contexts.learn(&status.cluster, named)
         }
-        None if Contexts::damaged_path(&invocation.home).exists()
-            || contexts.contexts.is_empty() && !is_of_member(invocation) =>
+        None if Contexts::damaged_path(&globals.home).exists()
+            || contexts.contexts.is_empty() && !is_of_member(globals) =>
         {
             contexts.remember(&status.cluster, Some(&status.genesis), named)
         }
@@ -417,8 +412,8 @@ fn learn(
 }
 
 /// Whether this home belongs to a member. It finds its own agent without a list.
-fn is_of_member(invocation: &GlobalOptions) -> bool {
-    !matches!(none(invocation), ConnectError::NoCluster(_))
+fn is_of_member(globals: &GlobalOptions) -> bool {
+    !matches!(none(globals), ConnectError::NoCluster(_))
 }
 
 #[cfg(test)]

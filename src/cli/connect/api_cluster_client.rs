@@ -4,21 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
+use raptor_api::{
+    AdmitRequest, ApiClient, BootstrapInfo, ClientError, Duplex, ExecEvent, ExecRequest, STOPPING,
+    WriteRequest,
+};
+use raptor_machines::executor::local_machine::startup_error_in;
+use raptor_machines::executor::{
+    AgentConnector, AgentLocation, ClientFuture, ClusterClient, ClusterError,
+};
+use raptor_model::{Genesis, Member, NodeId};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::agent::machines::local_machine::startup_error_in;
-use crate::agent::machines::{
-    AgentConnector, AgentLocation, ClientFuture, ClusterClient, ClusterError,
-};
-use crate::agent::net::Duplex;
-use crate::api::error::chain;
-use crate::api::{
-    AdmitRequest, ApiClient, BootstrapInfo, ClientError, ExecEvent, ExecRequest, STOPPING,
-    WriteRequest,
-};
 use crate::cli::connect::ssh_tunnel::{SshTunnel, TunnelListener};
-use crate::model::{Genesis, Member, NodeId};
 
 /// Time limit for the API of a new agent to answer: a computer that starts a hundred agents at once is
 /// slow. It is shorter if the agent reports why it does not start.
@@ -43,7 +42,6 @@ pub struct ApiClusterClient {
 
 impl ApiClusterClient {
     /// Uses an existing client.
-    #[must_use]
     pub fn new(client: ApiClient) -> Self {
         Self { client, _tunnel: None }
     }

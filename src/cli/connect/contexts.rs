@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use raptor_machines::config::Home;
+use raptor_model::{Genesis, Name};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::cli::connect::endpoint::Endpoint;
 use crate::cli::error::{CliError, ErrorKind};
-use crate::config::Home;
-use crate::model::{Genesis, Name};
 
 /// Version of the file format.
 const VERSION: u32 = 1;
@@ -96,21 +95,16 @@ impl Default for Contexts {
 
 impl Contexts {
     /// Path of the file in `home`.
-    #[must_use]
     pub fn path(home: &Path) -> PathBuf {
         Home::new(home).contexts_file()
     }
 
     /// Where a damaged file is moved to.
-    #[must_use]
     pub fn damaged_path(home: &Path) -> PathBuf {
         home.join("contexts.json.damaged")
     }
 
     /// Reads the file in `home`. If it does not exist, no cluster is known.
-    ///
-    /// # Errors
-    /// See [`ContextsError`].
     pub fn load(home: &Path) -> Result<Self, ContextsError> {
         let path = Self::path(home);
         let bytes = match std::fs::read(&path) {
@@ -128,9 +122,6 @@ impl Contexts {
     }
 
     /// Writes the file atomically, readable only by its owner.
-    ///
-    /// # Errors
-    /// [`ContextsError::File`].
     pub fn save(&self, home: &Path) -> Result<(), ContextsError> {
         let path = Self::path(home);
         let write = || {

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::{fmt, io};
 
+use raptor_model::{JumpHosts, RequestId, SshDestination, SshDestinationError};
 use serde::{Deserialize, Serialize};
-
-use crate::model::{JumpHosts, RequestId, SshDestination, SshDestinationError};
 
 /// Where an agent can be reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,21 +3,21 @@
 
 use std::collections::BTreeSet;
 
-use crate::agent::machines::machine_records::machines;
+use raptor_machines::config::Home;
+use raptor_machines::executor::machine_records::machines;
+use raptor_machines::ssh::{KnownHosts, SshTarget};
+use raptor_model::{ClusterId, MachineAccess, RequestId};
+use raptor_planner::machines::ADOPTED;
+
 use crate::cli::connect::agent::Connection;
 use crate::cli::connect::contexts::Context;
 use crate::cli::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::cli::global_options::GlobalOptions;
-use crate::config::Home;
-use crate::model::{ClusterId, MachineAccess, RequestId};
-use crate::reconcile::ADOPTED;
-use crate::ssh::{KnownHosts, SshTarget};
 
 /// Maximum number of cached endpoints, besides those that have answered.
 const ENDPOINTS_MAX: usize = 64;
 
 /// The endpoint of a machine. `made` is the machine request, if a driver created the machine.
-#[must_use]
 pub fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> Endpoint {
     match access {
         MachineAccess::Local { home } => Endpoint::Unix(Home::new(home).socket_file()),
@@ -36,14 +36,14 @@ pub fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> Endpoint
 
 /// Stores the SSH host keys of a machine that others created, under its machine request. The cluster or
 /// the driver has known them since its creation.
-pub fn store_host_keys(invocation: &GlobalOptions, request_id: RequestId, access: &MachineAccess) {
+pub fn store_host_keys(globals: &GlobalOptions, request_id: RequestId, access: &MachineAccess) {
     let MachineAccess::Ssh { host_keys, .. } = access else { return };
     if host_keys.is_empty() {
         return;
     }
-    let kept = KnownHosts::new(invocation.known_hosts()).set(&request_id.to_string(), host_keys);
+    let kept = KnownHosts::new(globals.known_hosts()).set(&request_id.to_string(), host_keys);
     if let Err(error) = kept {
-        invocation.detail(&format!("cannot store the host keys of {request_id}: {error}"));
+        globals.detail(&format!("cannot store the host keys of {request_id}: {error}"));
     }
 }
 
@@ -58,10 +58,9 @@ pub struct MemberHostKeys {
 }
 
 /// The host keys of the members of `context` that this home knows; none if it knows none.
-#[must_use]
-pub fn member_keys(invocation: &GlobalOptions, context: &Context) -> Option<MemberHostKeys> {
+pub fn member_keys(globals: &GlobalOptions, context: &Context) -> Option<MemberHostKeys> {
     let name = context.genesis.as_ref()?.cluster_id().to_string();
-    let path = invocation.known_hosts();
+    let path = globals.known_hosts();
     let known = KnownHosts::new(&path);
     let names =
         context.connections.iter().chain(&context.endpoints).filter_map(|place| match place {
@@ -82,12 +81,12 @@ pub fn member_keys(invocation: &GlobalOptions, context: &Context) -> Option<Memb
 
 /// Stores the host keys of members.
 pub fn keep_keys<'a>(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     cluster: ClusterId,
     members: impl IntoIterator<Item = &'a MachineAccess>,
     adds: bool,
 ) {
-    let known = KnownHosts::new(invocation.known_hosts());
+    let known = KnownHosts::new(globals.known_hosts());
     let name = cluster.to_string();
     let before = if adds { known.keys(&name).unwrap_or_default() } else { Vec::new() };
     let keys = members.into_iter().filter_map(|access| match access {
@@ -97,7 +96,7 @@ pub fn keep_keys<'a>(
     let keys: BTreeSet<String> = keys.flatten().cloned().chain(before).collect();
     let keys: Vec<String> = keys.into_iter().collect();
     if let Err(error) = known.set(&name, &keys) {
-        invocation.detail(&format!("cannot store the members' host keys: {error}"));
+        globals.detail(&format!("cannot store the members' host keys: {error}"));
     }
 }
 
@@ -105,7 +104,7 @@ pub fn keep_keys<'a>(
 /// last time. Returns whether anything changed. If the document cannot be read, the cache stays as it
 /// is.
 pub async fn remember_endpoints(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     context: &mut Context,
     connection: &Connection,
 ) -> bool {
@@ -122,12 +121,12 @@ pub async fn remember_endpoints(
         .values()
         .filter(|record| record.node.is_some_and(|node| is_member(&node.to_string())));
     let accesses = of_members.filter_map(|record| record.access.as_ref());
-    keep_keys(invocation, connection.status.cluster_id, accesses, false);
+    keep_keys(globals, connection.status.cluster_id, accesses, false);
     let ways = machines.into_iter().filter_map(|(request_id, record)| {
         record.node.filter(|node| is_member(&node.to_string()))?;
         let made = (record.compute_type != ADOPTED).then_some(request_id);
         let access = record.access.as_ref()?;
-        store_host_keys(invocation, request_id, access);
+        store_host_keys(globals, request_id, access);
         Some(endpoint_for(access, made))
     });
     context.endpoints = ways.take(ENDPOINTS_MAX).collect();
@@ -138,23 +137,23 @@ pub async fn remember_endpoints(
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use raptor_model::Genesis;
+    use raptor_model::identity::testing::key;
 
     use super::*;
     use crate::cli::arguments::Arguments;
-    use crate::model::Genesis;
-    use crate::model::identity::testing::key;
 
     #[test]
     fn host_keys_of_members_are_accepted_at_any_address() {
         let home = tempfile::tempdir().unwrap();
         let text = home.path().display().to_string();
         let arguments = Arguments::parse_from(["raptor", "--home", &text, "members"]);
-        let invocation = GlobalOptions::new(arguments.global).unwrap();
+        let globals = GlobalOptions::new(arguments.global).unwrap();
         let name = "lab".parse().unwrap();
         let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name };
         let mut context = Context { genesis: Some(genesis.clone()), ..Context::default() };
-        assert_eq!(member_keys(&invocation, &context), None);
-        let known = KnownHosts::new(invocation.known_hosts());
+        assert_eq!(member_keys(&globals, &context), None);
+        let known = KnownHosts::new(globals.known_hosts());
         known.set("10.0.0.1", &["ssh-ed25519 AAAA".to_owned()]).unwrap();
         known.set("10.0.0.9", &["ssh-ed25519 EEEE".to_owned()]).unwrap();
         context.connections.push("root@10.0.0.1".parse().unwrap());
@@ -165,12 +164,12 @@ mod tests {
             host_keys: vec![key.to_owned()],
         };
         let cluster = genesis.cluster_id();
-        keep_keys(&invocation, cluster, [&access("ssh-ed25519 BBBB")], true);
+        keep_keys(&globals, cluster, [&access("ssh-ed25519 BBBB")], true);
         // The key of a host that is not a member, such as a jump host, is not included.
-        let keys = member_keys(&invocation, &context).unwrap().keys;
+        let keys = member_keys(&globals, &context).unwrap().keys;
         assert_eq!(keys, ["ssh-ed25519 BBBB", "ssh-ed25519 AAAA"]);
-        keep_keys(&invocation, cluster, [&access("ssh-ed25519 CCCC")], false);
-        let keys = member_keys(&invocation, &context).unwrap().keys;
+        keep_keys(&globals, cluster, [&access("ssh-ed25519 CCCC")], false);
+        let keys = member_keys(&globals, &context).unwrap().keys;
         assert_eq!(
             keys,
             ["ssh-ed25519 CCCC", "ssh-ed25519 AAAA"],

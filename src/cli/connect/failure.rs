@@ -2,12 +2,13 @@
 
 use std::fmt;
 
-use crate::api::error::chain;
+use raptor_api::error::chain;
+use raptor_machines::ssh::{HostError, InstallPaths};
+use raptor_model::Name;
+
 use crate::cli::connect::agent::SEPARATE_COPY;
 use crate::cli::connect::endpoint::Endpoint;
 use crate::cli::error::CliError;
-use crate::model::Name;
-use crate::ssh::{HostError, InstallPaths};
 
 /// Why no agent was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +63,6 @@ impl From<HostError> for FailureCause {
 
 impl FailureCause {
     /// The cause and the hint on one line.
-    #[must_use]
     pub fn on_one_line(&self) -> String {
         match &self.hint {
             Some(hint) => format!("{}; {hint}", self.why),
@@ -71,7 +71,6 @@ impl FailureCause {
     }
 
     /// The login works, but the agent does not answer.
-    #[must_use]
     pub fn of_agent(why: String, endpoint: &Endpoint) -> Self {
         /// A shell reports this if the program does not exist.
         const NO_PROGRAM: &str = "it ended with status 127";

@@ -2,17 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::agent::machines::PendingCluster;
-use crate::agent::state::initialise;
+use raptor_machines::compute::local::supervisor;
+use raptor_machines::config::Home;
+use raptor_machines::executor::PendingCluster;
+use raptor_machines::initialise;
+use raptor_model::Genesis;
+
 use crate::cli::connect::contexts::Contexts;
 use crate::cli::connect::endpoint::Endpoint;
-use crate::compute::local::supervisor;
-use crate::config::Home;
-use crate::model::Genesis;
 
 /// A new `contexts.json` for the machines in `home`. Of two clusters with the same name it contains the
 /// one that runs.
-#[must_use]
 pub fn find(home: &Path) -> Contexts {
     let home = Home::new(home);
     let mut contexts = Contexts::default();
@@ -46,7 +46,6 @@ pub fn find(home: &Path) -> Contexts {
 }
 
 /// The number of `local` machines in `home` that belong to a cluster.
-#[must_use]
 pub fn machines(home: &Path, cluster: &Genesis) -> usize {
     let folder = Home::new(home).machines_folder().join(cluster.cluster_id().to_string());
     let is_member = |machine: &PathBuf| genesis(&Home::new(machine)).as_ref() == Some(cluster);

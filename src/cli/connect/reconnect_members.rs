@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use raptor_api::{BootstrapInfo, BootstrapPeer};
+use raptor_model::{Member, Status};
 use tokio::time::Instant;
 
-use crate::api::{BootstrapInfo, BootstrapPeer};
-use crate::cli::connect::agent::Connection;
+use crate::cli::connect::agent::{self, Connection};
 use crate::cli::connect::rediscover::endpoints_from_drivers;
-use crate::cli::connect::{Context, Endpoint, agent};
+use crate::cli::connect::{Context, Endpoint};
 use crate::cli::error::with_causes;
 use crate::cli::global_options::GlobalOptions;
-use crate::model::{Member, Status};
 
 /// Endpoints to try, all in parallel.
 const ENDPOINTS_MAX: usize = 16;
@@ -30,7 +30,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// If the member that answered may be cut off, asks the members at `places`, too. Returns the one that
 /// reaches the most others: for a member that is cut off, a healthy cluster seems to be dead.
 pub async fn best_connected(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     first: Connection,
     places: &[Endpoint],
     context: Option<&Context>,
@@ -38,7 +38,7 @@ pub async fn best_connected(
     if !first.status.may_be_cut_off() {
         return first;
     }
-    let others = answering(invocation, &first, places.to_vec(), context).await;
+    let others = answering(globals, &first, places.to_vec(), context).await;
     let mut all: Vec<Connection> = std::iter::once(first).chain(others).collect();
     // The first one wins a tie.
     let best = (0..all.len()).rev().max_by_key(|place| all[*place].status.members.alive);
@@ -48,10 +48,10 @@ pub async fn best_connected(
 }
 
 /// Warns before a change through a member that may be cut off.
-pub fn warn_if_cut_off(invocation: &GlobalOptions, connection: &Connection) {
+pub fn warn_if_cut_off(globals: &GlobalOptions, connection: &Connection) {
     let (status, members) = (&connection.status, connection.status.members);
     if status.may_be_cut_off() {
-        invocation.note(&format!(
+        globals.note(&format!(
             "{} does not reach {} of the {} members; those that still run learn of this change when the \
              members find each other again",
             status.name, members.failed, members.all
@@ -65,7 +65,7 @@ pub fn warn_if_cut_off(invocation: &GlobalOptions, connection: &Connection) {
 /// The user can name a member's new address with `--connect`. The home saves it, so that the next member
 /// that the user names is introduced to this one.
 pub async fn introduce(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     members: Vec<Member>,
 ) -> Vec<Member> {
@@ -78,12 +78,12 @@ pub async fn introduce(
     if parted.is_empty() && (!are_missing || !connection.status.links.is_empty()) {
         return members;
     }
-    let found = if parted.is_empty() { others(invocation, connection).await } else { Vec::new() };
+    let found = if parted.is_empty() { others(globals, connection).await } else { Vec::new() };
     let others: Vec<&Connection> = parted.into_iter().chain(&found).collect();
-    let is_kept = invocation.connect.is_some() && keep(invocation, connection);
+    let is_kept = globals.connect.is_some() && keep(globals, connection);
     if others.is_empty() {
         if is_kept {
-            invocation.note(&format!(
+            globals.note(&format!(
                 "{} has no link to other members. Name the address of one: `raptor --connect USER@ADDRESS \
                  members` connects both",
                 connection.status.name
@@ -92,7 +92,7 @@ pub async fn introduce(
         return members;
     }
     let count = others.len() + 1;
-    invocation.note(&format!("{count} members do not reach each other: reconnecting them"));
+    globals.note(&format!("{count} members do not reach each other: reconnecting them"));
     let expected = alive(&members) + others.len();
     let all: Vec<&Connection> = others.into_iter().chain([connection]).collect();
     let peer = |one: &&Connection| BootstrapPeer {
@@ -106,7 +106,7 @@ pub async fn introduce(
             peers: all.iter().map(peer).collect(),
         };
         if let Err(error) = one.client.introduce(&bootstrap).await {
-            invocation.detail(&format!("{}: {error}", one.endpoint));
+            globals.detail(&format!("{}: {error}", one.endpoint));
         }
     }
     let deadline = Instant::now() + MEETING_TIMEOUT;
@@ -123,24 +123,24 @@ fn alive(members: &[Member]) -> usize {
 }
 
 /// Saves the endpoint of a member if this home knows its cluster. Returns true if it is saved.
-fn keep(invocation: &GlobalOptions, connection: &Connection) -> bool {
+fn keep(globals: &GlobalOptions, connection: &Connection) -> bool {
     let status = &connection.status;
-    let Ok(mut contexts) = agent::read_contexts(invocation) else { return false };
+    let Ok(mut contexts) = agent::read_contexts(globals) else { return false };
     let genesis = contexts.contexts.get(&status.cluster).and_then(|known| known.genesis.as_ref());
     if genesis != Some(&status.genesis) {
         return false;
     }
     contexts.remember(&status.cluster, Some(&status.genesis), &connection.endpoint);
-    let saved = contexts.save(&invocation.home);
-    saved.inspect_err(|error| invocation.detail(&with_causes(error))).is_ok()
+    let saved = contexts.save(&globals.home);
+    saved.inspect_err(|error| globals.detail(&with_causes(error))).is_ok()
 }
 
 /// The other members that answer this computer.
-pub async fn others(invocation: &GlobalOptions, connection: &Connection) -> Vec<Connection> {
-    let Ok(contexts) = agent::read_contexts(invocation) else { return Vec::new() };
+pub async fn others(globals: &GlobalOptions, connection: &Connection) -> Vec<Connection> {
+    let Ok(contexts) = agent::read_contexts(globals) else { return Vec::new() };
     let context = contexts.contexts.get(&connection.status.cluster);
     // `--connect` names only one member.
-    let everywhere = GlobalOptions { connect: None, ..invocation.clone() };
+    let everywhere = GlobalOptions { connect: None, ..globals.clone() };
     let mut places = agent::candidates(&everywhere, context);
     places.extend(endpoints_from_drivers(&everywhere, context, &places).await);
     answering(&everywhere, connection, places, context).await
@@ -148,14 +148,14 @@ pub async fn others(invocation: &GlobalOptions, connection: &Connection) -> Vec<
 
 /// The members at `places` that answer, without duplicates and the one that is connected already.
 async fn answering(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     mut places: Vec<Endpoint>,
     context: Option<&Context>,
 ) -> Vec<Connection> {
     places.retain(|place| *place != connection.endpoint);
     let tries = places.into_iter().take(ENDPOINTS_MAX).map(|place| async move {
-        let reached = agent::reach(invocation, &place, context);
+        let reached = agent::reach(globals, &place, context);
         tokio::time::timeout(ANSWER_TIMEOUT, reached).await.ok()?.ok()
     });
     let reached: Vec<_> = stream::iter(tries).buffer_unordered(ENDPOINTS_MAX).collect().await;

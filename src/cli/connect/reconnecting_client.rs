@@ -4,12 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::{ApiClient, ClientError, STOPPING, UpgradedStream};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::api::{ApiClient, ClientError, STOPPING, UpgradedStream};
-use crate::cli::connect::agent;
-use crate::cli::connect::agent::Connection;
+use crate::cli::connect::agent::{self, Connection};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::print_message;
 
@@ -18,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens streams, and finds another agent when the current one does not answer.
 pub struct ReconnectingClient {
-    invocation: GlobalOptions,
+    globals: GlobalOptions,
     current: Mutex<Current>,
 }
 
@@ -31,12 +30,11 @@ struct Current {
 impl ReconnectingClient {
     /// Starts with an open connection. Later ones lead to the same cluster, whatever the user selects in
     /// the meantime.
-    #[must_use]
-    pub fn new(invocation: &GlobalOptions, connection: Connection) -> Self {
+    pub fn new(globals: &GlobalOptions, connection: Connection) -> Self {
         let cluster = Some(connection.status.cluster.clone());
-        let invocation = GlobalOptions { cluster, ..invocation.clone() };
+        let globals = GlobalOptions { cluster, ..globals.clone() };
         let current = Current { connection: Arc::new(connection), failed_at: None };
-        Self { invocation, current: Mutex::new(current) }
+        Self { globals, current: Mutex::new(current) }
     }
 
     /// Opens a byte stream to a TCP port of a member.
@@ -65,10 +63,10 @@ impl ReconnectingClient {
             return None;
         }
         let name = &lost.status.name;
-        match agent::open(&self.invocation).await {
+        match agent::open(&self.globals).await {
             Ok(found) => {
                 let through = &found.status.name;
-                self.invocation.note(&format!("lost the connection to {name}; using {through}"));
+                self.globals.note(&format!("lost the connection to {name}; using {through}"));
                 current.connection = Arc::new(found);
                 Some(Arc::clone(&current.connection))
             }
@@ -119,14 +117,14 @@ mod tests {
     use axum::http::StatusCode;
     use axum::routing::get;
     use clap::Parser;
+    use raptor_model::Genesis;
+    use raptor_model::identity::testing::key;
     use serde_json::json;
     use tokio::net::UnixListener;
 
     use super::*;
     use crate::cli::arguments::Arguments;
     use crate::cli::connect::{Contexts, Endpoint};
-    use crate::model::Genesis;
-    use crate::model::identity::testing::key;
 
     /// An agent that refuses all streams, with its own name.
     fn serve(socket: &Path, name: &'static str, genesis: &Genesis) -> tokio::task::JoinHandle<()> {
@@ -167,9 +165,9 @@ mod tests {
         let other = serve(&second, "second", &genesis);
         let folder = home.path().display().to_string();
         let arguments = Arguments::parse_from(["raptor", "--home", &folder, "members"]);
-        let invocation = GlobalOptions::new(arguments.global).unwrap();
-        let connection = agent::open(&invocation).await.unwrap();
-        let client = ReconnectingClient::new(&invocation, connection);
+        let globals = GlobalOptions::new(arguments.global).unwrap();
+        let connection = agent::open(&globals).await.unwrap();
+        let client = ReconnectingClient::new(&globals, connection);
         assert_eq!(answer(&client).await, "first");
 
         // An SSH tunnel to a machine that is off accepts connections and closes them.

@@ -4,27 +4,28 @@
 //! connection to it goes to a session of `raptor agent connect` on the other machine.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_machines::executor::spawned_key_file;
+use raptor_machines::ssh::{Host, HostError, InstallPaths, OpenSshHost, SshCause, SshTarget};
+use raptor_model::{RequestId, SshDestination};
+use raptor_sys::files::SocketPath;
+use raptor_sys::sync::lock;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
-use crate::agent::machines::executor::spawned_key_file;
-use crate::api::error::chain;
 use crate::cli::connect::contexts::Context;
 use crate::cli::connect::endpoint::SshEndpoint;
 use crate::cli::connect::endpoint_cache;
 use crate::cli::connect::failure::FailureCause;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::{configuration, private_folder};
-use crate::config::Home;
-use crate::files::SocketPath;
-use crate::model::{RequestId, SshDestination};
-use crate::ssh::{Host, HostError, InstallPaths, OpenSshHost, SshCause, SshTarget};
 
 /// Parallel sessions on one SSH connection: `sshd` refuses the 11th (`MaxSessions`).
 const SESSIONS_MAX: usize = 8;
@@ -50,26 +51,26 @@ pub trait SessionOpener: Send + Sync {
 /// # Errors
 /// The reason, as text for people.
 pub async fn host(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     way: &SshEndpoint,
 ) -> Result<(Arc<dyn Host>, bool), String> {
-    let logged_in = log_in(invocation, target(invocation, way), None).await;
+    let logged_in = log_in(globals, target(globals, way), None).await;
     logged_in.map_err(|unreached| unreached.why)
 }
 
-fn target(invocation: &GlobalOptions, way: &SshEndpoint) -> SshTarget {
-    let mut target = SshTarget::new(way.destination.clone(), invocation.known_hosts());
+fn target(globals: &GlobalOptions, way: &SshEndpoint) -> SshTarget {
+    let mut target = SshTarget::new(way.destination.clone(), globals.known_hosts());
     target.via = way.via.as_ref().map(|via| via.hosts().to_vec()).unwrap_or_default();
     target.identity_file.clone_from(&way.identity_file);
     target
 }
 
 async fn log_in(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     mut target: SshTarget,
     members: Option<&Context>,
 ) -> Result<(Arc<dyn Host>, bool), FailureCause> {
-    let config = configuration::loaded(invocation, None).map_err(|error| error.render(false))?;
+    let config = configuration::loaded(globals, None).map_err(|error| error.render(false))?;
     let ssh = config.config.ssh;
     target.connect_timeout = ssh.connect_timeout();
     if target.identity_file.is_none() {
@@ -78,7 +79,7 @@ async fn log_in(
     target.config_file = ssh.config_file;
     target.options =
         ssh.options.iter().map(|(option, value)| format!("{option}={value}")).collect();
-    target.sudo_password.clone_from(&invocation.sudo_password);
+    target.sudo_password.clone_from(&globals.sudo_password);
     let sudo = !target.destination.is_root();
     let mut host = OpenSshHost::connect(target.clone()).await;
     // The address may belong to another member in the meantime. Then its key is known, too.
@@ -87,7 +88,7 @@ async fn log_in(
     };
     if host.as_ref().is_err_and(is_another)
         && let Some(keys) =
-            members.and_then(|context| endpoint_cache::member_keys(invocation, context))
+            members.and_then(|context| endpoint_cache::member_keys(globals, context))
     {
         target.host_key_alias = Some(keys.name);
         target.host_keys = keys.keys;
@@ -162,11 +163,11 @@ impl TunnelListener {
     /// # Errors
     /// The reason, as text for people: the login failed, or no temporary folder can be created.
     pub async fn open(
-        invocation: &GlobalOptions,
+        globals: &GlobalOptions,
         way: &SshEndpoint,
         members: Option<&Context>,
     ) -> Result<Self, FailureCause> {
-        let (host, sudo) = log_in(invocation, target(invocation, way), members).await?;
+        let (host, sudo) = log_in(globals, target(globals, way), members).await?;
         Self::over(SshTunnel { host, sudo })
     }
 
@@ -176,15 +177,15 @@ impl TunnelListener {
     /// # Errors
     /// Like [`TunnelListener::open`].
     pub async fn open_spawned(
-        invocation: &GlobalOptions,
+        globals: &GlobalOptions,
         request_id: RequestId,
         destination: &SshDestination,
         members: Option<&Context>,
     ) -> Result<Self, FailureCause> {
-        let mut target = SshTarget::new(destination.clone(), invocation.known_hosts());
+        let mut target = SshTarget::new(destination.clone(), globals.known_hosts());
         target.host_key_alias = Some(request_id.to_string());
-        target.identity_file = Some(spawned_key_file(&Home::new(&invocation.home)));
-        let (host, sudo) = log_in(invocation, target, members).await?;
+        target.identity_file = Some(spawned_key_file(&Home::new(&globals.home)));
+        let (host, sudo) = log_in(globals, target, members).await?;
         Self::over(SshTunnel { host, sudo })
     }
 
@@ -212,25 +213,22 @@ impl TunnelListener {
         Ok(Self { _folder: folder, socket, failure, task })
     }
 
-    #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
     /// Why the last session could not be opened; the socket's own error does not say it.
-    #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.broken().map(|broken| broken.why)
     }
 
     /// The same, but only if another session would fail, too.
-    #[must_use]
     pub fn lasting_failure(&self) -> Option<String> {
         self.broken().filter(|broken| broken.is_lasting).map(|broken| broken.why)
     }
 
     fn broken(&self) -> Option<TunnelError> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.failure).clone()
     }
 }
 
@@ -261,7 +259,7 @@ async fn serve(
         let (opener, failure) = (opener.clone(), failure.clone());
         tokio::spawn(async move {
             if let Err(why) = join(stream, opener.as_ref()).await {
-                *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+                *lock(&failure) = Some(why);
             }
             drop(permit);
         });
@@ -284,10 +282,10 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
+    use raptor_api::ApiClient;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::api::ApiClient;
 
     struct Echo;
 

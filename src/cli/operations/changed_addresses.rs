@@ -3,16 +3,17 @@
 
 use std::net::IpAddr;
 
+use raptor_model::{MachineAccess, Member, NodeId, SshDestination, Status};
+use raptor_planner::machines::slave::taken_over_at;
+
 use crate::cli::connect::{Endpoint, SshEndpoint, agent};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::plan_execution::{SlaveRequest, SlaveTarget};
-use crate::model::{MachineAccess, Member, NodeId, SshDestination, Status};
-use crate::reconcile::slave::taken_over_at;
 
 /// Corrects the addresses in `known` that `request` names and that belong to other members now.
 pub(super) async fn settle(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &mut ClusterSnapshot,
     request: &SlaveRequest,
 ) {
@@ -36,13 +37,13 @@ pub(super) async fn settle(
             identity_file: request.identity_file.clone(),
         });
         // If no member answers, adding the machine reports why.
-        let there = match agent::open_at(invocation, &way, &known.cluster).await {
+        let there = match agent::open_at(globals, &way, &known.cluster).await {
             Ok(there) if Some(there.status.node) != before => there.status,
             _ => continue,
         };
         if let Some((request_id, record)) = taken_over {
             let (now, before) = (&there.name, &record.name);
-            invocation.note(&format!("{place} now belongs to {now}, not to {before}"));
+            globals.note(&format!("{place} now belongs to {now}, not to {before}"));
             if let Some(record) = known.world.machines.get_mut(&request_id) {
                 record.access = None;
             }

@@ -3,12 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_machines::compute::{self, SecretLookup};
+use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
+use raptor_machines::executor::machine_records::machines;
+use raptor_machines::executor::{PendingCluster, job};
+use raptor_machines::recovery_key;
+use raptor_machines::ssh::{KnownHosts, SshTarget, control_path};
+use raptor_model::{
+    ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
+    Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Status, Timestamp,
+};
+use raptor_planner::machines::{ADOPTED, Checked, ClusterState, KnownMember};
+use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::machines::machine_records::machines;
-use crate::agent::machines::{PendingCluster, job};
-use crate::agent::secrets::recovery_key;
 use crate::cli::connect::endpoint_cache::endpoint_for;
 use crate::cli::connect::{Connection, Context, Endpoint, agent};
 use crate::cli::error::CliError;
@@ -17,15 +25,6 @@ use crate::cli::operations::join_as_root;
 use crate::cli::operations::plan_execution::Operation;
 use crate::cli::operations::restart_agents::restart_agents;
 use crate::cli::{configuration, secret_decryption};
-use crate::compute;
-use crate::compute::SecretLookup;
-use crate::config::{Config, Home, LoadedConfig, Modules};
-use crate::model::{
-    ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
-    Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Status, Timestamp,
-};
-use crate::reconcile::{ADOPTED, Checked, ClusterState, KnownMember};
-use crate::ssh::{KnownHosts, SshTarget, control_path};
 
 pub struct ClusterSnapshot {
     /// An agent of the cluster that answers.
@@ -49,17 +48,17 @@ impl ClusterSnapshot {
     ///
     /// # Errors
     /// Members are known but none answers, or the configuration is invalid.
-    pub async fn find(invocation: &GlobalOptions, request: &Operation) -> Result<Self, CliError> {
+    pub async fn find(globals: &GlobalOptions, request: &Operation) -> Result<Self, CliError> {
         let opened = match request {
-            Operation::Spawn(_) | Operation::Slave(_) => agent::open_if_known(invocation).await,
-            _ => agent::open_if_any(invocation).await,
+            Operation::Spawn(_) | Operation::Slave(_) => agent::open_if_known(globals).await,
+            _ => agent::open_if_any(globals).await,
         };
         let connection = match (opened, request) {
             (Err(error), Operation::Destroy(_)) => {
-                return Self::from_drivers(invocation).await?.ok_or(error);
+                return Self::from_drivers(globals).await?.ok_or(error);
             }
-            (Err(error), Operation::Slave(request)) if !invocation.dry_run => {
-                restart_agents(invocation, request, error).await?
+            (Err(error), Operation::Slave(request)) if !globals.dry_run => {
+                restart_agents(globals, request, error).await?
             }
             (other, _) => other?,
         };
@@ -67,18 +66,17 @@ impl ClusterSnapshot {
             if matches!(request, Operation::Destroy(_) | Operation::Prune(_)) {
                 // The creation of a cluster may have been interrupted: its machines exist, but no member
                 // knows them.
-                if let Some(known) = Self::from_drivers(invocation).await? {
+                if let Some(known) = Self::from_drivers(globals).await? {
                     return Ok(known);
                 }
-                return Err(agent::none(invocation).into());
+                return Err(agent::none(globals).into());
             }
-            return Self::nothing(invocation);
+            return Self::nothing(globals);
         };
         let document = connection.client.document().await?;
         let members = connection.client.members().await?;
         let now = wall_clock();
-        let LoadedConfig { config, modules, .. } =
-            configuration::loaded(invocation, Some(&document))?;
+        let LoadedConfig { config, modules, .. } = configuration::loaded(globals, Some(&document))?;
         Ok(Self {
             cluster: connection.status.cluster.clone(),
             cluster_id: Some(connection.status.cluster_id),
@@ -99,11 +97,11 @@ impl ClusterSnapshot {
     ///
     /// # Errors
     /// A key cannot be read.
-    pub fn secrets(&self, invocation: &GlobalOptions) -> Result<SecretLookup, CliError> {
+    pub fn secrets(&self, globals: &GlobalOptions) -> Result<SecretLookup, CliError> {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
         let documented = document.pointer("/cluster/id").and_then(|id| id.as_str()?.parse().ok());
         match self.cluster_id.or(documented) {
-            Some(cluster) => secret_decryption::open(invocation, document, cluster),
+            Some(cluster) => secret_decryption::open(globals, document, cluster),
             None => Ok(compute::no_secrets()),
         }
     }
@@ -112,38 +110,38 @@ impl ClusterSnapshot {
     ///
     /// # Errors
     /// The configuration is invalid.
-    pub fn nothing(invocation: &GlobalOptions) -> Result<Self, CliError> {
-        let document = invocation.assumed_document.as_deref();
-        let LoadedConfig { config, modules, .. } = configuration::loaded(invocation, document)?;
-        let cluster = invocation.cluster.clone().unwrap_or_else(|| config.cluster.name.clone());
+    pub fn nothing(globals: &GlobalOptions) -> Result<Self, CliError> {
+        let document = globals.assumed_document.as_deref();
+        let LoadedConfig { config, modules, .. } = configuration::loaded(globals, document)?;
+        let cluster = globals.cluster.clone().unwrap_or_else(|| config.cluster.name.clone());
         let world = ClusterState::default();
         let document = document.cloned();
         Ok(Self { connection: None, cluster, cluster_id: None, config, modules, world, document })
     }
 
     /// The cluster's machines as the compute types list them, for use when no agent runs.
-    async fn from_drivers(invocation: &GlobalOptions) -> Result<Option<Self>, CliError> {
-        let contexts = agent::read_contexts(invocation)?;
-        let LoadedConfig { config, modules, .. } = configuration::loaded(invocation, None)?;
-        let name = invocation.cluster.clone().or_else(|| contexts.current.clone());
+    async fn from_drivers(globals: &GlobalOptions) -> Result<Option<Self>, CliError> {
+        let contexts = agent::read_contexts(globals)?;
+        let LoadedConfig { config, modules, .. } = configuration::loaded(globals, None)?;
+        let name = globals.cluster.clone().or_else(|| contexts.current.clone());
         let name = name.unwrap_or_else(|| config.cluster.name.clone());
         let genesis = contexts.contexts.get(&name).and_then(|context| context.genesis.clone());
         let cluster_id = match genesis {
             Some(genesis) => genesis.cluster_id(),
-            None => match PendingCluster::load(&Home::new(&invocation.home), &name)? {
+            None => match PendingCluster::load(&Home::new(&globals.home), &name)? {
                 Some(founding) => founding.cluster_id(),
                 None => return Ok(None),
             },
         };
         let mut machines = MachineRecords::new();
         for compute_type in config.compute_types.keys() {
-            match list(invocation, &config, compute_type, cluster_id).await {
+            match list(globals, &config, compute_type, cluster_id).await {
                 Ok(listed) => {
                     let records =
                         listed.iter().map(|found| (found.request_id, record(found, compute_type)));
                     machines.extend(records);
                 }
-                Err(error) => invocation.detail(&format!("{compute_type}: {error:#}")),
+                Err(error) => globals.detail(&format!("{compute_type}: {error:#}")),
             }
         }
         if machines.is_empty() {
@@ -161,10 +159,10 @@ impl ClusterSnapshot {
     }
 
     /// The member on this machine, if this command runs there as root.
-    pub fn own(&self, invocation: &GlobalOptions) -> Option<NodeId> {
+    pub fn own(&self, globals: &GlobalOptions) -> Option<NodeId> {
         let connection = self.connection.as_ref()?;
-        let is_here = connection.endpoint == Endpoint::Unix(invocation.agent_socket());
-        (is_here && join_as_root::is_own(&Home::new(&invocation.home)))
+        let is_here = connection.endpoint == Endpoint::Unix(globals.agent_socket());
+        (is_here && join_as_root::is_own(&Home::new(&globals.home)))
             .then_some(connection.status.node)
     }
 
@@ -175,29 +173,25 @@ impl ClusterSnapshot {
     }
 
     /// Another member to ask, if the plan removes the one that answers, but not all.
-    pub async fn other_member(
-        &self,
-        invocation: &GlobalOptions,
-        plan: &Plan,
-    ) -> Option<Connection> {
+    pub async fn other_member(&self, globals: &GlobalOptions, plan: &Plan) -> Option<Connection> {
         let evicted = evicted(plan);
         let executor = self.world.executor.filter(|executor| evicted.contains(executor))?;
         if self.world.members.keys().all(|node| evicted.contains(node) || *node == executor) {
             return None;
         }
-        agent::open_excluding(invocation, &self.cluster, &evicted).await
+        agent::open_excluding(globals, &self.cluster, &evicted).await
     }
 
     /// Forgets the endpoints of machines that are gone, and the cluster after its last machine. Returns the
     /// hosts that may still be members. The cluster is kept as long as there are any.
     pub fn forget(
         &self,
-        invocation: &GlobalOptions,
+        globals: &GlobalOptions,
         plan: &Plan,
         outcomes: &[job::MachineOutcome],
     ) -> Vec<Endpoint> {
         // The home is gone if the plan destroyed the machine that this command ran on.
-        if !invocation.home.exists() {
+        if !globals.home.exists() {
             control_path::remove_unused();
             return Vec::new();
         }
@@ -216,14 +210,14 @@ impl ClusterSnapshot {
             })
             .collect();
         let mut untold = Vec::new();
-        let forgotten = agent::read_contexts(invocation).and_then(|mut contexts| {
+        let forgotten = agent::read_contexts(globals).and_then(|mut contexts| {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };
                 let made = Some(*request_id).filter(|_| record.compute_type != ADOPTED);
                 contexts.forget(&self.cluster, &endpoint_for(access, made));
                 if let MachineAccess::Ssh { destination, .. } = access {
-                    forget_keys(invocation, *request_id, destination);
+                    forget_keys(globals, *request_id, destination);
                 }
             }
             let all_done = outcomes.iter().all(|outcome| outcome.failure.is_none());
@@ -234,16 +228,16 @@ impl ClusterSnapshot {
             }
             if all_done && none_left && untold.is_empty() {
                 contexts.remove(&self.cluster);
-                let home = Home::new(&invocation.home);
+                let home = Home::new(&globals.home);
                 PendingCluster::forget(&home, &self.cluster);
                 if let Some(cluster) = self.cluster_id {
                     recovery_key::forget_copy(&home, cluster);
                 }
             }
-            contexts.save(&invocation.home).map_err(CliError::from)
+            contexts.save(&globals.home).map_err(CliError::from)
         });
         if let Err(error) = forgotten {
-            invocation.note(&error.render(false));
+            globals.note(&error.render(false));
         }
         untold
     }
@@ -286,13 +280,12 @@ fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
 }
 
 async fn list(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     config: &Config,
     compute_type: &str,
     cluster: ClusterId,
 ) -> anyhow::Result<Vec<Machine>> {
-    let driver =
-        configuration::open_driver(invocation, config, compute_type, compute::no_secrets())?;
+    let driver = configuration::open_driver(globals, config, compute_type, compute::no_secrets())?;
     Ok(driver.list(cluster).await?)
 }
 
@@ -319,17 +312,17 @@ pub fn endpoint(outcome: &job::MachineOutcome) -> Option<Endpoint> {
 }
 
 /// Forgets the machine's SSH host keys, because a new installation has other keys.
-fn forget_keys(invocation: &GlobalOptions, request_id: RequestId, destination: &SshDestination) {
-    let name = SshTarget::new(destination.clone(), invocation.known_hosts()).key_name();
-    forget_names(invocation, [request_id.to_string(), name]);
+fn forget_keys(globals: &GlobalOptions, request_id: RequestId, destination: &SshDestination) {
+    let name = SshTarget::new(destination.clone(), globals.known_hosts()).key_name();
+    forget_names(globals, [request_id.to_string(), name]);
 }
 
 /// Removes the host keys that are stored under these names.
-pub fn forget_names(invocation: &GlobalOptions, names: impl IntoIterator<Item = String>) {
-    let known = KnownHosts::new(invocation.known_hosts());
+pub fn forget_names(globals: &GlobalOptions, names: impl IntoIterator<Item = String>) {
+    let known = KnownHosts::new(globals.known_hosts());
     for name in names {
         if let Err(error) = known.forget(&name) {
-            invocation.detail(&format!("cannot remove {name} from the known hosts: {error}"));
+            globals.detail(&format!("cannot remove {name} from the known hosts: {error}"));
         }
     }
 }

@@ -1,16 +1,16 @@
 //! Queries the configured compute types. Creates nothing.
 
-use crate::agent::machines::executor::driver_settings;
+use raptor_machines::compute::catalog::Catalog;
+use raptor_machines::compute::error::ComputeError;
+use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::config::{Home, LoadedConfig};
+use raptor_machines::executor::driver_settings;
+
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::user;
 use crate::cli::{configuration, secret_decryption};
-use crate::compute;
-use crate::compute::catalog::Catalog;
-use crate::compute::error::ComputeError;
-use crate::compute::{Driver, SecretLookup};
-use crate::config::{Home, LoadedConfig};
 
 /// A configured compute type.
 pub struct ComputeTypeSummary {
@@ -27,8 +27,8 @@ pub struct ComputeTypeSummary {
 ///
 /// # Errors
 /// The configuration is invalid.
-pub async fn configured(invocation: &GlobalOptions) -> Result<Vec<ComputeTypeSummary>, CliError> {
-    let (LoadedConfig { config, .. }, _) = cluster(invocation).await?;
+pub async fn configured(globals: &GlobalOptions) -> Result<Vec<ComputeTypeSummary>, CliError> {
+    let (LoadedConfig { config, .. }, _) = cluster(globals).await?;
     let usable = config.compute_types.iter().filter(|(_, it)| it.available);
     Ok(usable
         .map(|(name, compute_type)| ComputeTypeSummary {
@@ -46,10 +46,10 @@ pub async fn configured(invocation: &GlobalOptions) -> Result<Vec<ComputeTypeSum
 /// # Errors
 /// The reason why it cannot.
 pub async fn check_available(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<(String, String), CliError> {
-    let driver = open(invocation, compute_type).await?;
+    let driver = open(globals, compute_type).await?;
     let available = driver.check().await.map_err(|error| to_error(&error))?;
     Ok((driver.name().to_owned(), available.summary))
 }
@@ -59,35 +59,35 @@ pub async fn check_available(
 /// # Errors
 /// It cannot be queried.
 pub async fn catalog(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<(String, Option<Catalog>), CliError> {
-    let driver = open(invocation, compute_type).await?;
+    let driver = open(globals, compute_type).await?;
     let catalog = driver.catalog().await.map_err(|error| to_error(&error))?;
     Ok((driver.name().to_owned(), catalog))
 }
 
 async fn open(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<Box<dyn Driver>, CliError> {
-    let (LoadedConfig { config, .. }, secrets) = cluster(invocation).await?;
+    let (LoadedConfig { config, .. }, secrets) = cluster(globals).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
-    let folder = Home::new(&invocation.home).machines_folder();
+    let folder = Home::new(&globals.home).machines_folder();
     let settings = driver_settings(&config, &name)?;
     compute::open_with(&name, &settings, &folder, secrets).map_err(|error| to_error(&error))
 }
 
 /// The configuration and the secrets: those of the cluster, if there is one, and those of this home.
 pub(super) async fn cluster(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
 ) -> Result<(LoadedConfig, SecretLookup), CliError> {
-    let Some(connection) = agent::open_if_any(invocation).await? else {
-        return Ok((configuration::loaded(invocation, None)?, compute::no_secrets()));
+    let Some(connection) = agent::open_if_any(globals).await? else {
+        return Ok((configuration::loaded(globals, None)?, compute::no_secrets()));
     };
     let document = connection.client.document().await?;
-    let secrets = secret_decryption::open(invocation, &document, connection.status.cluster_id)?;
-    Ok((configuration::loaded(invocation, Some(&document))?, secrets))
+    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id)?;
+    Ok((configuration::loaded(globals, Some(&document))?, secrets))
 }
 
 fn to_error(error: &ComputeError) -> CliError {

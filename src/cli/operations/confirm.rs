@@ -9,8 +9,8 @@ use crate::cli::global_options::GlobalOptions;
 ///
 /// # Errors
 /// Declined, interrupted, or there is no terminal.
-pub async fn confirm(invocation: &GlobalOptions, question: &str) -> Result<(), CliError> {
-    if invocation.yes {
+pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliError> {
+    if globals.yes {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
@@ -36,8 +36,8 @@ pub async fn confirm(invocation: &GlobalOptions, question: &str) -> Result<(), C
 ///
 /// # Errors
 /// Declined or interrupted.
-pub async fn confirm_unless_no(invocation: &GlobalOptions, question: &str) -> Result<(), CliError> {
-    if invocation.yes {
+pub async fn confirm_unless_no(globals: &GlobalOptions, question: &str) -> Result<(), CliError> {
+    if globals.yes {
         return Ok(());
     }
     let question = question.to_owned();

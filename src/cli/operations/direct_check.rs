@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_machines::compute::SecretLookup;
+use raptor_model::{ClusterId, MachineRecord, NodeId, RequestId, Status};
+use raptor_planner::machines::Checked;
+
 use crate::cli::configuration;
 use crate::cli::connect::reconnect_members::others;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
-use crate::compute::SecretLookup;
-use crate::model::{ClusterId, MachineRecord, NodeId, RequestId, Status};
-use crate::reconcile::Checked;
 
 /// What a compute type answered.
 struct Listed {
@@ -19,7 +20,7 @@ struct Listed {
 }
 
 /// Sets the result for each member that failed or left.
-pub(super) async fn check(invocation: &GlobalOptions, known: &mut ClusterSnapshot) {
+pub(super) async fn check(globals: &GlobalOptions, known: &mut ClusterSnapshot) {
     let is_gone = |node: &NodeId| {
         let member = known.world.members.get(node);
         member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
@@ -27,8 +28,8 @@ pub(super) async fn check(invocation: &GlobalOptions, known: &mut ClusterSnapsho
     let gone: BTreeSet<NodeId> = known.world.members.keys().copied().filter(is_gone).collect();
     let (Some(connection), false) = (&known.connection, gone.is_empty()) else { return };
     let answering: BTreeSet<NodeId> =
-        others(invocation, connection).await.iter().map(|other| other.status.node).collect();
-    let stopped = stopped(invocation, known, &gone).await;
+        others(globals, connection).await.iter().map(|other| other.status.node).collect();
+    let stopped = stopped(globals, known, &gone).await;
     for (node, member) in known.world.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
         if answering.contains(node) {
             member.checked = Checked::Answers;
@@ -40,11 +41,11 @@ pub(super) async fn check(invocation: &GlobalOptions, known: &mut ClusterSnapsho
 
 /// The members of `gone` whose machines do not run, as their compute types say.
 async fn stopped(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &ClusterSnapshot,
     gone: &BTreeSet<NodeId>,
 ) -> BTreeSet<NodeId> {
-    let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(invocation)) else {
+    let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(globals)) else {
         return BTreeSet::new();
     };
     let machines = &known.world.machines;
@@ -54,7 +55,7 @@ async fn stopped(
         of_gone().map(|(_, record)| record.compute_type.as_str()).collect();
     let mut lists = BTreeMap::new();
     for compute_type in compute_types {
-        let listed = list(invocation, known, compute_type, cluster, secrets.clone()).await;
+        let listed = list(globals, known, compute_type, cluster, secrets.clone()).await;
         lists.extend(listed.map(|listed| (compute_type, listed)));
     }
     let stopped = of_gone().filter(|(request_id, record)| {
@@ -71,14 +72,13 @@ fn is_stopped(listed: &Listed, request_id: RequestId, record: &MachineRecord) ->
 }
 
 async fn list(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &ClusterSnapshot,
     compute_type: &str,
     cluster: ClusterId,
     secrets: SecretLookup,
 ) -> Option<Listed> {
-    let driver =
-        configuration::open_driver(invocation, &known.config, compute_type, secrets).ok()?;
+    let driver = configuration::open_driver(globals, &known.config, compute_type, secrets).ok()?;
     let (scope, machines) = (driver.scope().await.ok()?, driver.list(cluster).await.ok()?);
     let running = machines.into_iter().filter(|machine| machine.running);
     Some(Listed { scope, running: running.map(|machine| machine.request_id).collect() })

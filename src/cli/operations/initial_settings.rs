@@ -1,18 +1,17 @@
 //! Copies the settings in this computer's `mutable_config.json` into a new cluster, except those about this
 //! computer.
 
+use raptor_agent::backups::restore::first_configuration;
+use raptor_api::WriteRequest;
+use raptor_api::error::chain;
+use raptor_machines::config::layers::strip;
+use raptor_machines::executor::ClusterClient;
+use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
-use crate::agent::backups::restore::first_configuration;
-use crate::agent::machines::ClusterClient;
-use crate::api::WriteRequest;
-use crate::api::error::chain;
-use crate::cli::configuration;
-use crate::cli::configuration::{DOCUMENT_KEY, ShownLayer};
+use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::config::layers::strip;
-use crate::model::{Plan, PlanAction};
 
 /// Keys that the document stores elsewhere or does not need.
 const NOT_COPIED: [&str; 3] = ["version", "cluster", "artefacts"];
@@ -43,37 +42,37 @@ struct InitialSettings {
 ///
 /// # Errors
 /// The configuration file is invalid.
-pub(super) fn announce(invocation: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
+pub(super) fn announce(globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
     let founds = plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
     // A backup contains its own configuration.
-    if !founds || invocation.assumed_document.is_some() {
+    if !founds || globals.assumed_document.is_some() {
         return Ok(());
     }
-    let InitialSettings { layer, own } = read(invocation)?;
-    let path = invocation.mutable_config();
+    let InitialSettings { layer, own } = read(globals)?;
+    let path = globals.mutable_config();
     let taken: Vec<&str> =
         layer.as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
     if !taken.is_empty() {
         let (path, taken) = (path.display(), taken.join(", "));
-        invocation.note(&format!("the new cluster copies your settings from {path}: {taken}"));
+        globals.note(&format!("the new cluster copies your settings from {path}: {taken}"));
     }
     if !own.is_empty() {
-        invocation.note(&format!("these settings stay on this computer: {}", own.join(", ")));
+        globals.note(&format!("these settings stay on this computer: {}", own.join(", ")));
     }
     Ok(())
 }
 
 /// Writes the settings into the document of the new cluster. Call it after the first machines are running,
 /// since the settings may contain rules that create more.
-pub(super) async fn write(invocation: &GlobalOptions, client: Option<&dyn ClusterClient>) {
-    let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(invocation)) else {
+pub(super) async fn write(globals: &GlobalOptions, client: Option<&dyn ClusterClient>) {
+    let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(globals)) else {
         return;
     };
     for changes in first_configuration(&layer) {
         let note = "copy the settings of the first user".to_owned();
         if let Err(error) = client.write(WriteRequest { note, changes }).await {
-            let path = invocation.mutable_config();
-            invocation.note(&format!(
+            let path = globals.mutable_config();
+            globals.note(&format!(
                 "not all settings were copied to the cluster: {}; run `raptor config apply {}`",
                 chain(&error),
                 path.display()
@@ -83,12 +82,12 @@ pub(super) async fn write(invocation: &GlobalOptions, client: Option<&dyn Cluste
     }
 }
 
-fn read(invocation: &GlobalOptions) -> Result<InitialSettings, CliError> {
-    let file = strip(&configuration::layer(invocation, ShownLayer::File, None)?);
+fn read(globals: &GlobalOptions) -> Result<InitialSettings, CliError> {
+    let file = strip(&configuration::layer(globals, ShownLayer::File, None)?);
     let InitialSettings { mut layer, mut own } = shared(file);
     // Members cannot use settings that name a module of this home.
-    let home = invocation.home.join(MEMBERS_HOME);
-    let member = GlobalOptions { home, config_file: None, ..invocation.clone() };
+    let home = globals.home.join(MEMBERS_HOME);
+    let member = GlobalOptions { home, config_file: None, ..globals.clone() };
     for problem in configuration::problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
         // As a whole: with some of its modules it would be another server type.
         if let ["server_types", name, ..] =
@@ -180,8 +179,8 @@ mod tests {
         std::fs::write(module.join("module.toml"), manifest).unwrap();
         std::fs::write(home.path().join("mutable_config.json"), file.to_string()).unwrap();
         let words = ["raptor", "--home", home.path().to_str().unwrap(), "members"];
-        let invocation = GlobalOptions::new(Arguments::parse_from(words).global).unwrap();
-        let InitialSettings { layer, own } = read(&invocation).unwrap();
+        let globals = GlobalOptions::new(Arguments::parse_from(words).global).unwrap();
+        let InitialSettings { layer, own } = read(&globals).unwrap();
         let expected = json!({
             "default_server_type": "bare",
             "server_types": {"bare": {"modules": []}},

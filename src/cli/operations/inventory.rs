@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use raptor_model::text_decoding::decode_lines;
+use raptor_model::{JumpHosts, Label, Labels, Name, SshDestination};
 use serde::Deserialize;
 
 use crate::cli::error::CliError;
 use crate::cli::operations::plan_execution::SlaveTarget;
-use crate::model::text_decoding::decode_lines;
-use crate::model::{JumpHosts, Label, Labels, Name, SshDestination};
 
 /// One machine of the file.
 #[derive(Debug, Deserialize)]

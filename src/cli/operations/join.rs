@@ -2,29 +2,29 @@
 
 use std::net::SocketAddr;
 
-use zeroize::Zeroizing;
-
-use crate::agent::clock::wall_clock;
-use crate::agent::join::{JoinError, Ticket, TicketError, client};
-use crate::agent::machines::{
+use raptor_agent::join::{InvalidTicket, JoinError, Ticket, client};
+use raptor_api::error::chain;
+use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
+use raptor_machines::config::Home;
+use raptor_machines::executor::{
     AgentConnector, AgentLocation, MachineExecutor, local_machine, wait_until_alive,
 };
-use crate::agent::member_overview;
-use crate::agent::state::{HomeError, InitRequest, MachineDescription, initialise};
-use crate::api::error::chain;
-use crate::api::{ApiClient, BootstrapInfo, NewTicket};
+use raptor_machines::initialise::{self, HomeError};
+use raptor_machines::machine_file::{InitRequest, MachineDescription};
+use raptor_machines::ssh::{Command, HostError, InstallPaths};
+use raptor_mesh::MeshSocket;
+use raptor_model::{
+    ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, SshDestination,
+};
+use raptor_planner::machines::ADOPTED;
+use raptor_sys::clock::wall_clock;
+use zeroize::Zeroizing;
+
 use crate::cli::connect::{ApiConnector, ssh_tunnel};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::join_as_root;
 use crate::cli::operations::plan_execution::{JoinOptions, MachineResult};
-use crate::config::Home;
-use crate::mesh::MeshSocket;
-use crate::model::{
-    ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, SshDestination,
-};
-use crate::reconcile::ADOPTED;
-use crate::ssh::{Command, HostError, InstallPaths};
 
 /// Maximum length of the answer to `ticket create`, in bytes.
 const TICKET_ANSWER_MAX: usize = 64 * 1024;
@@ -33,16 +33,16 @@ const TICKET_ANSWER_MAX: usize = 64 * 1024;
 const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a member";
 
 /// The plan of `join`, for `--dry-run`.
-pub async fn plan(invocation: &GlobalOptions, options: &JoinOptions) -> Plan {
+pub async fn plan(globals: &GlobalOptions, options: &JoinOptions) -> Plan {
     let mut plan = Plan::default();
     let elsewhere = match options {
         JoinOptions::Ticket(text) => text.parse().ok().map(|it: Ticket| it.genesis.cluster_id()),
         JoinOptions::Host(_) => None,
     };
-    if let Some((id, cluster)) = membership(&Home::new(&invocation.home)).await
+    if let Some((id, cluster)) = membership(&Home::new(&globals.home)).await
         && elsewhere.is_none_or(|elsewhere| elsewhere == id)
     {
-        invocation.note(&format!("this machine is already a member of cluster {cluster}"));
+        globals.note(&format!("this machine is already a member of cluster {cluster}"));
         return plan;
     }
     let action = PlanAction::Slave {
@@ -69,7 +69,7 @@ fn own_name() -> Name {
 /// # Errors
 /// The ticket is invalid, no member accepts this machine, or the agent does not start.
 pub async fn join(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     options: &JoinOptions,
     executor: &MachineExecutor,
 ) -> Result<Vec<MachineResult>, CliError> {
@@ -79,10 +79,10 @@ pub async fn join(
         JoinOptions::Ticket(text) => text.clone(),
         JoinOptions::Host(destination) => {
             progress.stage(name.as_str(), &format!("asking {destination} for a ticket"));
-            ask_for_ticket(invocation, destination).await?
+            ask_for_ticket(globals, destination).await?
         }
     };
-    let void = |error: TicketError| {
+    let void = |error: InvalidTicket| {
         CliError::caused(ErrorKind::User, &error)
             .with_hint("get one: run `raptor ticket create` on a member")
     };
@@ -233,7 +233,7 @@ pub(super) fn home_error(error: &HomeError) -> CliError {
 
 /// Asks a member for a ticket for this machine.
 async fn ask_for_ticket(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     destination: &SshDestination,
 ) -> Result<Zeroizing<String>, CliError> {
     let failed = |why: String| {
@@ -241,7 +241,7 @@ async fn ask_for_ticket(
             .with_hint("check that it is a member: `raptor --connect HOST members`")
     };
     let (host, sudo) =
-        ssh_tunnel::host(invocation, &destination.clone().into()).await.map_err(failed)?;
+        ssh_tunnel::host(globals, &destination.clone().into()).await.map_err(failed)?;
     let layout = InstallPaths::default();
     let (program, home) = (layout.program(), layout.home());
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
@@ -254,7 +254,7 @@ async fn ask_for_ticket(
         let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         return Err(failed(format!("`raptor ticket create` failed: {why}")));
     }
-    let made: NewTicket = serde_json::from_slice(answer)
+    let made: IssuedTicket = serde_json::from_slice(answer)
         .map_err(|error| failed(format!("its answer is not valid: {error}")))?;
     Ok(Zeroizing::new(made.ticket))
 }

@@ -5,22 +5,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
-
-use crate::agent::clock::wall_clock;
-use crate::agent::join::{Ticket, client};
-use crate::agent::machines::MachineExecutor;
-use crate::agent::state::initialise;
-use crate::cli::error::CliError;
-use crate::cli::operations::join::{home_error, refused, wait_until_inside};
-use crate::config::Home;
-use crate::model::{Name, Progress};
-use crate::provision::spec::Provisioned;
-use crate::provision::{
+use raptor_agent::join::{Ticket, client};
+use raptor_machines::config::Home;
+use raptor_machines::executor::MachineExecutor;
+use raptor_machines::initialise;
+use raptor_machines::provision::spec::Provisioned;
+use raptor_machines::provision::{
     AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Requirements,
 };
-use crate::reconcile::ADOPTED;
-use crate::ssh::{InstallPaths, LocalHost};
+use raptor_machines::ssh::{InstallPaths, LocalHost};
+use raptor_model::{Name, Progress};
+use raptor_planner::machines::ADOPTED;
+use raptor_sys::clock::wall_clock;
+use serde_json::{Map, Value, json};
+
+use crate::cli::error::CliError;
+use crate::cli::operations::join::{home_error, refused, wait_until_inside};
 
 /// Default port of OpenSSH.
 const SSH_PORT: u16 = 22;

@@ -1,23 +1,23 @@
 //! Runs hooks for machines that a person added. They run here, where the command was given.
 
+use raptor_agent::exec::{HookOutcome, hooks};
+use raptor_machines::config::Home;
+use raptor_machines::executor::MachineOutcome;
+use raptor_model::{HookEvent, Hooks, MachineRecord, MachineRecords, Member, Name};
 use serde_json::json;
 
-use crate::agent::exec::{HookOutcome, hooks};
-use crate::agent::machines::MachineOutcome;
 use crate::cli::global_options::GlobalOptions;
-use crate::config::Home;
-use crate::model::{HookEvent, Hooks, MachineRecord, MachineRecords, Member, Name};
 
 /// Runs the hooks for every machine that was created or added. `members` are the members afterwards.
 /// Reports hooks that fail.
 pub(super) async fn run_hooks(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     all: &Hooks,
     records: &MachineRecords,
     outcomes: &[MachineOutcome],
     members: Option<&[Member]>,
 ) {
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     for outcome in outcomes.iter().filter(|outcome| outcome.failure.is_none()) {
         let made =
             outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
@@ -39,7 +39,7 @@ pub(super) async fn run_hooks(
                 json!({"event": event, "node": null, "machine": machine, "members": members});
             for run in hooks::run_all(all, event, &payload, &home).await {
                 if let HookOutcome::Failed { why } = run.outcome {
-                    invocation.note(&format!("hook {}: {why}", run.hook));
+                    globals.note(&format!("hook {}: {why}", run.hook));
                 }
             }
         }

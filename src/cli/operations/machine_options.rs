@@ -1,8 +1,7 @@
 //! How to set up machines: options that `spawn` and `slave` share.
 
 use clap::Args;
-
-use crate::model::{Label, Labels};
+use raptor_model::{Label, Labels};
 
 /// How to set up machines.
 #[derive(Debug, Args)]
@@ -26,7 +25,6 @@ pub struct MachineOptions {
 
 impl MachineOptions {
     /// The labels by key. If a key is repeated, the last value counts.
-    #[must_use]
     pub fn labels(&self) -> Labels {
         self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
     }

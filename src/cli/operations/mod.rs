@@ -27,13 +27,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::agent::clock;
-use crate::agent::clock::wall_clock;
-use crate::agent::machines::job::machine_jobs;
-use crate::agent::machines::{
+use raptor_machines::config::Home;
+use raptor_machines::executor::job::machine_jobs;
+use raptor_machines::executor::{
     ClusterClient, ExecutorContext, ExecutorSettings, MachineExecutor, MachineFailure,
     MachineOutcome, PendingCluster, failure,
 };
+use raptor_model::{Name, Plan, Progress, RequestId};
+use raptor_planner::machines::{slave, spawn};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::files::OWN_PROGRAM;
+
 use crate::cli::connect::{ApiClusterClient, ApiConnector, Connection};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
@@ -42,10 +46,6 @@ use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::plan_execution::{
     MachineResult, Operation, RunReport, SlaveRequest, SpawnRequest,
 };
-use crate::config::Home;
-use crate::files::OWN_PROGRAM;
-use crate::model::{Name, Plan, Progress, RequestId};
-use crate::reconcile::{slave, spawn};
 
 pub use image::ImageRequest;
 pub use machine_options::MachineOptions;
@@ -64,21 +64,21 @@ const RETIRE_CONCURRENT: usize = 32;
 ///
 /// # Errors
 /// The cluster cannot be asked, or the request is not possible there.
-pub async fn plan(invocation: &GlobalOptions, request: &Operation) -> Result<Plan, CliError> {
+pub async fn plan(globals: &GlobalOptions, request: &Operation) -> Result<Plan, CliError> {
     if let Operation::Join(options) = request {
-        return Ok(join::plan(invocation, options).await);
+        return Ok(join::plan(globals, options).await);
     }
-    let mut known = ClusterSnapshot::find(invocation, request).await?;
+    let mut known = ClusterSnapshot::find(globals, request).await?;
     if let Operation::Slave(request) = request {
-        changed_addresses::settle(invocation, &mut known, request).await;
+        changed_addresses::settle(globals, &mut known, request).await;
     }
     if matches!(request, Operation::Prune(_)) {
-        direct_check::check(invocation, &mut known).await;
+        direct_check::check(globals, &mut known).await;
     }
     if known.connection.is_none() && known.world.is_founded {
-        invocation.note("no member answers; using the machines that the compute types list");
+        globals.note("no member answers; using the machines that the compute types list");
     }
-    let unfulfilled = unfulfilled_requests(invocation, &known, request)?;
+    let unfulfilled = unfulfilled_requests(globals, &known, request)?;
     let drawn = std::iter::repeat_with(request_id).map_while(Result::ok);
     let mut request_ids = unfulfilled.into_iter().chain(drawn);
     let cluster = known.cluster.clone();
@@ -89,7 +89,7 @@ pub async fn plan(invocation: &GlobalOptions, request: &Operation) -> Result<Pla
             check_known("server type", &wanted.server_type, known.config.server_types.keys())?;
             let plan = spawn::plan_spawn(&wanted, &known.world, &mut request_ids);
             let plan = plan.map_err(|error| user(&error))?;
-            initial_settings::announce(invocation, &plan).map(|()| plan)
+            initial_settings::announce(globals, &plan).map(|()| plan)
         }
         Operation::Slave(request) => {
             let wanted = slave_request(&known, request, cluster);
@@ -98,18 +98,18 @@ pub async fn plan(invocation: &GlobalOptions, request: &Operation) -> Result<Pla
             }
             let plan = slave::plan_slave(&wanted, &known.world, &mut request_ids);
             let plan = plan.map_err(|error| user(&error))?;
-            initial_settings::announce(invocation, &plan).map(|()| plan)
+            initial_settings::announce(globals, &plan).map(|()| plan)
         }
-        Operation::Destroy(request) => removal::plan_destroy(invocation, &known, request),
-        Operation::Prune(request) => removal::plan_prune(invocation, &known, request),
-        Operation::Join(options) => Ok(join::plan(invocation, options).await),
+        Operation::Destroy(request) => removal::plan_destroy(globals, &known, request),
+        Operation::Prune(request) => removal::plan_prune(globals, &known, request),
+        Operation::Join(options) => Ok(join::plan(globals, options).await),
     }
 }
 
 /// The machine requests of an interrupted cluster creation. With the same requests, the next try finds
 /// the machines that exist already.
 fn unfulfilled_requests(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &ClusterSnapshot,
     request: &Operation,
 ) -> Result<Vec<RequestId>, CliError> {
@@ -117,7 +117,7 @@ fn unfulfilled_requests(
     if known.connection.is_some() {
         return Ok(Vec::new());
     }
-    let earlier = PendingCluster::load(&Home::new(&invocation.home), &known.cluster)?;
+    let earlier = PendingCluster::load(&Home::new(&globals.home), &known.cluster)?;
     let wanted = request.compute_type.as_ref().unwrap_or(&known.config.default_compute_type);
     let mut requests: Vec<_> =
         earlier.map(|earlier| earlier.machines).unwrap_or_default().into_iter().collect();
@@ -196,7 +196,7 @@ fn slave_request(
 /// # Errors
 /// Nothing was started.
 pub async fn perform(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &Operation,
     plan: Plan,
     progress: Arc<dyn Progress>,
@@ -204,43 +204,42 @@ pub async fn perform(
 ) -> Result<RunReport, CliError> {
     let known = match request {
         // The cluster to join is not the one that this home knows.
-        Operation::Join(_) => ClusterSnapshot::nothing(invocation)?,
-        _ => ClusterSnapshot::find(invocation, request).await?,
+        Operation::Join(_) => ClusterSnapshot::nothing(globals)?,
+        _ => ClusterSnapshot::find(globals, request).await?,
     };
-    let settings = settings(invocation, &known, request);
+    let settings = settings(globals, &known, request);
     let executor = MachineExecutor::new(ExecutorContext {
-        home: Home::new(&invocation.home),
+        home: Home::new(&globals.home),
         cluster: known.cluster.clone(),
         config: known.config.clone(),
         modules: known.modules.clone(),
-        secrets: known.secrets(invocation)?,
+        secrets: known.secrets(globals)?,
         settings,
         connector: Arc::new(ApiConnector),
         progress,
         interrupt: interrupt.into_watch(),
     });
     if let Operation::Join(options) = request {
-        return join::join(invocation, options, &executor).await.map(RunReport::from);
+        return join::join(globals, options, &executor).await.map(RunReport::from);
     }
     let client = known.connection.as_ref().map(cluster_client);
     if matches!(request, Operation::Destroy(_) | Operation::Prune(_)) {
-        return removal::destroy_machines(invocation, request, &plan, &known, &executor, client)
-            .await;
+        return removal::destroy_machines(globals, request, &plan, &known, &executor, client).await;
     }
     let jobs = machine_jobs(&plan, &known.world.machines, wall_clock());
     let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
     let built = executor.build(jobs, client).await?;
-    built.notes.iter().for_each(|note| invocation.note(note));
-    save_contexts::remember(invocation, &built, known.connection.as_ref());
+    built.notes.iter().for_each(|note| globals.note(note));
+    save_contexts::remember(globals, &built, known.connection.as_ref());
     // For a restored cluster, the user has the key already, and the backup contains the settings.
-    if known.connection.is_none() && invocation.assumed_document.is_none() {
-        initial_settings::write(invocation, built.client.as_deref()).await;
-        save_contexts::print_recovery_key(invocation, &built);
+    if known.connection.is_none() && globals.assumed_document.is_none() {
+        initial_settings::write(globals, built.client.as_deref()).await;
+        save_contexts::print_recovery_key(globals, &built);
     }
     // If there are none, the caller asks again, and reports why no member answers.
     let members = built.members;
     let hooks = &known.config.hooks;
-    local_hooks::run_hooks(invocation, hooks, &records, &built.outcomes, members.as_deref()).await;
+    local_hooks::run_hooks(globals, hooks, &records, &built.outcomes, members.as_deref()).await;
     let outcomes = built.outcomes.into_iter().map(outcome).collect();
     Ok(RunReport { outcomes, members })
 }
@@ -250,14 +249,14 @@ fn cluster_client(connection: &Connection) -> Arc<dyn ClusterClient> {
 }
 
 fn settings(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &ClusterSnapshot,
     request: &Operation,
 ) -> ExecutorSettings {
     let mut settings = ExecutorSettings {
         concurrent: usize::from(known.config.spawn.concurrent),
         identity_file: None,
-        sudo_password: invocation.sudo_password.clone(),
+        sudo_password: globals.sudo_password.clone(),
         force: false,
         binary: PathBuf::from(OWN_PROGRAM),
         member: None,

@@ -4,10 +4,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raptor_model::{JumpHosts, Labels, Member, Name, Plan, SshDestination};
+use raptor_sys::file_lock::{self, StateLock};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use crate::agent::state::{StateLock, lock};
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
@@ -16,7 +17,6 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::output::table::printable;
 use crate::cli::{operations, output};
-use crate::model::{JumpHosts, Labels, Member, Name, Plan, SshDestination};
 
 /// What the user requests.
 #[derive(Debug, Clone)]
@@ -162,38 +162,36 @@ pub enum RunResult {
 /// # Errors
 /// Planning failed, the user declined, or nothing could be started.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &Operation,
     interrupt: Interrupt,
 ) -> Result<RunResult, CliError> {
     let _founding = match request {
-        Operation::Spawn(_) | Operation::Slave(_) if !invocation.dry_run => {
-            founding_turn(invocation).await?
+        Operation::Spawn(_) | Operation::Slave(_) if !globals.dry_run => {
+            founding_turn(globals).await?
         }
         _ => None,
     };
-    let plan = operations::plan(invocation, request).await?;
-    if invocation.dry_run {
-        print_plan(invocation, &plan)?;
+    let plan = operations::plan(globals, request).await?;
+    if globals.dry_run {
+        print_plan(globals, &plan)?;
         return Ok(RunResult::Nothing);
     }
     if plan.steps.is_empty() {
-        invocation.note("nothing to do");
-        if invocation.format.is_json() {
+        globals.note("nothing to do");
+        if globals.format.is_json() {
             output::print_json(&[(); 0])?;
         }
         return Ok(RunResult::Nothing);
     }
     if matches!(request, Operation::Destroy(_) | Operation::Prune(_)) {
-        if !invocation.yes {
+        if !globals.yes {
             output::print_message(plan.to_string().trim_end());
         }
-        confirm(invocation, &steps_text(plan.steps.len())).await?;
+        confirm(globals, &steps_text(plan.steps.len())).await?;
     }
-    let progress = output::progress::progress(invocation);
-    operations::perform(invocation, request, plan, progress, interrupt)
-        .await
-        .map(RunResult::Performed)
+    let progress = output::progress::progress(globals);
+    operations::perform(globals, request, plan, progress, interrupt).await.map(RunResult::Performed)
 }
 
 fn steps_text(count: usize) -> String {
@@ -202,15 +200,14 @@ fn steps_text(count: usize) -> String {
 
 /// Only one command at a time can create a cluster in a home. The second one finds the cluster of the
 /// first. Nobody waits if a cluster is known already.
-async fn founding_turn(invocation: &GlobalOptions) -> Result<Option<StateLock>, CliError> {
-    let contexts = agent::read_contexts(invocation)?;
-    let wanted = invocation.cluster.as_ref().or(contexts.current.as_ref());
-    if invocation.connect.is_some()
-        || wanted.is_some_and(|name| contexts.contexts.contains_key(name))
+async fn founding_turn(globals: &GlobalOptions) -> Result<Option<StateLock>, CliError> {
+    let contexts = agent::read_contexts(globals)?;
+    let wanted = globals.cluster.as_ref().or(contexts.current.as_ref());
+    if globals.connect.is_some() || wanted.is_some_and(|name| contexts.contexts.contains_key(name))
     {
         return Ok(None);
     }
-    lock_folder(invocation.home.clone()).await.map(Some)
+    lock_folder(globals.home.clone()).await.map(Some)
 }
 
 /// Locks a folder. Waits while another command has the lock.
@@ -218,18 +215,18 @@ async fn founding_turn(invocation: &GlobalOptions) -> Result<Option<StateLock>, 
 /// # Errors
 /// The folder cannot be created or locked.
 pub async fn lock_folder(folder: PathBuf) -> Result<StateLock, CliError> {
-    tokio::task::spawn_blocking(move || lock::wait_for_folder(&folder))
+    tokio::task::spawn_blocking(move || file_lock::wait_for_folder(&folder))
         .await
         .map_err(|error| CliError::bug(format!("cannot wait for another command: {error}")))?
         .map_err(|error| CliError::caused(ErrorKind::User, &error))
 }
 
-fn print_plan(invocation: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+fn print_plan(globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
+    if globals.format.is_json() {
         return output::print_json(plan);
     }
     if plan.steps.is_empty() {
-        invocation.note("nothing to do");
+        globals.note("nothing to do");
     }
     output::print(&plan.to_string())
 }
@@ -238,11 +235,8 @@ fn print_plan(invocation: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
 ///
 /// # Errors
 /// Standard output is closed.
-pub fn report(
-    invocation: &GlobalOptions,
-    outcomes: &[MachineResult],
-) -> Result<ExitStatus, CliError> {
-    if invocation.format.is_json() {
+pub fn report(globals: &GlobalOptions, outcomes: &[MachineResult]) -> Result<ExitStatus, CliError> {
+    if globals.format.is_json() {
         output::unless_closed(output::print_json(&outcomes))?;
     } else {
         let (undone, failed): (Vec<_>, Vec<_>) =

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::agent::clock::wall_clock;
-use crate::agent::machines::{ClusterClient, ClusterError, DestroyContext, MachineExecutor};
-use crate::api::{DocumentChange, WriteRequest};
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::executor::{ClusterClient, ClusterError, DestroyContext, MachineExecutor};
+use raptor_model::{Name, Plan};
+use raptor_planner::machines::{destroy, prune, replacement_warning};
+use raptor_sys::clock::wall_clock;
+
 use crate::cli::connect::Endpoint;
 use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::error::CliError;
@@ -15,12 +18,10 @@ use crate::cli::operations::plan_execution::{
     DestroyRequest, MachineResult, Operation, PruneRequest, RunReport,
 };
 use crate::cli::operations::{BOOT_TIMEOUT, cluster_client, outcome, user};
-use crate::model::{Name, Plan};
-use crate::reconcile::{destroy, prune, replacement_warning};
 
 /// Plans `destroy`, and warns of rules that replace the machines.
 pub(super) fn plan_destroy(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &ClusterSnapshot,
     request: &DestroyRequest,
 ) -> Result<Plan, CliError> {
@@ -32,17 +33,17 @@ pub(super) fn plan_destroy(
     let plan = destroy::plan_destroy(&wanted, &known.world)
         .map_err(|error| user(&error).with_hint("`raptor members` lists all members"))?;
     for replacement in replacement_warning::replacements(&plan, &known.world, &known.config.rules) {
-        invocation.note(&replacement);
+        globals.note(&replacement);
     }
     if let Some(connection) = known.connection.as_ref().filter(|_| !request.all) {
-        warn_if_cut_off(invocation, connection);
+        warn_if_cut_off(globals, connection);
     }
     Ok(plan)
 }
 
 /// Plans `prune`, and names what may return.
 pub(super) fn plan_prune(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     known: &ClusterSnapshot,
     request: &PruneRequest,
 ) -> Result<Plan, CliError> {
@@ -55,7 +56,7 @@ pub(super) fn plan_prune(
     };
     let pruned = prune::plan_prune(&wanted, &known.world)
         .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
-    pruned.kept.iter().for_each(|why| invocation.note(why));
+    pruned.kept.iter().for_each(|why| globals.note(why));
     Ok(pruned.plan)
 }
 
@@ -73,7 +74,7 @@ fn prune_hint(error: &prune::PruneError) -> String {
 
 /// Evicts members and destroys machines. First stops the rules that would replace all of them.
 pub(super) async fn destroy_machines(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &Operation,
     plan: &Plan,
     known: &ClusterSnapshot,
@@ -83,7 +84,7 @@ pub(super) async fn destroy_machines(
     let Some(cluster_id) = known.cluster_id else {
         return Err(CliError::user("there is no cluster to remove machines from"));
     };
-    let (executor, client) = match known.other_member(invocation, plan).await {
+    let (executor, client) = match known.other_member(globals, plan).await {
         Some(other) => (Some(other.status.node), Some(cluster_client(&other))),
         None => (known.world.executor, client),
     };
@@ -103,10 +104,10 @@ pub(super) async fn destroy_machines(
         ends_cluster: known.ends_with(plan),
         has_rules,
         uninstalls: matches!(request, Operation::Destroy(_)),
-        own: known.own(invocation),
+        own: known.own(globals),
     };
     let outcomes = machines.destroy_all(&context, client).await;
-    let untold = known.forget(invocation, plan, &outcomes);
+    let untold = known.forget(globals, plan, &outcomes);
     let untold = untold.iter().map(|endpoint| untold_host(endpoint, &known.cluster));
     Ok(outcomes.into_iter().map(outcome).chain(untold).collect::<Vec<_>>().into())
 }

@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use crate::api::error::chain;
+use raptor_api::error::chain;
+use raptor_machines::provision::NOT_INSTALLED;
+use raptor_machines::provision::service::revival_script;
+use raptor_machines::ssh::{InstallPaths, Script};
+
 use crate::cli::connect::{Connection, Endpoint, SshEndpoint, agent, ssh_tunnel};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::plan_execution::SlaveRequest;
-use crate::provision::NOT_INSTALLED;
-use crate::provision::service::revival_script;
-use crate::ssh::{InstallPaths, Script};
 
 /// Time limit for a started agent to answer.
 const REVIVAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,28 +27,28 @@ const REVIVAL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// `failure`.
 pub async fn restart_agents(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &SlaveRequest,
     failure: CliError,
 ) -> Result<Option<Connection>, CliError> {
-    if let Some(connection) = at_named_places(invocation, request).await? {
+    if let Some(connection) = at_named_places(globals, request).await? {
         return Ok(Some(connection));
     }
     let (mut is_started, mut is_missing) = (false, false);
-    for way in ways(invocation, request)? {
-        invocation.note(&format!("{}: no member answers; starting its agent", way.destination));
-        match start(invocation, &way).await {
+    for way in ways(globals, request)? {
+        globals.note(&format!("{}: no member answers; starting its agent", way.destination));
+        match start(globals, &way).await {
             Ok(()) => is_started = true,
             Err(why) if why.contains(NOT_INSTALLED) => {
                 is_missing = true;
-                invocation.note(&format!("{}: {why}", way.destination));
+                globals.note(&format!("{}: {why}", way.destination));
             }
-            Err(why) => invocation.note(&format!("{}: {why}", way.destination)),
+            Err(why) => globals.note(&format!("{}: {why}", way.destination)),
         }
     }
     let deadline = Instant::now() + REVIVAL_TIMEOUT;
     while is_started && Instant::now() < deadline {
-        if let Ok(Some(connection)) = agent::open_if_known(invocation).await {
+        if let Ok(Some(connection)) = agent::open_if_known(globals).await {
             return Ok(Some(connection));
         }
         tokio::time::sleep(REVIVAL_INTERVAL).await;
@@ -63,29 +64,29 @@ pub async fn restart_agents(
 
 /// Finds a member at the addresses in the request: a known member may have a new address.
 async fn at_named_places(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &SlaveRequest,
 ) -> Result<Option<Connection>, CliError> {
-    let contexts = agent::read_contexts(invocation)?;
-    let Some(cluster) = invocation.cluster.clone().or(contexts.current) else { return Ok(None) };
+    let contexts = agent::read_contexts(globals)?;
+    let Some(cluster) = globals.cluster.clone().or(contexts.current) else { return Ok(None) };
     for target in request.targets.iter().take(NAMED_TRIES_MAX) {
         let way = Endpoint::Ssh(SshEndpoint {
             destination: target.destination.clone(),
             via: target.via.clone(),
             identity_file: request.identity_file.clone(),
         });
-        match agent::open_at(invocation, &way, &cluster).await {
+        match agent::open_at(globals, &way, &cluster).await {
             Ok(connection) => return Ok(Some(connection)),
-            Err(unreached) => invocation.detail(&format!("{way}: {unreached}")),
+            Err(unreached) => globals.detail(&format!("{way}: {unreached}")),
         }
     }
     Ok(None)
 }
 
 /// The endpoints of known members that are in the request.
-fn ways(invocation: &GlobalOptions, request: &SlaveRequest) -> Result<Vec<SshEndpoint>, CliError> {
-    let contexts = agent::read_contexts(invocation)?;
-    let name = invocation.cluster.clone().or_else(|| contexts.current.clone());
+fn ways(globals: &GlobalOptions, request: &SlaveRequest) -> Result<Vec<SshEndpoint>, CliError> {
+    let contexts = agent::read_contexts(globals)?;
+    let name = globals.cluster.clone().or_else(|| contexts.current.clone());
     let context = name.and_then(|name| contexts.contexts.get(&name).cloned());
     let known = context.into_iter().flat_map(|context| context.connections);
     let is_named = |way: &SshEndpoint| {
@@ -102,8 +103,8 @@ fn ways(invocation: &GlobalOptions, request: &SlaveRequest) -> Result<Vec<SshEnd
 ///
 /// # Errors
 /// The reason, as text for people: the login failed, or the output of the machine.
-pub async fn start(invocation: &GlobalOptions, way: &SshEndpoint) -> Result<(), String> {
-    let (host, sudo) = ssh_tunnel::host(invocation, way).await?;
+pub async fn start(globals: &GlobalOptions, way: &SshEndpoint) -> Result<(), String> {
+    let (host, sudo) = ssh_tunnel::host(globals, way).await?;
     let mut script = Script::new("starting the agent", revival_script(&InstallPaths::default()));
     script.sudo = sudo;
     let output = host.script(script).await;

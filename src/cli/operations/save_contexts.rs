@@ -1,31 +1,28 @@
 //! Stores how to reach new machines, and prints where the recovery key of a new cluster is.
 
-use crate::agent::machines::{BatchReport, job};
+use raptor_machines::config::Home;
+use raptor_machines::executor::{BatchReport, job};
+use raptor_model::Genesis;
+
 use crate::cli::connect::{Connection, Contexts, Endpoint, agent, endpoint_cache};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::cluster_snapshot;
-use crate::config::Home;
-use crate::model::Genesis;
 
 /// Stores the endpoints of the new members, so that any of them can be asked later.
-pub(super) fn remember(
-    invocation: &GlobalOptions,
-    built: &BatchReport,
-    asked: Option<&Connection>,
-) {
+pub(super) fn remember(globals: &GlobalOptions, built: &BatchReport, asked: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
     let asked = asked.map(|connection| &connection.endpoint);
     let accesses = built.outcomes.iter().filter(|outcome| outcome.node.is_some());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
-    endpoint_cache::keep_keys(invocation, genesis.cluster_id(), accesses, true);
-    let kept = agent::read_contexts(invocation).and_then(|mut contexts| {
+    endpoint_cache::keep_keys(globals, genesis.cluster_id(), accesses, true);
+    let kept = agent::read_contexts(globals).and_then(|mut contexts| {
         remember_endpoints(&mut contexts, genesis, &built.outcomes, asked);
         contexts.forget_gone();
-        contexts.save(&invocation.home).map_err(CliError::from)
+        contexts.save(&globals.home).map_err(CliError::from)
     });
     if let Err(error) = kept {
-        invocation.note(&error.render(false));
+        globals.note(&error.render(false));
     }
 }
 
@@ -46,12 +43,12 @@ fn remember_endpoints(
 }
 
 /// Prints where the recovery key of a new cluster is.
-pub(super) fn print_recovery_key(invocation: &GlobalOptions, built: &BatchReport) {
+pub(super) fn print_recovery_key(globals: &GlobalOptions, built: &BatchReport) {
     let Some(genesis) = &built.genesis else { return };
-    let path = Home::new(&invocation.home).recovery_file(genesis.cluster_id());
+    let path = Home::new(&globals.home).recovery_file(genesis.cluster_id());
     if path.exists() {
         let path = path.display();
-        invocation.note(&format!(
+        globals.note(&format!(
             "the recovery key is {path}: keep a private copy outside this computer"
         ));
     }
@@ -59,9 +56,10 @@ pub(super) fn print_recovery_key(invocation: &GlobalOptions, built: &BatchReport
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{MachineAccess, Name};
+
     use super::*;
-    use crate::model::identity::testing::key;
-    use crate::model::{MachineAccess, Name};
 
     #[test]
     fn founding_member_is_contacted_before_the_other_new_members() {

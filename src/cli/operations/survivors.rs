@@ -11,23 +11,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use raptor_agent::secrets::Vault;
+use raptor_machines::compute::Driver;
+use raptor_machines::compute::local::supervisor;
+use raptor_machines::config::Config;
+use raptor_machines::executor::machine_records::machines;
+use raptor_model::{Machine, MachineAccess, MachineRecord, MachineRecords, NodeId, RequestId};
+use raptor_store::backup::Archive;
+use raptor_store::document::{CONFIG, MEMBERS, MemberRecord};
+use raptor_store::secrets::{AgeIdentity, Decryptor};
+use raptor_sys::process::runs_with_argument;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::agent::machines::machine_records::machines;
-use crate::agent::secrets::Vault;
-use crate::backup::Archive;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::survivors::hosts::BackupLogin;
 use crate::cli::operations::survivors::instances::{DriverAnswer, InstanceAnswer};
 use crate::cli::{configuration, secret_decryption};
-use crate::compute::Driver;
-use crate::compute::local::process::runs_with_argument;
-use crate::compute::local::supervisor;
-use crate::config::Config;
-use crate::document::{CONFIG, MEMBERS, MemberRecord};
-use crate::model::{Machine, MachineAccess, MachineRecord, MachineRecords, NodeId, RequestId};
-use crate::secrets::{AgeIdentity, Decryptor};
 
 /// Time limit for a machine to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -59,10 +59,10 @@ enum SurvivorCheck {
 
 /// Looks for everything that may be left of the cluster of `archive`. `key` opens the secrets that are
 /// needed.
-pub async fn look(invocation: &GlobalOptions, archive: &Archive, key: &AgeIdentity) -> Survivors {
+pub async fn look(globals: &GlobalOptions, archive: &Archive, key: &AgeIdentity) -> Survivors {
     let (document, cluster) = (&archive.content.document, archive.head.cluster_id);
     let mut survivors = Survivors::default();
-    let config = configuration::loaded(invocation, Some(document)).map(|loaded| loaded.config);
+    let config = configuration::loaded(globals, Some(document)).map(|loaded| loaded.config);
     let config = config.unwrap_or_else(|error| {
         let why = error.render(false);
         survivors.unchecked.push(format!("the compute types: {}", why.trim_end()));
@@ -72,8 +72,8 @@ pub async fn look(invocation: &GlobalOptions, archive: &Archive, key: &AgeIdenti
     vault.replace(Arc::new(secret_decryption::records(document)));
     let records = machines(document);
     let secrets = vault.source();
-    let asked = instances::ask_all(invocation, &config, &secrets, cluster).await;
-    let login = BackupLogin::new(invocation, &config, secrets, cluster);
+    let asked = instances::ask_all(globals, &config, &secrets, cluster).await;
+    let login = BackupLogin::new(globals, &config, secrets, cluster);
     let is_open = |(request_id, record): &(&RequestId, &MachineRecord)| {
         !instances::is_listed(&asked, **request_id) && !instances::is_gone(&asked, record)
     };

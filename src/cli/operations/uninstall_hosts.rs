@@ -2,22 +2,22 @@
 //! reaches over SSH, and then forgets the cluster.
 
 use futures_util::{StreamExt, stream};
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_machines::executor::uninstall::uninstall_on;
+use raptor_machines::executor::{PendingCluster, UninstallError};
+use raptor_machines::machine_file::MachineFile;
+use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
+use raptor_model::{Genesis, Name};
 
-use crate::agent::machines::uninstall::uninstall_on;
-use crate::agent::machines::{PendingCluster, UninstallError};
-use crate::agent::state::MachineFile;
-use crate::api::error::chain;
 use crate::cli::connect::{Context, Endpoint, SshEndpoint, agent, ssh_tunnel};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::RETIRE_CONCURRENT;
 use crate::cli::operations::cluster_snapshot::forget_names;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::plan_execution::MachineResult;
-use crate::cli::operations::{RETIRE_CONCURRENT, plan_execution};
-use crate::config::Home;
-use crate::model::{Genesis, Name};
-use crate::ssh::{Command, InstallPaths, SshTarget};
+use crate::cli::operations::plan_execution::{self, MachineResult};
 
 /// Result of checking one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,16 +34,16 @@ enum HostState {
 ///
 /// # Errors
 /// `failure` if no machine can be checked; or the user declined.
-pub async fn clear(invocation: &GlobalOptions, failure: CliError) -> Result<ExitStatus, CliError> {
-    let contexts = agent::read_contexts(invocation)?;
-    let Some(name) = invocation.cluster.clone().or_else(|| contexts.current.clone()) else {
+pub async fn clear(globals: &GlobalOptions, failure: CliError) -> Result<ExitStatus, CliError> {
+    let contexts = agent::read_contexts(globals)?;
+    let Some(name) = globals.cluster.clone().or_else(|| contexts.current.clone()) else {
         return Err(failure);
     };
     let context = contexts.contexts.get(&name);
     let Some((genesis, ways)) = context.and_then(ways) else { return Err(failure) };
     let looks = ways.into_iter().map(|way| {
         let genesis = &genesis;
-        async move { (look(invocation, &way, genesis).await, way) }
+        async move { (look(globals, &way, genesis).await, way) }
     });
     let looks = stream::iter(looks).buffer_unordered(RETIRE_CONCURRENT);
     let found: Vec<(HostState, SshEndpoint)> = looks.collect().await;
@@ -51,26 +51,26 @@ pub async fn clear(invocation: &GlobalOptions, failure: CliError) -> Result<Exit
         return Err(failure);
     }
     let text = plan(&found, &name);
-    if invocation.dry_run {
+    if globals.dry_run {
         let steps: Vec<&str> = text.lines().collect();
-        invocation.print_plan(&text, &serde_json::json!({ "steps": steps }))?;
+        globals.print_plan(&text, &serde_json::json!({ "steps": steps }))?;
         return Ok(ExitStatus::DONE);
     }
-    invocation.note(&format!("no member answers\n{}", text.trim_end()));
-    confirm(invocation, &format!("run these {} steps", text.lines().count())).await?;
+    globals.note(&format!("no member answers\n{}", text.trim_end()));
+    confirm(globals, &format!("run these {} steps", text.lines().count())).await?;
     // Later, these addresses may belong to other machines with other keys.
     let host = |way: &SshEndpoint| {
-        SshTarget::new(way.destination.clone(), invocation.known_hosts()).key_name()
+        SshTarget::new(way.destination.clone(), globals.known_hosts()).key_name()
     };
     let hosts: Vec<String> = found.iter().map(|(_, way)| host(way)).collect();
-    let work = found.into_iter().map(|(found, way)| finish(invocation, found, way));
+    let work = found.into_iter().map(|(found, way)| finish(globals, found, way));
     let done = stream::iter(work).buffer_unordered(RETIRE_CONCURRENT);
     let outcomes: Vec<MachineResult> = done.collect().await;
     if outcomes.iter().all(|outcome| outcome.error.is_none()) {
-        forget_names(invocation, hosts);
-        forget(invocation, &name)?;
+        forget_names(globals, hosts);
+        forget(globals, &name)?;
     }
-    plan_execution::report(invocation, &outcomes)
+    plan_execution::report(globals, &outcomes)
 }
 
 /// The cluster, and the SSH endpoints of its members.
@@ -83,8 +83,8 @@ fn ways(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
     Some((context.genesis.clone()?, ways.collect()))
 }
 
-async fn look(invocation: &GlobalOptions, way: &SshEndpoint, genesis: &Genesis) -> HostState {
-    let (host, sudo) = match ssh_tunnel::host(invocation, way).await {
+async fn look(globals: &GlobalOptions, way: &SshEndpoint, genesis: &Genesis) -> HostState {
+    let (host, sudo) = match ssh_tunnel::host(globals, way).await {
         Ok(host) => host,
         Err(why) => return HostState::Unknown(why),
     };
@@ -109,11 +109,11 @@ fn plan(found: &[(HostState, SshEndpoint)], cluster: &Name) -> String {
     steps.chain([last]).collect::<Vec<_>>().join("\n")
 }
 
-async fn finish(invocation: &GlobalOptions, found: HostState, way: SshEndpoint) -> MachineResult {
+async fn finish(globals: &GlobalOptions, found: HostState, way: SshEndpoint) -> MachineResult {
     let why = match found {
         HostState::Nothing => None,
         HostState::Unknown(why) => Some(why),
-        HostState::Member => match ssh_tunnel::host(invocation, &way).await {
+        HostState::Member => match ssh_tunnel::host(globals, &way).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo).await {
                 Ok(()) => None,
                 Err(UninstallError::Raptor(why)) => Some(why),
@@ -132,9 +132,9 @@ async fn finish(invocation: &GlobalOptions, found: HostState, way: SshEndpoint) 
     }
 }
 
-fn forget(invocation: &GlobalOptions, cluster: &Name) -> Result<(), CliError> {
-    let mut contexts = agent::read_contexts(invocation)?;
+fn forget(globals: &GlobalOptions, cluster: &Name) -> Result<(), CliError> {
+    let mut contexts = agent::read_contexts(globals)?;
     contexts.remove(cluster);
-    PendingCluster::forget(&Home::new(&invocation.home), cluster);
-    contexts.save(&invocation.home).map_err(CliError::from)
+    PendingCluster::forget(&Home::new(&globals.home), cluster);
+    contexts.save(&globals.home).map_err(CliError::from)
 }

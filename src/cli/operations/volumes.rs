@@ -1,16 +1,16 @@
 //! Reads and replaces the content of volumes on their members, as archives of `tar`.
 
+use raptor_api::{ApiClient, VolumeDriver, VolumeReport};
+use raptor_model::{AppRecords, Name};
+use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_store::backup::catalog::ARCHIVE_SIZE_MAX;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::api::{ApiClient, VolumeDriver, VolumeReport};
-use crate::backup::catalog::ARCHIVE_SIZE_MAX;
 use crate::cli::error::CliError;
 use crate::cli::operations::apps::records;
 use crate::cli::output::mesh::bytes;
 use crate::cli::terminal::session;
-use crate::model::{AppRecords, Name};
-use crate::services::volumes::{AppVolume, app_volumes};
 
 /// Where the volume is in the container that reads it, and what begins the names in such an archive.
 const FOLDER: &str = "volume";
@@ -158,7 +158,6 @@ fn too_large(name: &str) -> CliError {
 }
 
 /// The volumes that only `app` has, which go with it.
-#[must_use]
 pub fn own_volumes(document: &Value, app: &str, known: &[VolumeReport]) -> Vec<VolumeReport> {
     let used = app_volumes(&records(document));
     let is_own = |report: &&VolumeReport| {
@@ -174,7 +173,6 @@ pub fn own_volumes(document: &Value, app: &str, known: &[VolumeReport]) -> Vec<V
 }
 
 /// `shop_db (1.2 GB), shop_media (size unknown)`.
-#[must_use]
 pub fn describe(volumes: &[VolumeReport]) -> String {
     let one = |volume: &VolumeReport| {
         let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
@@ -184,7 +182,6 @@ pub fn describe(volumes: &[VolumeReport]) -> String {
 }
 
 /// How the apps of the document use the volume `name`.
-#[must_use]
 pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
     app_volumes(apps).into_iter().filter(|volume| volume.name == name).collect()
 }

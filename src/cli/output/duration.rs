@@ -15,7 +15,6 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 }
 
 /// Prints the two largest units: `2d 3h`, `5m 7s`.
-#[must_use]
 pub fn show(duration: Duration) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
     let seconds = duration.as_secs();

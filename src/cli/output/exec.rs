@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use data_encoding::BASE64;
+use raptor_api::{ExecEvent, ExecStream};
+use raptor_model::Name;
 use serde_json::json;
 
-use crate::api::{ExecEvent, ExecStream};
 use crate::cli::exit_status::ExitStatus;
-use crate::model::Name;
 
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
@@ -66,25 +66,21 @@ pub struct ExecPrinter {
 
 impl ExecPrinter {
     /// Creates a printer for lines or for JSON objects.
-    #[must_use]
     pub fn new(as_json: bool) -> Self {
         Self { as_json, targets: BTreeMap::new() }
     }
 
     /// True if no member was selected.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.targets.is_empty()
     }
 
     /// True if the run includes this member.
-    #[must_use]
     pub fn has_target(&self, node: &Name) -> bool {
         self.targets.contains_key(node)
     }
 
     /// 0 if all runs succeeded, otherwise 3.
-    #[must_use]
     pub fn exit_status(&self) -> ExitStatus {
         if self.targets.values().all(|target| target.success == Some(true)) {
             ExitStatus::DONE
@@ -94,7 +90,6 @@ impl ExecPrinter {
     }
 
     /// The exit status when nobody reads the output any more: 3 if a run has failed so far.
-    #[must_use]
     pub fn exit_status_so_far(&self) -> ExitStatus {
         if self.targets.values().any(|target| target.success == Some(false)) {
             ExitStatus::PARTIAL

@@ -1,9 +1,10 @@
 //! Prints the table of members.
 
+use raptor_model::{Member, Timestamp};
+
 use crate::cli::error::CliError;
 use crate::cli::output::table::Table;
 use crate::cli::output::{OutputFormat, duration, print, print_json};
-use crate::model::{Member, Timestamp};
 
 /// Prints the members, sorted by name.
 ///
@@ -60,9 +61,10 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Status;
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::model::Status;
-    use crate::model::identity::testing::key;
 
     fn member(name: &str, status: Status) -> Member {
         Member {
@@ -76,7 +78,7 @@ mod tests {
             dc: "default".parse().unwrap(),
             compute_type: "local".to_owned(),
             endpoints: Vec::new(),
-            nat: crate::model::NatKind::Unknown,
+            nat: raptor_model::NatKind::Unknown,
             via: None,
             rtt_ms: Some(0.44),
             joined_at: Timestamp::from_millis(1_000),

@@ -2,12 +2,12 @@
 
 use std::fmt::Write as _;
 
-use crate::api::{LinkView, MeshView, RouteView};
+use raptor_api::{LinkView, MeshView, RouteView};
+use raptor_model::{LinkMode, Timestamp};
+
 use crate::cli::output::duration;
 use crate::cli::output::table::{Table, printable};
-use crate::model::{LinkMode, Timestamp};
 
-#[must_use]
 pub fn text(view: &MeshView, wide: bool, now: Timestamp) -> String {
     let mut text = String::new();
     let endpoints: Vec<String> = view.endpoints.iter().map(ToString::to_string).collect();
@@ -79,13 +79,11 @@ fn routes(routes: &[RouteView], wide: bool) -> String {
 }
 
 /// Milliseconds; empty if unknown.
-#[must_use]
 pub fn millis(millis: Option<f64>) -> String {
     millis.map(|millis| format!("{millis:.2} ms")).unwrap_or_default()
 }
 
 /// A number of bytes in a readable unit.
-#[must_use]
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] =
         [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];

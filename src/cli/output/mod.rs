@@ -1,7 +1,6 @@
 //! Prints results on standard output, and everything else on standard error.
 
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -32,7 +31,6 @@ pub enum OutputFormat {
 
 impl OutputFormat {
     /// True if programs read this format.
-    #[must_use]
     pub fn is_json(self) -> bool {
         self == Self::Json
     }

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use raptor_model::{NoProgress, Progress};
+use raptor_sys::sync::lock;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::table::printable;
-use crate::model::{NoProgress, Progress};
 
 /// Interval between two frames of the spinner.
 const TICK: Duration = Duration::from_millis(120);
 
 /// Selects the display: updated lines on a terminal, plain lines elsewhere, nothing with `-q`.
-#[must_use]
-pub fn progress(invocation: &GlobalOptions) -> Arc<dyn Progress> {
-    if invocation.quiet {
+pub fn progress(globals: &GlobalOptions) -> Arc<dyn Progress> {
+    if globals.quiet {
         Arc::new(NoProgress)
     } else if std::io::stderr().is_terminal() {
         Arc::new(LiveProgress::default())
@@ -35,7 +35,7 @@ struct LiveProgress {
 
 impl LiveProgress {
     fn line(&self, machine: &str) -> ProgressBar {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = lock(&self.lines);
         let line = lines.entry(machine.to_owned()).or_insert_with(|| {
             let line = self.screen.add(ProgressBar::new_spinner());
             line.set_style(style("{spinner} {prefix}  {wide_msg} {elapsed}"));
@@ -88,7 +88,7 @@ impl<W: Write> PlainProgress<W> {
     }
 
     fn write(&self, machine: &str, text: &str) {
-        let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut output = lock(&self.output);
         // The work goes on, even if nobody can read the progress.
         let _ = writeln!(output, "{}: {}", printable(machine), printable(text));
     }

@@ -13,7 +13,6 @@ pub struct Table {
 
 impl Table {
     /// A table with these headings.
-    #[must_use]
     pub fn new<S: Into<String>>(headings: impl IntoIterator<Item = S>) -> Self {
         Self { rows: vec![headings.into_iter().map(Into::into).collect()] }
     }
@@ -25,7 +24,6 @@ impl Table {
     }
 
     /// The table as text, one line per row, without trailing spaces.
-    #[must_use]
     pub fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or_default();
         let width = |column: usize| {
@@ -47,7 +45,6 @@ impl Table {
 }
 
 /// Text from another machine on one line, without control characters for the terminal.
-#[must_use]
 pub fn printable(text: &str) -> String {
     let shown = |letter: char| match letter {
         '\n' | '\t' => ' ',

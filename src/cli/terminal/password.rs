@@ -2,11 +2,11 @@
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 
+use raptor_model::text_decoding::{decode, without_marks};
 use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
 use crate::cli::terminal::raw::TerminalModeGuard;
-use crate::model::text_decoding::{decode, without_marks};
 
 /// Maximum length of a typed secret, in bytes.
 const TYPED_LENGTH_MAX: usize = 4096;

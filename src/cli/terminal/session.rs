@@ -2,12 +2,12 @@
 
 use std::io::IsTerminal;
 
+use raptor_api::{
+    ApiClient, ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::api::{
-    ApiClient, ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest,
-};
 use crate::cli::error::{CliError, OTHER_VERSION};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::terminal::raw::TerminalModeGuard;

@@ -1,8 +1,7 @@
 //! Runs the user's `ssh` and finds out whether it could log in.
 
 use std::fs::File;
-use std::io;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::process::Stdio;
 use std::time::Duration;

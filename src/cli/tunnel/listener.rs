@@ -1,17 +1,16 @@
 //! A local TCP port. Each connection to it gets its own task.
 
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_agent::net::tcp_forward::carry;
+use raptor_api::ClientError;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-use crate::agent::net::tcp_forward::carry;
-use crate::api::ClientError;
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::print_message;
@@ -35,11 +34,11 @@ impl LocalListener {
     ///
     /// # Errors
     /// The port is in use, or this user may not open it.
-    pub async fn open(invocation: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CliError> {
+    pub async fn open(globals: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CliError> {
         let listener = TcpListener::bind(wanted).await.map_err(|error| refusal(wanted, &error))?;
         let local = listener.local_addr().map_err(|error| refusal(wanted, &error))?;
         if !local.ip().is_loopback() {
-            invocation.note(&format!("{local} is open to everybody who can reach this computer"));
+            globals.note(&format!("{local} is open to everybody who can reach this computer"));
         }
         Ok(Self { listener, local })
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use crate::gateway::http::connections::Http1Sender;
-use crate::gateway::target::Lease;
+use crate::http::connections::Http1Sender;
+use crate::target::Lease;
 
 /// How long a client may pause in the middle of a body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

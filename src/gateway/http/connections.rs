@@ -10,8 +10,8 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::gateway::http::body::RequestBody;
-use crate::gateway::target::{Lease, Target, lock};
+use crate::http::body::RequestBody;
+use crate::target::{Lease, Target, lock};
 
 /// How long an idle connection is kept. Some servers close theirs after 5 s, and a request must not meet
 /// that.

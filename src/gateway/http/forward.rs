@@ -14,16 +14,16 @@ use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::gateway::http::body::{AnswerBody, BackendBody, RequestBody};
-use crate::gateway::http::connections::Sender;
-use crate::gateway::http::headers::{self, Refused};
-use crate::gateway::http::{HttpConnection, redirect};
-use crate::gateway::listener::ConnectionGuard;
-use crate::gateway::route::{ActiveRoute, Clients};
-use crate::gateway::stream::Stream;
-use crate::gateway::target::{Lease, LeaseKind, Target};
-use crate::gateway::tcp;
-use crate::gateway::upstream::{Upstream, WAITING_TIME};
+use crate::http::body::{AnswerBody, BackendBody, RequestBody};
+use crate::http::connections::Sender;
+use crate::http::headers::{self, Refused};
+use crate::http::{HttpConnection, redirect};
+use crate::listener::ConnectionGuard;
+use crate::route::{ActiveRoute, Clients};
+use crate::stream::Stream;
+use crate::target::{Lease, LeaseKind, Target};
+use crate::tcp;
+use crate::upstream::{Upstream, WAITING_TIME};
 
 /// How often a request is sent again after a backend got it and closed the connection without an answer. A
 /// request that crashes its backend must not crash them all.

@@ -10,7 +10,7 @@ use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Method, StatusCode, Uri, Version};
 
-use crate::gateway::table::normal_host;
+use crate::table::normal_host;
 
 /// Headers that belong to one connection (RFC 9110, 7.6.1), besides those that `Connection` names.
 const HOP_BY_HOP: [HeaderName; 7] = [

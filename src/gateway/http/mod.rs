@@ -22,9 +22,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
-use crate::gateway::listener::ConnectionGuard;
-use crate::gateway::route::Routes;
-use crate::gateway::tls;
+use crate::listener::ConnectionGuard;
+use crate::route::Routes;
+use crate::tls;
 
 pub(crate) use connections::BackendConnections;
 pub(crate) use headers::Client;

@@ -6,10 +6,10 @@ use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use hyper::http::uri::Scheme;
 use hyper::{Response, StatusCode};
+use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT};
 
-use crate::gateway::http::body::AnswerBody;
-use crate::gateway::http::{HttpConnection, headers};
-use crate::model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT};
+use crate::http::body::AnswerBody;
+use crate::http::{HttpConnection, headers};
 
 /// The gateway's own answer; none if the request is for a service.
 pub(super) fn answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<AnswerBody>> {

@@ -11,17 +11,16 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use raptor_model::gateway::{
+    Backend, BackendState, GatewayPart, Listener, ListenerReport, Protocol, Route,
+};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use crate::api::GatewayClient;
-use crate::gateway;
-use crate::model::gateway::{
-    Backend, BackendState, GatewayPart, Listener, ListenerReport, Protocol, Route,
-};
+use crate::client::GatewayClient;
 
 /// Longest wait in a test.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
@@ -41,7 +40,7 @@ impl Drop for Fixture {
 
 pub(super) fn run(folder: &Path) -> AbortHandle {
     let folder = folder.to_owned();
-    tokio::spawn(async move { gateway::run(&folder, true).await.unwrap() }).abort_handle()
+    tokio::spawn(async move { crate::run(&folder, true).await.unwrap() }).abort_handle()
 }
 
 impl Fixture {

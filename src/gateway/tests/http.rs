@@ -8,13 +8,13 @@ use hyper::server::conn::http2 as server_http2;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use raptor_model::gateway::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::gateway::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, until};
-use crate::model::gateway::Protocol;
+use crate::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, until};
 
 async fn named_task(name: &'static str) -> Task {
     Task::http(name, move |_| async move { Response::new(name.to_owned()) }).await

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use raptor_model::gateway::{Backend, BackendAddress, BackendState, Protocol};
+use raptor_model::identity::testing::key;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
-use crate::gateway::tests::fixture::{Fixture, PATIENCE, Task, part, run, until};
-use crate::gateway::tests::members::Member;
-use crate::model::gateway::{Backend, BackendAddress, BackendState, Protocol};
-use crate::model::identity::testing::key;
+use crate::tests::fixture::{Fixture, PATIENCE, Task, part, run, until};
+use crate::tests::members::Member;
 
 /// Sends back each line. To a `GET` it gives half of an answer, and to a `POST` none.
 async fn slow_task() -> Task {

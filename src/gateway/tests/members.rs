@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response};
+use raptor_model::gateway::{
+    Backend, BackendAddress, BackendState, MemberPort, Protocol, READY_BYTE,
+};
+use raptor_model::identity::testing::key;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
@@ -13,11 +17,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::gateway::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, until};
-use crate::model::gateway::{
-    Backend, BackendAddress, BackendState, MemberPort, Protocol, READY_BYTE,
-};
-use crate::model::identity::testing::key;
+use crate::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";

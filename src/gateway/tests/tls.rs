@@ -7,6 +7,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use raptor_model::gateway::{GatewayTls, PrivateKeyPem, Protocol, TlsCertificate};
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -17,8 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::gateway::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, run, until};
-use crate::model::gateway::{GatewayTls, PrivateKeyPem, Protocol, TlsCertificate};
+use crate::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, run, until};
 
 const GET: &str = "GET /x?y HTTP/1.1\r\nhost: Shop.org\r\n\r\n";
 

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raptor_model::gateway::{Backend, BackendState, GatewayPart, ListenerError, Protocol};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::gateway::tests::fixture::{Fixture, PATIENCE, Task, part, until};
-use crate::model::gateway::{Backend, BackendState, GatewayPart, ListenerError, Protocol};
+use crate::tests::fixture::{Fixture, PATIENCE, Task, part, until};
 
 /// Answers with everything that it got, once the client has ended its side.
 async fn reversing_task() -> Task {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use hyper::Response;
+use raptor_model::gateway::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, yield_now};
 
-use crate::gateway::tests::fixture::{Browser, Fixture, Task, run, until};
-use crate::model::gateway::Protocol;
+use crate::tests::fixture::{Browser, Fixture, Task, run, until};
 
 const CONNECTIONS: usize = 50;
 const SWAPS: usize = 100;

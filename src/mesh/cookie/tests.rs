@@ -3,8 +3,8 @@
 use rand::SeedableRng;
 
 use super::*;
-use crate::mesh::fixture::{cluster, key};
-use crate::mesh::rate_limit::SOURCES_MAX;
+use crate::fixture::{cluster, key};
+use crate::rate_limit::SOURCES_MAX;
 
 fn at(millis: u64) -> Moment {
     Moment::at(Duration::from_millis(millis))

@@ -4,17 +4,17 @@ use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use raptor_model::Moment;
 use ring::aead;
 
-use crate::mesh::data_plane::header::{
+use crate::data_plane::header::{
     BOUND_PLACE, HEADROOM, Header, OVERHEAD, PayloadType, SEALED_PLACE, TTL,
 };
-use crate::mesh::data_plane::hop_mac::{REFUSE_AFTER_PACKETS, REKEY_AFTER_PACKETS};
-use crate::mesh::data_plane::keys::DirectionKeys;
-use crate::mesh::data_plane::suite::{Suite, nonce};
-use crate::mesh::replay::ReplayWindow;
-use crate::mesh::wire::TAG_LENGTH;
-use crate::model::Moment;
+use crate::data_plane::hop_mac::{REFUSE_AFTER_PACKETS, REKEY_AFTER_PACKETS};
+use crate::data_plane::keys::DirectionKeys;
+use crate::data_plane::suite::{Suite, nonce};
+use crate::replay::ReplayWindow;
+use crate::wire::TAG_LENGTH;
 
 const LABEL: &[u8] = b"raptor/1 session";
 
@@ -65,7 +65,6 @@ pub struct Decrypted<'a> {
 impl E2eSession {
     /// Creates a session from the handshake's keys. Returns None only if the cipher refuses a key of its own
     /// length.
-    #[must_use]
     pub fn new(suite: Suite, keys: &DirectionKeys, names: SessionIds, now: Moment) -> Option<Self> {
         Some(Self {
             peer: names.peer,
@@ -83,13 +82,11 @@ impl E2eSession {
     }
 
     /// Whether the key has to be replaced because of the number of packets.
-    #[must_use]
     pub fn is_worn(&self) -> bool {
         self.counter.load(Ordering::Relaxed) >= REKEY_AFTER_PACKETS
     }
 
     /// Packets encrypted so far.
-    #[must_use]
     pub fn packets_sealed(&self) -> u64 {
         self.counter.load(Ordering::Relaxed)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use crate::mesh::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 
 /// Most events kept of one kind. More are dropped; the next packets cause them again.
 const EVENTS_MAX: usize = 256;

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use crate::mesh::data_plane::e2e_session::E2eSession;
-use crate::mesh::data_plane::event::{PendingEvents, PlaneEvent};
-use crate::mesh::data_plane::header::OVERHEAD;
-use crate::mesh::data_plane::hop_mac::{HopSigner, HopVerifier};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::wire::DATAGRAM_LENGTH_MAX;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::data_plane::e2e_session::E2eSession;
+use crate::data_plane::event::{PendingEvents, PlaneEvent};
+use crate::data_plane::header::OVERHEAD;
+use crate::data_plane::hop_mac::{HopSigner, HopVerifier};
+use crate::endpoint::Endpoint;
+use crate::wire::DATAGRAM_LENGTH_MAX;
 
 /// Datagrams longer than this count as long. The pings that prove a link are much shorter.
 const LONG: usize = 1_000;
@@ -68,7 +69,6 @@ impl Traffic {
     }
 
     /// Whether a long datagram was sent since the last call. Some paths drop those.
-    #[must_use]
     pub fn was_long(&self) -> bool {
         self.is_long.swap(false, Ordering::Relaxed)
     }
@@ -85,7 +85,6 @@ impl Traffic {
     }
 
     /// The current counts.
-    #[must_use]
     pub fn counts(&self) -> TrafficCounts {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         TrafficCounts {
@@ -161,7 +160,6 @@ pub struct DataPlane {
 impl DataPlane {
     /// The data plane of the machine with the address `own`. Sessions must be replaced after `rekey_after`
     /// and encrypt nothing after `reject_after`.
-    #[must_use]
     pub fn new(own: Ipv6Addr, rekey_after: Duration, reject_after: Duration) -> Self {
         Self {
             own,
@@ -174,13 +172,11 @@ impl DataPlane {
     }
 
     /// This machine's address.
-    #[must_use]
     pub fn own(&self) -> Ipv6Addr {
         self.own
     }
 
     /// Returns and clears the pending events.
-    #[must_use]
     pub fn take_events(&self) -> Vec<PlaneEvent> {
         if !self.has_events.swap(false, Ordering::AcqRel) {
             return Vec::new();
@@ -190,7 +186,6 @@ impl DataPlane {
 
     /// Whether there are pending events. The threads that move packets check this after each batch and wake
     /// the mesh.
-    #[must_use]
     pub fn has_events(&self) -> bool {
         self.has_events.load(Ordering::Acquire)
     }
@@ -220,7 +215,6 @@ impl DataPlane {
 
     /// Longest payload to `destination` that needs no fragments, in bytes. If the route has more than one hop
     /// this assumes common links, because the MTU of the others is unknown here.
-    #[must_use]
     pub fn payload_max(&self, destination: Ipv6Addr) -> usize {
         let tables = self.read();
         let hop = tables.first_hop(destination);

@@ -9,12 +9,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::mesh::data_plane::forwarding_table::DataPlane;
-use crate::mesh::data_plane::receive::PacketAction;
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::path_mtu::DATAGRAM_MAX;
-use crate::mesh::wire::{Reader, VERSION};
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::data_plane::forwarding_table::DataPlane;
+use crate::data_plane::receive::PacketAction;
+use crate::endpoint::Endpoint;
+use crate::path_mtu::DATAGRAM_MAX;
+use crate::wire::{Reader, VERSION};
 
 /// Second byte of a fragment.
 pub const KIND_FRAGMENT: u8 = 6;
@@ -168,7 +169,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mesh::data_plane::hop_mac::{HopSigner, HopVerifier};
+    use crate::data_plane::hop_mac::{HopSigner, HopVerifier};
 
     proptest! {
         #[test]

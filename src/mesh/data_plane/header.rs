@@ -9,7 +9,7 @@
 
 use std::net::Ipv6Addr;
 
-use crate::mesh::wire::{TAG_LENGTH, VERSION};
+use crate::wire::{TAG_LENGTH, VERSION};
 
 /// Second byte of a data packet.
 pub const KIND_CARRIED: u8 = 4;
@@ -52,7 +52,6 @@ pub enum PayloadType {
 
 impl PayloadType {
     /// Decodes the first encrypted byte.
-    #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Nothing),
@@ -65,14 +64,12 @@ impl PayloadType {
     }
 
     /// Whether programs exchange such payloads, through the device.
-    #[must_use]
     pub fn is_of_programs(self) -> bool {
         matches!(self, Self::Ipv6 | Self::Ipv6Partial)
     }
 }
 
 /// Whether a datagram is a data packet. Does not check its length.
-#[must_use]
 pub fn is_carried(datagram: &[u8]) -> bool {
     datagram.get(..4) == Some(&[VERSION, KIND_CARRIED, 0, 0])
 }
@@ -98,7 +95,6 @@ pub struct Header {
 
 impl Header {
     /// Decodes a datagram. Returns None if it is of another kind or too short.
-    #[must_use]
     pub fn read(datagram: &[u8]) -> Option<Self> {
         if !is_carried(datagram) || datagram.len() < OVERHEAD {
             return None;

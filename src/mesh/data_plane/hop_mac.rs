@@ -10,12 +10,11 @@ use std::sync::{Mutex, PoisonError};
 use siphasher::sip128::{Hasher128, SipHasher24};
 use zeroize::Zeroizing;
 
-use crate::mesh::data_plane::fragment;
-use crate::mesh::data_plane::fragment::{Fragments, Reassembly};
-use crate::mesh::data_plane::header::{MAC_PLACE, OVERHEAD, ROUTE_PLACE, SEALED_PLACE, write_hop};
-use crate::mesh::data_plane::suite::derive;
-use crate::mesh::replay::ReplayWindow;
-use crate::mesh::wire::TAG_LENGTH;
+use crate::data_plane::fragment::{self, Fragments, Reassembly};
+use crate::data_plane::header::{MAC_PLACE, OVERHEAD, ROUTE_PLACE, SEALED_PLACE, write_hop};
+use crate::data_plane::suite::derive;
+use crate::replay::ReplayWindow;
+use crate::wire::TAG_LENGTH;
 
 /// A key must be replaced after this many packets: half of what RFC 9001, appendix B, allows for AES-GCM with
 /// packets of up to 2 KiB.
@@ -46,7 +45,6 @@ pub struct HopVerifier {
 impl HopSigner {
     /// Derives the key from the handshake's `secret` for this direction. `index` is the neighbour's index for
     /// the keys.
-    #[must_use]
     pub fn new(secret: &[u8; 32], index: u32) -> Self {
         Self { index, key: MacKey::new(secret), counter: AtomicU64::new(0) }
     }
@@ -65,7 +63,6 @@ impl HopSigner {
 
     /// Splits a datagram into fragments of at most `datagram_max` bytes. Returns None if it fits as it is, or
     /// once the key is used up.
-    #[must_use]
     pub fn fragment(&self, datagram: &[u8], datagram_max: usize) -> Option<Fragments> {
         let (count, length) = fragment::plan(datagram.len(), datagram_max)?;
         let count = u64::try_from(count).ok()?;
@@ -93,7 +90,6 @@ impl HopSigner {
     }
 
     /// Whether the key has to be replaced because of the number of packets.
-    #[must_use]
     pub fn is_worn(&self) -> bool {
         self.counter.load(Ordering::Relaxed) >= REKEY_AFTER_PACKETS
     }
@@ -113,7 +109,6 @@ pub struct CheckedPacket {
 impl HopVerifier {
     /// Derives the key from the handshake's `secret` for this direction. `index` is the local index for the
     /// keys.
-    #[must_use]
     pub fn new(secret: &[u8; 32], index: u32) -> Self {
         let key = MacKey::new(secret);
         let (window, pending) = (Mutex::default(), Mutex::default());
@@ -121,7 +116,6 @@ impl HopVerifier {
     }
 
     /// The local index for these keys.
-    #[must_use]
     pub fn index(&self) -> u32 {
         self.index
     }

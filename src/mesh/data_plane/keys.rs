@@ -2,7 +2,7 @@
 
 use zeroize::Zeroizing;
 
-use crate::mesh::data_plane::suite::Suite;
+use crate::data_plane::suite::Suite;
 
 /// One secret for each direction. All keys are derived from them.
 pub struct DirectionKeys {

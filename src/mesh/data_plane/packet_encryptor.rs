@@ -3,15 +3,15 @@
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use crate::mesh::data_plane::e2e_session::E2eSession;
-use crate::mesh::data_plane::event::PlaneEvent;
-use crate::mesh::data_plane::forwarding_table::{DataPlane, OutboundLink};
-use crate::mesh::data_plane::fragment::Fragments;
-use crate::mesh::data_plane::header;
-use crate::mesh::data_plane::header::{OVERHEAD, PayloadType};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::wire::DATAGRAM_LENGTH_MAX;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::data_plane::e2e_session::E2eSession;
+use crate::data_plane::event::PlaneEvent;
+use crate::data_plane::forwarding_table::{DataPlane, OutboundLink};
+use crate::data_plane::fragment::Fragments;
+use crate::data_plane::header::{self, OVERHEAD, PayloadType};
+use crate::endpoint::Endpoint;
+use crate::wire::DATAGRAM_LENGTH_MAX;
 
 /// The responder of a session waits a twelfth longer before replacing it, so that usually only one side
 /// begins.
@@ -27,7 +27,6 @@ pub struct PacketEncryptor {
 impl DataPlane {
     /// A sender for `destination`. Returns None if there is no route or no session. The mesh is then asked to
     /// create a session, and the caller queues or drops the packet.
-    #[must_use]
     pub fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
         let tables = self.read();
         let session = tables.sealing(destination).cloned();
@@ -69,13 +68,11 @@ impl PacketEncryptor {
     pub const TAILROOM: usize = header::TAILROOM;
 
     /// The next hop's address.
-    #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         self.hop.endpoint
     }
 
     /// Longest payload that fits into a datagram to the first hop, in bytes.
-    #[must_use]
     pub fn payload_max(&self) -> usize {
         self.hop.datagram_max.saturating_sub(OVERHEAD)
     }
@@ -90,7 +87,6 @@ impl PacketEncryptor {
     }
 
     /// Splits an encrypted datagram into fragments. Returns None if it fits the path to the first hop.
-    #[must_use]
     pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
         self.hop.keys.fragment(datagram, self.hop.datagram_max)
     }

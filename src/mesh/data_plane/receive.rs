@@ -3,14 +3,14 @@
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use crate::mesh::data_plane::event::PlaneEvent;
-use crate::mesh::data_plane::forwarding_table::{DataPlane, ForwardingTables, InboundLink};
-use crate::mesh::data_plane::fragment;
-use crate::mesh::data_plane::fragment::Fragments;
-use crate::mesh::data_plane::header::{Header, PayloadType, is_carried, write_ttl};
-use crate::mesh::data_plane::hop_mac::CheckedPacket;
-use crate::mesh::endpoint::Endpoint;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::data_plane::event::PlaneEvent;
+use crate::data_plane::forwarding_table::{DataPlane, ForwardingTables, InboundLink};
+use crate::data_plane::fragment::{self, Fragments};
+use crate::data_plane::header::{Header, PayloadType, is_carried, write_ttl};
+use crate::data_plane::hop_mac::CheckedPacket;
+use crate::endpoint::Endpoint;
 
 /// What to do with a received datagram.
 #[derive(Debug, PartialEq, Eq)]

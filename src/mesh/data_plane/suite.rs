@@ -23,31 +23,26 @@ impl Suites {
     pub const ALL: Self = Self(Self::PORTABLE.0 | 1 << (Suite::Aes256Gcm as u8 - 1));
 
     /// The ciphers that are fast on this machine's processor.
-    #[must_use]
     pub fn of_processor() -> Self {
         if has_aes_instructions() { Self::ALL } else { Self::PORTABLE }
     }
 
     /// Decodes the byte in a handshake. Unknown bits belong to later versions.
-    #[must_use]
     pub const fn from_byte(byte: u8) -> Self {
         Self(byte)
     }
 
     /// Encodes the byte in a handshake.
-    #[must_use]
     pub const fn to_byte(self) -> u8 {
         self.0
     }
 
     /// Whether `suite` is in the set.
-    #[must_use]
     pub fn contains(self, suite: Suite) -> bool {
         self.0 & 1 << (suite as u8 - 1) != 0
     }
 
     /// The cipher that a responder with this set chooses for an initiator with `offered`.
-    #[must_use]
     pub fn choose(self, offered: Self) -> Option<Suite> {
         [Suite::Aes256Gcm, Suite::ChaCha20Poly1305]
             .into_iter()
@@ -70,7 +65,6 @@ fn has_aes_instructions() -> bool {
 
 impl Suite {
     /// Decodes the byte in a handshake.
-    #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::ChaCha20Poly1305),
@@ -81,7 +75,6 @@ impl Suite {
 
     /// Derives the key for one purpose from `secret`: HMAC-SHA-256 over `label` and the cipher's number.
     /// Returns None only if the cipher refuses a key of its own length.
-    #[must_use]
     pub fn key(self, secret: &[u8; 32], label: &[u8]) -> Option<aead::LessSafeKey> {
         let bytes = derive(secret, &[label, &[self as u8]].concat());
         let algorithm = match self {
@@ -102,7 +95,6 @@ pub(super) fn derive(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
 
 /// Four zero bytes and the counter, little-endian. Noise defines this nonce for ChaCha20-Poly1305; here both
 /// ciphers use it.
-#[must_use]
 pub fn nonce(counter: u64) -> aead::Nonce {
     let mut bytes = [0u8; aead::NONCE_LEN];
     bytes[4..].copy_from_slice(&counter.to_le_bytes());

@@ -4,20 +4,20 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::Moment;
 use zeroize::Zeroizing;
 
-use crate::mesh::data_plane::e2e_session::{E2eSession, SessionIds};
-use crate::mesh::data_plane::event::PlaneEvent;
-use crate::mesh::data_plane::forwarding_table::{DataPlane, OutboundLink};
-use crate::mesh::data_plane::fragment::Fragments;
-use crate::mesh::data_plane::header::PayloadType;
-use crate::mesh::data_plane::hop_mac::{HopSigner, HopVerifier};
-use crate::mesh::data_plane::keys::DirectionKeys;
-use crate::mesh::data_plane::packet_encryptor::PacketEncryptor;
-use crate::mesh::data_plane::receive::PacketAction;
-use crate::mesh::data_plane::suite::Suite;
-use crate::mesh::endpoint::Endpoint;
-use crate::model::Moment;
+use crate::data_plane::e2e_session::{E2eSession, SessionIds};
+use crate::data_plane::event::PlaneEvent;
+use crate::data_plane::forwarding_table::{DataPlane, OutboundLink};
+use crate::data_plane::fragment::Fragments;
+use crate::data_plane::header::PayloadType;
+use crate::data_plane::hop_mac::{HopSigner, HopVerifier};
+use crate::data_plane::keys::DirectionKeys;
+use crate::data_plane::packet_encryptor::PacketEncryptor;
+use crate::data_plane::receive::PacketAction;
+use crate::data_plane::suite::Suite;
+use crate::endpoint::Endpoint;
 
 mod hostile;
 mod vectors;
@@ -208,7 +208,7 @@ fn packets_are_dropped_when_their_ttl_ends_or_they_would_go_back() {
     planes[1].set_routes([(address(3), address(3))]);
     let mut hops = 0;
     let mut datagram = sealed(&planes, b"payload");
-    crate::mesh::data_plane::header::write_ttl(&mut datagram, 1);
+    crate::data_plane::header::write_ttl(&mut datagram, 1);
     let sender = planes[0].sender(NOW, address(3)).unwrap();
     sender.seal(PayloadType::Stream, &mut datagram).unwrap();
     while let PacketAction::Forward { .. } = planes[1].receive(NOW, endpoint(1), &mut datagram) {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::mesh::fixture::{cluster, key};
-use crate::mesh::sim::{NetworkSimulation, seconds};
+use crate::fixture::{cluster, key};
+use crate::sim::{NetworkSimulation, seconds};
 
 /// `count` machines in a row.
 fn chain(count: usize, seed: u8) -> NetworkSimulation {

@@ -1,8 +1,7 @@
 //! Watches for changes of the machine's network addresses through the kernel's notifications (rtnetlink(7)),
 //! so that no polling is needed.
 
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 
 use tokio::net::UnixDatagram;
 
@@ -13,13 +12,11 @@ pub struct AddressWatch(Option<UnixDatagram>);
 
 impl AddressWatch {
     /// Starts to watch. Needs a tokio runtime.
-    #[must_use]
     pub fn open() -> Self {
         Self(open().ok())
     }
 
     /// Whether the kernel provides notifications.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.is_some()
     }

@@ -6,15 +6,16 @@
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use crate::mesh::core::Mesh;
-use crate::mesh::data_plane::{E2eSession, PayloadType, SessionIds};
-use crate::mesh::handshake::{HandshakePurpose, ResponderState};
-use crate::mesh::session_message::SessionMessage;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::core::Mesh;
+use crate::data_plane::{E2eSession, PayloadType, SessionIds};
+use crate::handshake::{HandshakePurpose, ResponderState};
+use crate::session_message::SessionMessage;
 
 impl Mesh {
     /// Handles a message that `neighbour` delivered and that claims to be from `source`.
-    pub(in crate::mesh) fn receive_session_message(
+    pub(crate) fn receive_session_message(
         &mut self,
         now: Moment,
         neighbour: Ipv6Addr,
@@ -140,7 +141,7 @@ impl Mesh {
 
     /// Handles the first packet under a session that this machine has answered. If both sides began a
     /// handshake at once there are two sessions; both sides then use the one that the higher address began.
-    pub(in crate::mesh) fn session_used(&mut self, now: Moment, peer: Ipv6Addr, index: u32) {
+    pub(crate) fn session_used(&mut self, now: Moment, peer: Ipv6Addr, index: u32) {
         let own_is_higher = self.own > peer;
         let crossing = self.settings.link_timeout;
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };

@@ -6,8 +6,8 @@ use std::net::Ipv6Addr;
 use proptest::prelude::*;
 
 use super::*;
-use crate::mesh::link_state::Advertisement;
-use crate::mesh::metric::HOP_COST_US;
+use crate::link_state::Advertisement;
+use crate::metric::HOP_COST_US;
 
 type Links = BTreeMap<(u8, u8), u32>;
 
@@ -175,7 +175,7 @@ fn link_advertised_by_only_one_end_is_ignored() {
 fn a_thousand_members_are_few_hops_apart() {
     let members: Vec<Ipv6Addr> =
         (0..1000u128).map(|member| Ipv6Addr::from(member * 0x9e37_79b9_7f4a_7c15)).collect();
-    let rings = crate::mesh::ring_topology::RingTopology::new(3, members.iter().copied());
+    let rings = crate::ring_topology::RingTopology::new(3, members.iter().copied());
     let mut states = LinkStateDb::default();
     for origin in &members {
         let neighbours = rings.neighbours(*origin, |_| true);

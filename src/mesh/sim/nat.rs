@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use crate::mesh::sim::SentDatagram;
+use crate::sim::SentDatagram;
 
 /// The four classic types of NAT. They differ in who can answer through a mapping, and whether all
 /// destinations share one.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::mesh::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 
 /// Largest batch: slightly less than one UDP datagram of IPv4 (65,507 bytes), the kernel's limit for one
 /// segmented send.

@@ -1,8 +1,7 @@
 //! The socket as the data plane's threads use it: blocking, with whole batches. The agent's loop sends on the
 //! same socket.
 
-use std::io;
-use std::io::{ErrorKind, IoSliceMut};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::UdpSocket;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -11,9 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quinn_udp::RecvMeta;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::socket::sending::DatagramSender;
-use crate::mesh::socket::{Family, SocketCounters, endpoint_for};
+use crate::endpoint::Endpoint;
+use crate::socket::sending::DatagramSender;
+use crate::socket::{Family, SocketCounters, endpoint_for};
 
 /// A batch is dropped if the kernel's buffer stays full for this long, as in a router's queue.
 const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
@@ -140,7 +139,6 @@ impl DataSocket {
 }
 
 /// The source of a received datagram, and the local address it was sent to.
-#[must_use]
 pub fn source_of(meta: &RecvMeta) -> Endpoint {
     Endpoint::new(meta.addr, meta.dst_ip)
 }

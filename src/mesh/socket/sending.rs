@@ -1,15 +1,14 @@
 //! Passes datagrams to the kernel: several in one piece if possible, and from the local address that the
 //! neighbour knows.
 
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use quinn_udp::{Transmit, UdpSocketState};
 
-use crate::mesh::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 
 /// After the kernel has refused a local address, it is tried again after this time.
 const RETRY_ADDRESS: Duration = Duration::from_secs(1);

@@ -8,17 +8,17 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt};
+use raptor_model::{NodeId, SecretKey};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use crate::mesh::stream::error::StreamError;
-use crate::mesh::stream::overlay_socket::{OverlaySocket, overlay_address};
-use crate::mesh::stream::packet_channel::PacketChannel;
-use crate::mesh::stream::peer_connections::{CloseCode, ConnectionAttempt, PeerConnections, close};
-use crate::mesh::stream::tls::{TlsIdentity, peer_of};
-use crate::mesh::stream::transport::{Side, endpoint_config, transport};
-use crate::mesh::stream::trust::TrustPolicy;
-use crate::model::{NodeId, SecretKey};
+use crate::stream::error::StreamError;
+use crate::stream::overlay_socket::{OverlaySocket, overlay_address};
+use crate::stream::packet_channel::PacketChannel;
+use crate::stream::peer_connections::{CloseCode, ConnectionAttempt, PeerConnections, close};
+use crate::stream::tls::{TlsIdentity, peer_of};
+use crate::stream::transport::{Side, endpoint_config, transport};
+use crate::stream::trust::TrustPolicy;
 
 /// Most handshakes in progress, including those that are complete but not accepted yet. Further ones are
 /// ignored, and the other side repeats them.
@@ -55,7 +55,7 @@ impl Default for StreamSettings {
 /// [`connect`](Self::connect) opens a new one.
 ///
 /// Only the side that has connected opens streams, and all are bidirectional. The other side answers them. A
-/// wait longer than the idle limit needs a [`KeepAlive`](crate::mesh::stream::keep_alive::KeepAlive).
+/// wait longer than the idle limit needs a [`KeepAlive`](crate::stream::keep_alive::KeepAlive).
 #[derive(Debug, Clone)]
 pub struct StreamEndpoint {
     inner: Arc<Inner>,
@@ -87,9 +87,6 @@ impl Drop for Inner {
 impl StreamEndpoint {
     /// An endpoint on `channel` with [`StreamSettings::default`]. Needs a tokio runtime and a task that moves
     /// the packets of the channel.
-    ///
-    /// # Errors
-    /// [`StreamError::Key`], [`StreamError::Start`].
     pub fn new(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
@@ -99,9 +96,6 @@ impl StreamEndpoint {
     }
 
     /// An endpoint on `channel` with these settings.
-    ///
-    /// # Errors
-    /// [`StreamError::Key`], [`StreamError::Start`].
     pub fn with_settings(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ConnectError, ConnectionError, TransportErrorCode};
-
-use crate::model::NodeId;
+use raptor_model::NodeId;
 
 /// TLS alert `access_denied` (RFC 8446, section 6.2). Each side sends it when it refuses a key.
 const ALERT_ACCESS_DENIED: u8 = 49;

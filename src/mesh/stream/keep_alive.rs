@@ -21,7 +21,6 @@ pub struct KeepAlive(AbortHandle);
 
 impl KeepAlive {
     /// Starts to send a small packet every few seconds.
-    #[must_use]
     pub fn new(connection: &Connection) -> Self {
         let connection = connection.clone();
         let pulse = async move {

@@ -1,7 +1,6 @@
 //! The mesh as a UDP socket for QUIC.
 
-use std::io;
-use std::io::{ErrorKind, IoSliceMut};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,8 +10,8 @@ use bytes::Bytes;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use crate::mesh::stream::packet_channel::{Packet, PacketChannel};
-use crate::mesh::stream::queue::{PushError, Queue};
+use crate::stream::packet_channel::{Packet, PacketChannel};
+use crate::stream::queue::{PushError, Queue};
 
 /// QUIC needs a port. Each machine has one endpoint, so all use this one.
 const OVERLAY_PORT: u16 = 1;

@@ -6,9 +6,9 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raptor_model::NodeId;
 
-use crate::mesh::stream::queue::Queue;
-use crate::model::NodeId;
+use crate::stream::queue::Queue;
 
 /// Most cached addresses. The cache avoids hashing a key for each packet.
 const ADDRESSES_MAX: usize = 4_096;
@@ -18,7 +18,6 @@ pub(super) type Packet = (Ipv6Addr, Bytes);
 
 /// Creates the queues between the QUIC endpoint of the machine `local` and its mesh task. Each direction
 /// holds at most `capacity` packets.
-#[must_use]
 pub fn packet_channel(local: NodeId, capacity: usize) -> (PacketChannel, PacketChannelDriver) {
     let outgoing = Arc::new(Queue::new(capacity));
     let incoming = Arc::new(Queue::new(capacity));
@@ -27,7 +26,7 @@ pub fn packet_channel(local: NodeId, capacity: usize) -> (PacketChannel, PacketC
     (channel, PacketChannelDriver { outgoing, incoming, addresses: BTreeMap::new(), dropped: 0 })
 }
 
-/// The QUIC side. Pass it to [`StreamEndpoint`](crate::mesh::stream::endpoint::StreamEndpoint).
+/// The QUIC side. Pass it to [`StreamEndpoint`](crate::stream::endpoint::StreamEndpoint).
 #[derive(Debug)]
 pub struct PacketChannel {
     pub(super) local: NodeId,
@@ -75,7 +74,6 @@ impl PacketChannelDriver {
     }
 
     /// Number of dropped incoming packets.
-    #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped
     }

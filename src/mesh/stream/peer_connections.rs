@@ -5,10 +5,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::{BoxFuture, Shared};
 use quinn::{Connection, VarInt};
+use raptor_model::NodeId;
 
-use crate::mesh::stream::error::StreamError;
-use crate::mesh::stream::trust::TrustPolicy;
-use crate::model::NodeId;
+use crate::stream::error::StreamError;
+use crate::stream::trust::TrustPolicy;
 
 /// Most connections that one machine can open to this one. It needs one; after a restart or an outage the old
 /// ones stay until their streams end or time out.

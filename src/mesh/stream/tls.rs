@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use quinn::Connection;
+use raptor_model::{NodeId, SecretKey};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature_with_raw_key};
@@ -20,8 +21,7 @@ use rustls::{
 };
 use zeroize::Zeroizing;
 
-use crate::mesh::stream::trust::TrustPolicy;
-use crate::model::{NodeId, SecretKey};
+use crate::stream::trust::TrustPolicy;
 
 /// The application protocol. A peer with another one is refused in the handshake.
 const ALPN: &[u8] = b"raptor/1";

@@ -7,10 +7,10 @@ use quinn::{
     ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
     VarIntBoundsExceeded,
 };
+use raptor_model::SecretKey;
 use ring::hmac;
 
-use crate::mesh::stream::keep_alive::PULSE_BUFFER_BYTES;
-use crate::model::SecretKey;
+use crate::stream::keep_alive::PULSE_BUFFER_BYTES;
 
 /// Size of every full packet. If the path allows less, the mesh sends it in fragments.
 pub(super) const PACKET_BYTES: u16 = 1_300;

@@ -2,11 +2,11 @@
 
 use std::net::Ipv6Addr;
 
-use crate::model::NodeId;
+use raptor_model::NodeId;
 
 /// The members of the cluster. Every new connection asks again, so a change applies at once. To close
 /// existing connections use
-/// [`drop_untrusted`](crate::mesh::stream::endpoint::StreamEndpoint::drop_untrusted).
+/// [`drop_untrusted`](crate::stream::endpoint::StreamEndpoint::drop_untrusted).
 ///
 /// The endpoint calls this while it holds locks. Implementations must not call the endpoint or wait for it.
 pub trait TrustPolicy: Send + Sync {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::mesh::output::JoinRequestId;
+use crate::output::JoinRequestId;
 
 const TICKET: usize = 7;
 

@@ -3,11 +3,11 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use super::*;
-use crate::mesh::challenge::write_initiation;
-use crate::mesh::cookie;
-use crate::mesh::fixture::cluster;
-use crate::mesh::handshake::mac_key;
-use crate::mesh::wire::{CHALLENGE_LENGTH, MAC_LENGTH, write_challenge};
+use crate::challenge::write_initiation;
+use crate::cookie;
+use crate::fixture::cluster;
+use crate::handshake::mac_key;
+use crate::wire::{CHALLENGE_LENGTH, MAC_LENGTH, write_challenge};
 
 fn false_source(number: u32) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from_bits(u128::from(number) << 64).into(), 9)

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::mesh::fixture::cluster;
-use crate::mesh::link_state::{Advertisement, SEQUENCE_MAX};
-use crate::mesh::metric::Metric;
-use crate::mesh::wire::Frame;
+use crate::fixture::cluster;
+use crate::link_state::{Advertisement, SEQUENCE_MAX};
+use crate::metric::Metric;
+use crate::wire::Frame;
 
 const FREE: u32 = 0;
 

@@ -60,8 +60,8 @@ fn arbitrary_frames_from_a_neighbour_never_panic() {
             let (receiver, sender) = &mut *meshes;
             let mut frame = vec![kind % 10];
             frame.extend_from_slice(&bytes[..bytes.len().min(1300)]);
-            let Some(frame) = crate::mesh::wire::Frame::read(&frame) else { return };
-            if frame == crate::mesh::wire::Frame::Close {
+            let Some(frame) = crate::wire::Frame::read(&frame) else { return };
+            if frame == crate::wire::Frame::Close {
                 return;
             }
             let Some(link) = sender.links.get_mut(&first) else { return };

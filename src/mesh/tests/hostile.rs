@@ -1,9 +1,9 @@
 //! Tests of unauthorised machines and forged packets.
 
 use super::*;
-use crate::mesh::core::Mesh;
-use crate::mesh::fixture::cluster;
-use crate::mesh::settings::MeshSettings;
+use crate::core::Mesh;
+use crate::fixture::cluster;
+use crate::settings::MeshSettings;
 
 #[test]
 fn evicted_machine_loses_its_links_and_routes() {

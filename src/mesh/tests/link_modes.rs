@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use raptor_model::LinkMode;
 
 use super::*;
-use crate::model::LinkMode;
 
 /// The first message of a handshake.
 const INITIATION: u8 = 1;

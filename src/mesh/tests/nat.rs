@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::mesh::core::SEND_LENGTH_MAX;
-use crate::mesh::output::{AgentProtocol, MeshOutput, Peer};
-use crate::mesh::sim::nat::SimulatedNatKind;
-use crate::mesh::sim::{NetworkSimulation, seconds};
-use crate::mesh::tests::{delivers, is_down};
-use crate::model::NatKind;
+use raptor_model::NatKind;
+
+use crate::core::SEND_LENGTH_MAX;
+use crate::output::{AgentProtocol, MeshOutput, Peer};
+use crate::sim::nat::SimulatedNatKind;
+use crate::sim::{NetworkSimulation, seconds};
+use crate::tests::{delivers, is_down};
 
 /// Two machines on the internet and two that each have their own router.
 fn between(one: SimulatedNatKind, other: SimulatedNatKind, seed: u8) -> NetworkSimulation {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::LinkMode;
+
 use super::*;
-use crate::mesh::output::Peer;
-use crate::mesh::report::AdvertisementReport;
-use crate::mesh::ring_topology::RingTopology;
-use crate::model::LinkMode;
+use crate::output::Peer;
+use crate::report::AdvertisementReport;
+use crate::ring_topology::RingTopology;
 
 /// The sum of all flood counts.
 fn flooded(sim: &NetworkSimulation) -> AdvertisementReport {

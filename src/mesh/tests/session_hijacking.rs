@@ -4,10 +4,10 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use super::*;
-use crate::mesh::data_plane::Suites;
-use crate::mesh::fixture::cluster;
-use crate::mesh::handshake::{HandshakePurpose, Handshaker, SESSION_PROLOGUE};
-use crate::mesh::session_message::SessionMessage;
+use crate::data_plane::Suites;
+use crate::fixture::cluster;
+use crate::handshake::{HandshakePurpose, Handshaker, SESSION_PROLOGUE};
+use crate::session_message::SessionMessage;
 
 /// Initiations for a session with machine 0, signed with the key of machine `by`.
 fn initiations(count: u64, by: usize) -> Vec<Vec<u8>> {

@@ -1,8 +1,8 @@
 //! Tests of end-to-end sessions: created, renewed, lost and deleted.
 
 use super::*;
-use crate::mesh::data_plane::{Suite, Suites};
-use crate::mesh::peer_sessions::PeerSession;
+use crate::data_plane::{Suite, Suites};
+use crate::peer_sessions::PeerSession;
 
 /// Three machines in a row, with working links.
 fn chain(seed: u8) -> NetworkSimulation {
@@ -122,7 +122,7 @@ fn key_renewals_during_a_day_lose_no_packets() {
     sim.loss_percent = 0;
     sim.run(seconds(1));
     arrived += received(&sim, 0) + received(&sim, 2);
-    let carried = crate::mesh::data_plane::OVERHEAD + LENGTH;
+    let carried = crate::data_plane::OVERHEAD + LENGTH;
     let lost = sim.lost_carried.iter().filter(|length| **length == carried).count();
     assert_eq!(arrived as u64 + lost as u64, sent);
     assert!(sessions.len() >= 600, "{} sessions", sessions.len());

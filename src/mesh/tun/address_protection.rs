@@ -9,9 +9,9 @@ use std::net::Ipv6Addr;
 
 use rustix::io::Errno;
 
-use crate::mesh::tun::netlink::Netlink;
-use crate::mesh::tun::routing::RULE_PREFERENCE;
-use crate::mesh::tun::{netfilter, routing};
+use crate::tun::netfilter;
+use crate::tun::netlink::Netlink;
+use crate::tun::routing::{self, RULE_PREFERENCE};
 
 /// Most routes that are checked in one turn.
 const TURN: usize = 64;
@@ -109,7 +109,6 @@ impl AddressProtection {
     }
 
     /// What is not protected, and why.
-    #[must_use]
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
@@ -179,7 +178,6 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
 }
 
 /// Whether the packet filter protects the member at `own`.
-#[must_use]
 pub fn is_filtered(own: Ipv6Addr) -> bool {
     let ask = |mut filter: Netlink| filter.ask(netfilter::look_for(own));
     Netlink::open_filter().and_then(ask).is_ok()

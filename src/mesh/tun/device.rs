@@ -1,8 +1,7 @@
 //! The TUN device: creates it, sets its address and routes, reads and writes packets.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
 use std::net::Ipv6Addr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -10,10 +9,10 @@ use std::sync::Arc;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::mesh::tun::icmp::MTU_MIN;
-use crate::mesh::tun::netlink::Netlink;
-use crate::mesh::tun::virtio::VirtioHeader;
-use crate::mesh::tun::{kernel, routing};
+use crate::tun::icmp::MTU_MIN;
+use crate::tun::netlink::Netlink;
+use crate::tun::virtio::VirtioHeader;
+use crate::tun::{kernel, routing};
 
 /// The kernel's file for creating TUN devices.
 const TUN_FILE: &str = "/dev/net/tun";
@@ -158,25 +157,21 @@ impl Device {
     }
 
     /// The handle for reading and writing.
-    #[must_use]
     pub fn file(&self) -> DeviceFile {
         self.file.clone()
     }
 
     /// Its name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Its index in the kernel.
-    #[must_use]
     pub fn index(&self) -> u32 {
         self.index
     }
 
     /// Longest packet that programs can send through it.
-    #[must_use]
     pub fn mtu(&self) -> usize {
         self.mtu
     }

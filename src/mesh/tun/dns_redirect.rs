@@ -5,10 +5,10 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use crate::mesh::tun::netfilter::{
+use crate::tun::netfilter::{
     APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, number,
 };
-use crate::mesh::tun::netlink::{CREATE, Netlink, NetlinkRequest, attribute, nest};
+use crate::tun::netlink::{CREATE, Netlink, NetlinkRequest, attribute, nest};
 
 /// `struct nfgenmsg`: `AF_INET`, version 0.
 const IPV4: [u8; 4] = [2, 0, 0, 0];

@@ -5,8 +5,8 @@
 use std::io;
 use std::net::{Ipv6Addr, UdpSocket};
 
-use crate::mesh::tun::device::DeviceFile;
-use crate::mesh::tun::packet::{
+use crate::tun::device::DeviceFile;
+use crate::tun::packet::{
     IPV6_HEADER, UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, complete_checksum, partial_checksum,
     pseudo_header_sum, put_u16,
 };
@@ -27,7 +27,6 @@ pub struct FirewallCheck {
 
 impl FirewallCheck {
     /// The check for the machine with the mesh address `own`.
-    #[must_use]
     pub fn new(own: Ipv6Addr) -> Self {
         Self { own, socket: None, lost: 0 }
     }
@@ -76,7 +75,7 @@ fn datagram(source: Ipv6Addr, destination: Ipv6Addr, port: u16) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::tun::packet::{Transport, addresses, fold, sum, transport};
+    use crate::tun::packet::{Transport, addresses, fold, sum, transport};
 
     #[test]
     fn firewall_probe_datagram_is_valid() {

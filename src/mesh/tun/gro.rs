@@ -6,11 +6,11 @@
 
 use std::io::IoSlice;
 
-use crate::mesh::tun::packet::{
+use crate::tun::packet::{
     ACK, FIN, IPV6_HEADER, PAYLOAD_LENGTH_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport,
     UDP_LENGTH_AT, partial_checksum, pseudo_header_sum, put_u16, transport,
 };
-use crate::mesh::tun::virtio::{Segmentation, VirtioHeader};
+use crate::tun::virtio::{Segmentation, VirtioHeader};
 
 /// Most packets in one piece: as many as one receive call returns (`UDP_MAX_SEGMENTS`, the kernel's limit for
 /// UDP segmentation offload, is 64 on older kernels).
@@ -83,7 +83,6 @@ fn alike(first: &[u8], next: &[u8], shape: PacketLayout) -> bool {
 
 impl<'a> CoalescedPackets<'a> {
     /// Whether it contains no packet.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.first.is_none()
     }

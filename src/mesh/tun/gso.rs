@@ -2,11 +2,11 @@
 //! kernel's `Documentation/networking/segmentation-offloads`). Checksums are not computed: the packets are
 //! authenticated anyway, and the receiver's kernel is told to accept them.
 
-use crate::mesh::tun::packet::{
+use crate::tun::packet::{
     CWR, FIN, IPV6_HEADER, PAYLOAD_LENGTH_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport,
     UDP_LENGTH_AT, partial_checksum, pseudo_header_sum, put_u16, transport,
 };
-use crate::mesh::tun::virtio::{Segmentation, VirtioHeader};
+use crate::tun::virtio::{Segmentation, VirtioHeader};
 
 /// A packet from the device and how to split it.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,6 @@ impl<'a> Segmenter<'a> {
     /// Plans the split of a packet that came from the kernel with `header`. Returns None if the two do not
     /// match. If the receiver cannot complete the checksum (extension headers, another protocol), the caller
     /// must do so before: see [`needs_completion`].
-    #[must_use]
     pub fn new(header: &VirtioHeader, packet: &'a [u8]) -> Option<Self> {
         let behind = transport(packet);
         let (size, wanted) = match header.segmentation {
@@ -89,13 +88,11 @@ impl<'a> Segmenter<'a> {
     }
 
     /// Length of the longest resulting packet.
-    #[must_use]
     pub fn longest(&self) -> usize {
         self.packet.len().min(self.headers + self.segment)
     }
 
     /// Length of packet `index`.
-    #[must_use]
     pub fn length(&self, index: usize) -> usize {
         let start = (self.headers + index * self.segment).min(self.packet.len());
         self.headers + self.segment.min(self.packet.len() - start)
@@ -141,7 +138,6 @@ impl<'a> Segmenter<'a> {
 
 /// The position of a checksum that has to be completed here. The receiver only completes those of TCP and UDP
 /// directly after the IPv6 header.
-#[must_use]
 pub fn needs_completion(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
     let (start, offset) = header.checksum?;
     let place = (usize::from(start), usize::from(offset));

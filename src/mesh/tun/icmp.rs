@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use crate::mesh::tun::packet::{
+use crate::tun::packet::{
     ICMPV6, IPV6_HEADER, NEXT_HEADER_AT, complete_checksum, partial_checksum, pseudo_header_sum,
     put_u16,
 };
@@ -19,13 +19,11 @@ const FIRST_INFORMATIONAL: u8 = 128;
 const HOP_LIMIT: u8 = 64;
 
 /// The error for `packet`, which is longer than the `mtu` of its path.
-#[must_use]
 pub fn packet_too_big(packet: &[u8], mtu: usize) -> Option<Vec<u8>> {
     error_about(packet, PACKET_TOO_BIG, u32::try_from(mtu.max(MTU_MIN)).ok()?)
 }
 
 /// The error for `packet` if no path leads to its destination.
-#[must_use]
 pub fn unreachable(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ADDRESS_UNREACHABLE, 0)
 }
@@ -60,7 +58,7 @@ fn error_about(packet: &[u8], kind: [u8; 2], value: u32) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::tun::packet::{addresses, fold, sum};
+    use crate::tun::packet::{addresses, fold, sum};
 
     fn packet(next_header: u8, length: usize) -> Vec<u8> {
         let mut packet = vec![0u8; IPV6_HEADER + length];

@@ -5,8 +5,7 @@
 use std::os::fd::BorrowedFd;
 
 use rustix::io::Errno;
-use rustix::ioctl;
-use rustix::ioctl::Opcode;
+use rustix::ioctl::{self, Opcode};
 
 /// `TUNSETIFF`: creates the device for a file descriptor. Takes a `struct ifreq`.
 const SET_INTERFACE: Opcode = 0x4004_54ca;

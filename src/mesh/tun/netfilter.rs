@@ -6,7 +6,7 @@
 
 use std::net::Ipv6Addr;
 
-use crate::mesh::tun::netlink::{ALL, CREATE, NetlinkRequest, NetlinkResponse, attribute, nest};
+use crate::tun::netlink::{ALL, CREATE, NetlinkRequest, NetlinkResponse, attribute, nest};
 
 /// `NFNL_SUBSYS_NFTABLES`, in the upper half of a message's type.
 const NFTABLES: u16 = 10;
@@ -86,38 +86,32 @@ enum Verdict {
 
 /// The name of the table for the member at `own`. Two clusters can share a machine, so each member has its
 /// own.
-#[must_use]
 pub fn table_name(own: Ipv6Addr) -> String {
     let [a, b, c, ..] = own.segments();
     format!("{PREFIX}{a:04x}{b:04x}{c:04x}")
 }
 
 /// Asks whether the table of `own` exists.
-#[must_use]
 pub fn look_for(own: Ipv6Addr) -> NetlinkRequest {
     NetlinkRequest::new(GET_TABLE, 0, &IPV6).with(1, &table(own))
 }
 
 /// Asks for all tables.
-#[must_use]
 pub fn all_tables() -> NetlinkRequest {
     NetlinkRequest::new(GET_TABLE, ALL, &IPV6)
 }
 
 /// Whether an answer to [`all_tables`] is a table of raptor.
-#[must_use]
 pub fn is_ours(table: &NetlinkResponse) -> bool {
     table.body().windows(PREFIX.len()).any(|part| part == PREFIX.as_bytes())
 }
 
 /// Adds `members` to the table of `own`.
-#[must_use]
 pub fn add(own: Ipv6Addr, members: &[Ipv6Addr]) -> Vec<NetlinkRequest> {
     batch(members.chunks(ELEMENTS_MAX).map(|some| elements(own, some)).collect())
 }
 
 /// Deletes the table of `own`.
-#[must_use]
 pub fn remove(own: Ipv6Addr) -> Vec<NetlinkRequest> {
     // Create the table first: deleting a missing one is an error.
     batch(vec![new_table(own), NetlinkRequest::new(DELETE_TABLE, 0, &IPV6).with(1, &table(own))])
@@ -125,7 +119,6 @@ pub fn remove(own: Ipv6Addr) -> Vec<NetlinkRequest> {
 
 /// Replaces the table of `own`. On interfaces other than `interface` and loopback, nothing can arrive for
 /// `own` or from `members`, and nothing can leave for `members`.
-#[must_use]
 pub fn replace(own: Ipv6Addr, interface: &str, members: &[Ipv6Addr]) -> Vec<NetlinkRequest> {
     let mut messages = vec![
         new_table(own),

@@ -1,5 +1,5 @@
 //! Configures the kernel's network without other programs (`netlink(7)`). Functions without side effects
-//! build the messages, here and in [`crate::mesh::tun::routing`] and [`crate::mesh::tun::netfilter`]. One
+//! build the messages, here and in [`crate::tun::routing`] and [`crate::tun::netfilter`]. One
 //! socket sends many at once.
 
 use std::io;

@@ -61,7 +61,6 @@ pub enum Transport {
 
 impl Transport {
     /// Offset of its checksum in the transport header.
-    #[must_use]
     pub fn checksum_offset(self) -> usize {
         match self {
             Self::Tcp => TCP_CHECKSUM_OFFSET,
@@ -70,7 +69,6 @@ impl Transport {
     }
 
     /// Its protocol number.
-    #[must_use]
     pub fn number(self) -> u8 {
         match self {
             Self::Tcp => TCP,
@@ -80,7 +78,6 @@ impl Transport {
 }
 
 /// Source and destination of a packet whose length field is correct.
-#[must_use]
 pub fn addresses(packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
     let header = packet.first_chunk::<IPV6_HEADER>()?;
     let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
@@ -94,7 +91,6 @@ pub fn addresses(packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
 
 /// The transport protocol and the length of both headers. Returns None if TCP or UDP does not follow the IPv6
 /// header directly, or if the header is incomplete.
-#[must_use]
 pub fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
     match *packet.get(NEXT_HEADER_AT)? {
         TCP => {
@@ -111,7 +107,6 @@ pub fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
 }
 
 /// Adds `bytes` to a ones' complement sum as 16-bit words, an odd last byte padded with zero.
-#[must_use]
 pub fn sum(start: u32, bytes: &[u8]) -> u32 {
     let mut total = u64::from(start);
     let words = bytes.chunks_exact(2);
@@ -134,20 +129,17 @@ fn fold64(mut total: u64) -> u16 {
 }
 
 /// Folds a sum to 16 bits.
-#[must_use]
 pub fn fold(total: u32) -> u16 {
     fold64(u64::from(total))
 }
 
 /// Sum of the addresses and the protocol: the pseudo-header of RFC 8200, 8.1, without its length.
-#[must_use]
 pub fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
     sum(u32::from(protocol), packet.get(8..IPV6_HEADER).unwrap_or_default())
 }
 
 /// The value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
 /// transport length.
-#[must_use]
 pub fn partial_checksum(pseudo_header: u32, length: usize) -> [u8; 2] {
     let length = u32::try_from(length).unwrap_or(u32::MAX);
     fold64(u64::from(pseudo_header) + u64::from(length)).to_be_bytes()

@@ -3,9 +3,10 @@
 
 use std::net::Ipv6Addr;
 
-use crate::mesh::data_plane::{DataPlane, Fragments, PacketAction, PacketEncryptor, PayloadType};
-use crate::mesh::endpoint::Endpoint;
-use crate::model::Moment;
+use raptor_model::Moment;
+
+use crate::data_plane::{DataPlane, Fragments, PacketAction, PacketEncryptor, PayloadType};
+use crate::endpoint::Endpoint;
 
 /// Encrypts, decrypts and routes payloads. See [`DataPlane`].
 pub trait PacketTransport: Send + Sync + 'static {

@@ -3,7 +3,7 @@
 
 use std::net::Ipv6Addr;
 
-use crate::mesh::tun::netlink::{
+use crate::tun::netlink::{
     ALL, CREATE, EXCLUSIVE, NetlinkRequest, NetlinkResponse, REPLACE, attribute,
 };
 
@@ -80,7 +80,6 @@ fn link(index: u32, flags: u32) -> NetlinkRequest {
 
 /// Sets the MTU, the most packets (`segments`) in one piece, the queue length in pieces, and no automatic
 /// address.
-#[must_use]
 pub fn prepare_link(index: u32, mtu: u32, segments: u32, queue_length: u32) -> NetlinkRequest {
     let mode = attribute(LINK_INET6_ADDRESS_MODE, &[ADDRESS_MODE_NONE]);
     let specific = attribute(u16::from(INET6), &mode);
@@ -92,7 +91,6 @@ pub fn prepare_link(index: u32, mtu: u32, segments: u32, queue_length: u32) -> N
 }
 
 /// Changes the MTU and the most packets in one piece.
-#[must_use]
 pub fn resize_link(index: u32, mtu: u32, segments: u32) -> NetlinkRequest {
     link(index, 0)
         .with(LINK_MTU, &mtu.to_ne_bytes())
@@ -100,13 +98,11 @@ pub fn resize_link(index: u32, mtu: u32, segments: u32) -> NetlinkRequest {
 }
 
 /// Brings the device up.
-#[must_use]
 pub fn raise_link(index: u32) -> NetlinkRequest {
     link(index, UP)
 }
 
 /// Adds the device's address.
-#[must_use]
 pub fn add_address(index: u32, address: Ipv6Addr) -> NetlinkRequest {
     let mut fixed = vec![INET6, 128, 0, 0];
     fixed.extend_from_slice(&index.to_ne_bytes());
@@ -125,7 +121,6 @@ fn route(kind: u16, flags: u16, index: u32, destination: Ipv6Addr) -> NetlinkReq
 
 /// Adds a route to `destination` through the device. `source` is the default source address. `mtu` is the
 /// path MTU if it is less than the device's.
-#[must_use]
 pub fn add_route(
     index: u32,
     destination: Ipv6Addr,
@@ -141,7 +136,6 @@ pub fn add_route(
 }
 
 /// Removes that route.
-#[must_use]
 pub fn remove_route(index: u32, destination: Ipv6Addr) -> NetlinkRequest {
     route(DELETE_ROUTE, 0, index, destination)
 }
@@ -154,26 +148,22 @@ fn unreachable(kind: u16, flags: u16, destination: Ipv6Addr) -> NetlinkRequest {
 }
 
 /// Makes `destination` unreachable unless another route leads to exactly this address.
-#[must_use]
 pub fn add_unreachable(destination: Ipv6Addr) -> NetlinkRequest {
     unreachable(NEW_ROUTE, CREATE | EXCLUSIVE, destination)
 }
 
 /// Removes that route.
-#[must_use]
 pub fn remove_unreachable(destination: Ipv6Addr) -> NetlinkRequest {
     unreachable(DELETE_ROUTE, 0, destination)
 }
 
 /// Asks for all routes in the main table.
-#[must_use]
 pub fn all_routes() -> NetlinkRequest {
     let fixed = [INET6, 0, 0, 0, TABLE_MAIN, 0, 0, 0, 0, 0, 0, 0];
     NetlinkRequest::new(GET_ROUTE, ALL, &fixed)
 }
 
 /// Asks for the route of a packet to `destination`.
-#[must_use]
 pub fn way_to(destination: Ipv6Addr) -> NetlinkRequest {
     let fixed = [INET6, 128, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     NetlinkRequest::new(GET_ROUTE, 0, &fixed).with(ROUTE_DESTINATION, &destination.octets())
@@ -192,7 +182,6 @@ fn rule(kind: u16, flags: u16) -> NetlinkRequest {
 
 /// Adds a rule that looks up routes to single addresses of `fc00::/8` in the main table before other
 /// networks' rules. Without a `preference` it comes before all others.
-#[must_use]
 pub fn add_rule(preference: Option<u32>) -> NetlinkRequest {
     let message = rule(NEW_RULE, CREATE | EXCLUSIVE);
     match preference {
@@ -202,20 +191,17 @@ pub fn add_rule(preference: Option<u32>) -> NetlinkRequest {
 }
 
 /// Removes one such rule.
-#[must_use]
 pub fn remove_rule() -> NetlinkRequest {
     rule(DELETE_RULE, 0)
 }
 
 /// The interface of a route.
-#[must_use]
 pub fn interface_of(route: &NetlinkResponse) -> Option<u32> {
     let value = route.attribute(ROUTE_HEADER, ROUTE_OUT_INTERFACE)?;
     (route.kind() == NEW_ROUTE).then_some(u32::from_ne_bytes(*value.first_chunk::<4>()?))
 }
 
 /// The address that [`add_unreachable`] has made unreachable, if this is such a route.
-#[must_use]
 pub fn unreachable_by(route: &NetlinkResponse) -> Option<Ipv6Addr> {
     let header = route.body().first_chunk::<ROUTE_HEADER>()?;
     let is_ours =

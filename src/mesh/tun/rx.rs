@@ -1,21 +1,20 @@
 //! Receives from the network: authenticates packets, forwards those for others, and writes consecutive
 //! packets of a flow to the device in one piece.
 
-use std::io;
-use std::io::{ErrorKind, IoSliceMut};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::Ipv6Addr;
 
 use quinn_udp::RecvMeta;
+use raptor_model::Moment;
 
-use crate::mesh::data_plane::{Fragments, PacketAction, PayloadType};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::socket::data_socket::{DataSocket, source_of};
-use crate::mesh::tun::gro::CoalescedPackets;
-use crate::mesh::tun::packet::addresses;
-use crate::mesh::tun::packet_transport::PacketTransport;
-use crate::mesh::tun::worker::{ControlEvent, WorkerContext};
-use crate::mesh::tun::workers::PollResult;
-use crate::model::Moment;
+use crate::data_plane::{Fragments, PacketAction, PayloadType};
+use crate::endpoint::Endpoint;
+use crate::socket::data_socket::{DataSocket, source_of};
+use crate::tun::gro::CoalescedPackets;
+use crate::tun::packet::addresses;
+use crate::tun::packet_transport::PacketTransport;
+use crate::tun::worker::{ControlEvent, WorkerContext};
+use crate::tun::workers::PollResult;
 
 /// Most batches in one receive call.
 const BUFFERS: usize = 16;

@@ -1,20 +1,19 @@
 //! Sends to the network: reads packets from the device, splits and encrypts them, and sends those for one
 //! destination in as few system calls as possible.
 
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv6Addr, SocketAddr};
 
-use crate::mesh::data_plane::{Fragments, PayloadType};
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::socket::data_socket::{DataSocket, SEND_BYTES_MAX};
-use crate::mesh::tun::gso::{Segmenter, needs_completion};
-use crate::mesh::tun::icmp::{MTU_MIN, packet_too_big};
-use crate::mesh::tun::packet::{addresses, complete_checksum};
-use crate::mesh::tun::packet_transport::{PacketTransport, Seal};
-use crate::mesh::tun::virtio::{HEADER_LENGTH, VirtioHeader};
-use crate::mesh::tun::worker::{ControlEvent, WorkerContext};
-use crate::mesh::tun::workers::PollResult;
+use crate::data_plane::{Fragments, PayloadType};
+use crate::endpoint::Endpoint;
+use crate::socket::data_socket::{DataSocket, SEND_BYTES_MAX};
+use crate::tun::gso::{Segmenter, needs_completion};
+use crate::tun::icmp::{MTU_MIN, packet_too_big};
+use crate::tun::packet::{addresses, complete_checksum};
+use crate::tun::packet_transport::{PacketTransport, Seal};
+use crate::tun::virtio::{HEADER_LENGTH, VirtioHeader};
+use crate::tun::worker::{ControlEvent, WorkerContext};
+use crate::tun::workers::PollResult;
 
 /// Room for the longest packet from the device: a full IPv6 packet with its header.
 const READ_BYTES: usize = HEADER_LENGTH + 40 + 65_535;

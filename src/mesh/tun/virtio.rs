@@ -41,7 +41,6 @@ impl VirtioHeader {
 
     /// Decodes the header and returns the packet after it. Returns None for anything that this program does
     /// not request from the kernel.
-    #[must_use]
     pub fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (header, packet) = bytes.split_first_chunk::<HEADER_LENGTH>()?;
         let [flags, kind, rest @ ..] = *header;
@@ -59,7 +58,6 @@ impl VirtioHeader {
     }
 
     /// The header's bytes.
-    #[must_use]
     pub fn bytes(&self) -> [u8; HEADER_LENGTH] {
         let (kind, size) = match self.segmentation {
             Segmentation::Whole => (GSO_NONE, 0),

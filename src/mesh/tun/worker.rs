@@ -1,23 +1,23 @@
 //! The two threads between the device and the socket, and their channel to the agent's loop.
 
+use std::io;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
-use std::{io, thread};
+use std::thread::{self, JoinHandle};
 
+use raptor_model::Moment;
 use tokio::sync::{Notify, mpsc};
 
-use crate::mesh::data_plane::PayloadType;
-use crate::mesh::endpoint::Endpoint;
-use crate::mesh::socket::data_socket::DataSocket;
-use crate::mesh::tun::device::DeviceFile;
-use crate::mesh::tun::event_fd::EventFd;
-use crate::mesh::tun::packet_transport::PacketTransport;
-use crate::mesh::tun::rx::RxPath;
-use crate::mesh::tun::tx::TxPath;
-use crate::mesh::tun::workers::Workers;
-use crate::model::Moment;
+use crate::data_plane::PayloadType;
+use crate::endpoint::Endpoint;
+use crate::socket::data_socket::DataSocket;
+use crate::tun::device::DeviceFile;
+use crate::tun::event_fd::EventFd;
+use crate::tun::packet_transport::PacketTransport;
+use crate::tun::rx::RxPath;
+use crate::tun::tx::TxPath;
+use crate::tun::workers::Workers;
 
 /// Most messages queued for the agent's loop. Further ones are dropped, as at a full socket.
 const ARRIVALS_MAX: usize = 1_024;
@@ -229,7 +229,6 @@ impl TunWorker {
     }
 
     /// The current counts.
-    #[must_use]
     pub fn counts(&self) -> DeviceCounts {
         self.counters.counts()
     }

@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use crate::mesh::socket::data_socket::DataSocket;
-use crate::mesh::tun::device::DeviceFile;
-use crate::mesh::tun::event_fd::{EventFd, wait};
-use crate::mesh::tun::packet_transport::PacketTransport;
-use crate::mesh::tun::rx::RxPath;
-use crate::mesh::tun::tx::TxPath;
+use crate::socket::data_socket::DataSocket;
+use crate::tun::device::DeviceFile;
+use crate::tun::event_fd::{EventFd, wait};
+use crate::tun::packet_transport::PacketTransport;
+use crate::tun::rx::RxPath;
+use crate::tun::tx::TxPath;
 
 /// After this many turns with sent packets and no pause, there is enough work for two threads.
 const BUSY_TURNS: u32 = 16;

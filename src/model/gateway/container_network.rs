@@ -20,7 +20,6 @@ pub struct ContainerNetwork {
 
 impl ContainerNetwork {
     /// The network with this subnet, such as `172.18.0.0/16`. None if it cannot be shared.
-    #[must_use]
     pub fn new(bridge: &str, subnet: &str) -> Option<Self> {
         let (subnet, prefix_length) = subnet.split_once('/')?;
         let network = Self {
@@ -32,7 +31,6 @@ impl ContainerNetwork {
     }
 
     /// Whether the bridge can have this name, and the subnet this size.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=15).contains(&self.bridge.len())
@@ -42,19 +40,16 @@ impl ContainerNetwork {
     }
 
     /// The lower half, for containers: `172.18.0.0/17`.
-    #[must_use]
     pub fn containers(&self) -> String {
         format!("{}/{}", self.subnet, self.prefix_length + 1)
     }
 
     /// The upper half, for the gateway: `172.18.128.0/17`.
-    #[must_use]
     pub fn gateway(&self) -> String {
         format!("{}/{}", Ipv4Addr::from(self.middle()), self.prefix_length + 1)
     }
 
     /// The address with this number from 1, if the upper half has so many.
-    #[must_use]
     pub fn address(&self, number: u32) -> Option<Ipv4Addr> {
         // The last is for broadcasts.
         let is_there = (1..self.half() - 1).contains(&number);

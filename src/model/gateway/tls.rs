@@ -60,13 +60,11 @@ pub struct PrivateKeyPem(String);
 
 impl PrivateKeyPem {
     /// Takes the text.
-    #[must_use]
     pub fn new(pem: String) -> Self {
         Self(pem)
     }
 
     /// The text.
-    #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
     }

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::mount::CarriedFile;
-use super::{ServiceSpec, is_default};
-use crate::model::json::Json;
+use crate::json::Json;
+use crate::service::mount::CarriedFile;
+use crate::service::{ServiceSpec, is_default};
 
 /// What begins the value of a variable that is a secret of the cluster: `secret://NAME`.
 pub const SECRET_REFERENCE: &str = "secret://";
@@ -85,7 +85,6 @@ pub struct NetworkSpec {
 
 impl AppSpec {
     /// The canonical JSON: sorted keys, no spaces. Equal content gives equal text.
-    #[must_use]
     pub fn to_canonical_json(&self) -> String {
         // Every map has keys of text, so that this cannot fail.
         let value = serde_json::to_value(self).unwrap_or(Value::Null);
@@ -93,7 +92,6 @@ impl AppSpec {
     }
 
     /// The name of the revision: the first digits of the SHA-256 of its canonical JSON.
-    #[must_use]
     pub fn revision(&self) -> String {
         let digest = Sha256::digest(self.to_canonical_json().as_bytes());
         let mut name = data_encoding::HEXLOWER.encode(&digest);
@@ -102,7 +100,6 @@ impl AppSpec {
     }
 
     /// The secrets of the cluster that its tasks need.
-    #[must_use]
     pub fn secrets(&self) -> BTreeSet<&str> {
         let services = self.services.values();
         services
@@ -115,7 +112,6 @@ impl AppSpec {
     }
 
     /// The SHA-256 of all files that travel with the revision.
-    #[must_use]
     pub fn carried_files(&self) -> BTreeSet<&str> {
         let mounted = self.services.values().flat_map(|service| &service.mounts);
         let mounted = mounted.flat_map(|mount| mount.source.files());

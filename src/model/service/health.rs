@@ -1,6 +1,6 @@
 use serde::{Deserialize, Serialize};
 
-use super::is_default;
+use crate::service::is_default;
 
 /// How a task shows that it is ready. What is none comes from the image, else it is the engine's default:
 /// every 30 s, 30 s at most, 3 failures.

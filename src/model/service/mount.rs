@@ -1,6 +1,6 @@
 use serde::{Deserialize, Serialize};
 
-use super::is_default;
+use crate::service::is_default;
 
 /// Something in the file system of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +88,6 @@ pub struct SecretMount {
 
 impl Mount {
     /// The key of the app's volume, if it is one that lasts.
-    #[must_use]
     pub fn volume(&self) -> Option<&str> {
         match &self.source {
             MountSource::Volume { name, .. } if !name.is_empty() => Some(name),
@@ -97,7 +96,6 @@ impl Mount {
     }
 
     /// Whether a task writes data here that must not get lost.
-    #[must_use]
     pub fn is_local_data(&self) -> bool {
         !self.read_only
             && match &self.source {
@@ -117,7 +115,6 @@ impl Mount {
 
 impl MountSource {
     /// The files that travel with the revision.
-    #[must_use]
     pub fn files(&self) -> &[CarriedFile] {
         match self {
             Self::File { file } => std::slice::from_ref(file),

@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
+use raptor_model::image::ImageBlob;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -173,6 +174,12 @@ fn header(length: u64) -> Header {
     header.set_size(length);
     header.set_mode(0o644);
     header
+}
+
+impl From<&ImageFile> for ImageBlob {
+    fn from(file: &ImageFile) -> Self {
+        Self { sha256: file.sha256.clone(), bytes: file.bytes }
+    }
 }
 
 #[cfg(test)]

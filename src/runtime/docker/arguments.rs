@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::compute::error::ComputeCause;
-use crate::model::service::{
+use raptor_model::service::{
     HealthTest, Mount, MountSource, NetworkMode, NetworkSpec, RestartCondition, RestartPolicy,
     SecretMount,
 };
-use crate::model::{ClusterId, NodeId, TaskSpec};
-use crate::runtime::docker::status::{
+use raptor_model::{ClusterId, NodeId, TaskSpec};
+use raptor_sys::error::SystemError;
+
+use crate::docker::status::{
     FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL, Readiness, TASK_LABEL,
 };
-use crate::runtime::names::{network_name, volume_name};
-use crate::runtime::process::{missing, targets};
+use crate::names::{network_name, volume_name};
+use crate::process::{missing, targets};
 
 /// The client cannot read longer lines of an environment file (`bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
@@ -39,7 +40,7 @@ pub(super) struct AppNetwork {
 }
 
 /// The container's name. Members on one computer may share the engine.
-pub(super) fn container_name(spec_id: &crate::model::TaskId, node: &NodeId) -> String {
+pub(super) fn container_name(spec_id: &raptor_model::TaskId, node: &NodeId) -> String {
     format!("{spec_id}-{}", node.short())
 }
 
@@ -99,7 +100,7 @@ pub(super) fn container(
     image: &str,
     node: &NodeId,
     readiness: &Readiness,
-) -> Result<ContainerArguments, ComputeCause> {
+) -> Result<ContainerArguments, SystemError> {
     let service = &spec.service;
     let mut arguments = vec![
         format!("--name={}", container_name(&spec.id, node)),
@@ -198,7 +199,7 @@ fn field(key: &str, value: &str) -> String {
     text
 }
 
-fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, ComputeCause> {
+fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, SystemError> {
     let bind = |path: &str| vec!["type=bind".to_owned(), field("source", path)];
     let mut fields = match &mount.source {
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
@@ -275,7 +276,7 @@ fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
     ]
 }
 
-fn secret_argument(spec: &TaskSpec, secret: &SecretMount) -> Result<String, ComputeCause> {
+fn secret_argument(spec: &TaskSpec, secret: &SecretMount) -> Result<String, SystemError> {
     let folder = spec.secrets.as_ref().ok_or_else(|| missing(&secret.target))?;
     let source = folder.join(&secret.secret).to_string_lossy().into_owned();
     let (source, target) = (field("source", &source), field("target", &secret.target));
@@ -303,7 +304,7 @@ fn environment(variables: &BTreeMap<String, String>) -> (String, Vec<(String, St
 /// How to find out whether the task is ready. `image` is the health check of its image.
 pub(super) fn readiness(
     spec: &TaskSpec,
-    image: Option<&crate::model::service::Healthcheck>,
+    image: Option<&raptor_model::service::Healthcheck>,
 ) -> Readiness {
     let own = &spec.service.healthcheck;
     let mut check = own.clone();

@@ -10,16 +10,15 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use raptor_model::Timestamp;
+use raptor_sys::docker::{Client, DockerCommand};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::SocketPath;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-
-use crate::compute::docker::client::{Client, DockerCommand};
-use crate::compute::error::ComputeCause;
-use crate::files::SocketPath;
-use crate::model::Timestamp;
 
 /// An engine that takes longer hangs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,19 +50,19 @@ impl Engine {
     ///
     /// # Errors
     /// There is none, or it is on another computer, where the containers' addresses are not reachable.
-    pub(super) async fn find(client: &Client) -> Result<Self, ComputeCause> {
+    pub(super) async fn find(client: &Client) -> Result<Self, SystemError> {
         let arguments = ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"];
         let host = match client.run(DockerCommand::new(&arguments)).await {
             Ok(answer) => String::from_utf8_lossy(&answer).trim().to_owned(),
             // podman has no contexts.
-            Err(ComputeCause::Command { .. }) => {
+            Err(SystemError::Command { .. }) => {
                 let socket = SOCKETS.iter().find(|path| Path::new(path).exists());
                 format!("unix://{}", socket.unwrap_or(&SOCKETS[0]))
             }
             Err(cause) => return Err(cause),
         };
         let socket =
-            host.strip_prefix("unix://").ok_or_else(|| ComputeCause::EngineUnreachable {
+            host.strip_prefix("unix://").ok_or_else(|| SystemError::EngineUnreachable {
                 said: format!("it is at {host}, and tasks need one on this computer"),
             })?;
         Ok(Self { socket: PathBuf::from(socket) })
@@ -88,7 +87,7 @@ impl Engine {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, ComputeCause> {
+    ) -> Result<Answer, SystemError> {
         let sent = self.send(method.clone(), path, body, None);
         self.answer_within(ANSWER_TIMEOUT, &method, path, sent).await
     }
@@ -99,7 +98,7 @@ impl Engine {
         after: Duration,
         path: &str,
         login: Option<&str>,
-    ) -> Result<Answer, ComputeCause> {
+    ) -> Result<Answer, SystemError> {
         let sent = self.send(Method::GET, path, None, login);
         self.answer_within(after, &Method::GET, path, sent).await
     }
@@ -110,7 +109,7 @@ impl Engine {
         work: Duration,
         method: Method,
         path: &str,
-    ) -> Result<Answer, ComputeCause> {
+    ) -> Result<Answer, SystemError> {
         let sent = self.send(method.clone(), path, None, None);
         self.answer_within(ANSWER_TIMEOUT + work, &method, path, sent).await
     }
@@ -121,10 +120,10 @@ impl Engine {
         method: &Method,
         path: &str,
         sent: impl Future<Output = io::Result<Response<Incoming>>>,
-    ) -> Result<Answer, ComputeCause> {
+    ) -> Result<Answer, SystemError> {
         let what = format!("{method} {}", path.split('?').next().unwrap_or_default());
         let answer =
-            timeout(after, sent).await.map_err(|_| ComputeCause::TimedOut { what, after })?;
+            timeout(after, sent).await.map_err(|_| SystemError::TimedOut { what, after })?;
         Ok(Answer { response: answer.map_err(|error| self.unreachable(&error))? })
     }
 
@@ -156,11 +155,11 @@ impl Engine {
         sender.send_request(request).await.map_err(io::Error::other)
     }
 
-    fn unreachable(&self, error: &io::Error) -> ComputeCause {
+    fn unreachable(&self, error: &io::Error) -> SystemError {
         let said = format!("{}: {error}", self.socket.display());
         match error.kind() {
-            io::ErrorKind::PermissionDenied => ComputeCause::EngineDenied { said },
-            _ => ComputeCause::EngineUnreachable { said },
+            io::ErrorKind::PermissionDenied => SystemError::EngineDenied { said },
+            _ => SystemError::EngineUnreachable { said },
         }
     }
 
@@ -168,7 +167,7 @@ impl Engine {
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         path: &str,
-    ) -> Result<Option<T>, ComputeCause> {
+    ) -> Result<Option<T>, SystemError> {
         let answer = self.call(Method::GET, path, None).await?;
         if answer.status() == StatusCode::NOT_FOUND {
             return Ok(None);
@@ -206,7 +205,7 @@ impl Answer {
     }
 
     /// Checks that the engine did what it was asked for. `what` names the request in errors.
-    pub(super) async fn done(self, what: impl fmt::Display) -> Result<Vec<u8>, ComputeCause> {
+    pub(super) async fn done(self, what: impl fmt::Display) -> Result<Vec<u8>, SystemError> {
         let status = self.status();
         let body = self.body().await;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
@@ -214,17 +213,17 @@ impl Answer {
         }
         let refusal = serde_json::from_slice(&body).map(|Refusal { message }| message);
         let said = refusal.unwrap_or_else(|_| String::from_utf8_lossy(&body).into_owned());
-        Err(ComputeCause::Command {
+        Err(SystemError::Command {
             command: format!("docker: {what}"),
             status: Some(i32::from(status.as_u16())),
             said,
         })
     }
 
-    pub(super) async fn json<T: DeserializeOwned>(self, path: &str) -> Result<T, ComputeCause> {
+    pub(super) async fn json<T: DeserializeOwned>(self, path: &str) -> Result<T, SystemError> {
         let command = path.split('?').next().unwrap_or_default().to_owned();
         let body = self.done(&command).await?;
-        serde_json::from_slice(&body).map_err(|source| ComputeCause::Answer { command, source })
+        serde_json::from_slice(&body).map_err(|source| SystemError::Answer { command, source })
     }
 }
 

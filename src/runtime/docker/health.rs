@@ -1,22 +1,23 @@
 //! Checks the containers of tasks. The engine's own checks would begin after 30 seconds.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::Method;
+use raptor_model::Health;
+use raptor_model::service::HealthTest;
+use raptor_sys::error::SystemError;
+use raptor_sys::sync::lock;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::compute::error::ComputeCause;
-use crate::model::Health;
-use crate::model::service::HealthTest;
-use crate::runtime::docker::engine::Engine;
-use crate::runtime::docker::status::{Container, Readiness};
-use crate::runtime::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
+use crate::docker::engine::Engine;
+use crate::docker::status::{Container, Readiness};
+use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
 
 /// How long a new agent waits for the first results, so that it does not take running tasks for new ones.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +46,7 @@ impl Drop for HealthMonitor {
 impl HealthMonitors {
     /// Checks exactly the containers of `all` that run.
     pub(super) fn update(&self, engine: &Engine, all: &[Container], changes: &watch::Sender<()>) {
-        let mut monitors = self.monitors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut monitors = lock(&self.monitors);
         monitors.retain(|id, monitor| {
             let mut running = all.iter().filter(|container| container.is_running());
             running.any(|found| found.id == *id && found.start() == monitor.start)
@@ -69,14 +70,14 @@ impl HealthMonitors {
 
     /// The health of a container.
     pub(super) fn health(&self, container: &Container) -> Health {
-        let monitors = self.monitors.lock().unwrap_or_else(PoisonError::into_inner);
+        let monitors = lock(&self.monitors);
         monitors.get(&container.id).map_or(Health::Starting, |monitor| *monitor.health.borrow())
     }
 
     /// Waits for the first results.
     pub(super) async fn adopt(&self) {
         let receivers: Vec<watch::Receiver<Health>> = {
-            let monitors = self.monitors.lock().unwrap_or_else(PoisonError::into_inner);
+            let monitors = lock(&self.monitors);
             monitors.values().map(|monitor| monitor.health.clone()).collect()
         };
         let first = join_all(receivers.into_iter().map(|mut health| async move {
@@ -119,7 +120,7 @@ async fn check(engine: &Engine, container: &Container, tell: impl Fn(Health)) {
 }
 
 /// Runs a command in a container.
-async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, ComputeCause> {
+async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, SystemError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Created {

@@ -1,10 +1,10 @@
 //! What an engine says about an image.
 
+use raptor_model::ImageReference;
+use raptor_model::service::{HealthTest, Healthcheck};
 use serde::Deserialize;
 
-use crate::model::ImageReference;
-use crate::model::service::{HealthTest, Healthcheck};
-use crate::runtime::docker::archive::digits;
+use crate::docker::archive::digits;
 
 /// The needed parts of `GET /images/NAME/json`.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -56,13 +56,11 @@ impl Image {
     }
 
     /// The `diff ids` of its layers, the lowest first.
-    #[must_use]
     pub fn layers(&self) -> Vec<String> {
         self.root_fs.layers.iter().flatten().map(|layer| digits(layer)).collect()
     }
 
     /// The digest that a registry has given it as `reference`: `sha256:DIGITS`.
-    #[must_use]
     pub fn registry_digest(&self, reference: &ImageReference<'_>) -> Option<&str> {
         let mut known = self.repo_digests.iter().flatten().filter_map(|text| text.split_once('@'));
         let repository = reference.familiar_repository();
@@ -70,7 +68,6 @@ impl Image {
     }
 
     /// The reference `image`, by which it was found, with the registry's digest or else its id.
-    #[must_use]
     pub fn pinned(&self, image: &str) -> String {
         let reference = ImageReference::parse(image);
         match reference.digest {

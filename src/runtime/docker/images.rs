@@ -3,22 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
+use raptor_model::service::PullPolicy;
+use raptor_model::{ImageReference, NodeId};
+use raptor_sys::docker::{Client, DockerCommand};
+use raptor_sys::error::SystemError;
+use raptor_sys::sync::lock;
 use serde::Deserialize;
 use tokio::sync::{Notify, OnceCell, OwnedMutexGuard};
 
-use crate::compute::docker::client::{Client, DockerCommand};
-use crate::compute::error::ComputeCause;
-use crate::model::service::PullPolicy;
-use crate::model::{ImageReference, NodeId};
-use crate::runtime::docker::archive::{self, ImageFiles};
-use crate::runtime::docker::engine::Engine;
-use crate::runtime::docker::image::Image;
+use crate::docker::archive::{self, ImageFiles};
+use crate::docker::engine::Engine;
+use crate::docker::image::Image;
 
 /// A slow connection needs long for some gigabytes.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -79,7 +80,7 @@ impl Turns {
     }
 
     fn lock_of(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut turns = lock(&self.0);
         turns.retain(|_, turn| turn.strong_count() > 0);
         if let Some(turn) = turns.get(name).and_then(Weak::upgrade) {
             return turn;
@@ -105,13 +106,12 @@ struct Listed {
 
 impl DockerImages {
     /// Creates it for the client `program`. It looks for an engine when it is first used.
-    #[must_use]
     pub fn new(program: &str) -> Self {
         let (client, engine, turns) = (Client::new(program), OnceCell::new(), Turns::default());
         Self { shared: Arc::new(Shared { client, engine, turns }) }
     }
 
-    async fn engine(&self) -> Result<&Engine, ComputeCause> {
+    async fn engine(&self) -> Result<&Engine, SystemError> {
         self.shared.engine.get_or_try_init(|| Engine::find(&self.shared.client)).await
     }
 
@@ -119,7 +119,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn find(&self, image: &str) -> Result<Option<Image>, ComputeCause> {
+    pub async fn find(&self, image: &str) -> Result<Option<Image>, SystemError> {
         let reference = ImageReference::parse(image);
         if let Some(found) = self.look(image).await? {
             return Ok(Some(found));
@@ -138,7 +138,7 @@ impl DockerImages {
         Ok(None)
     }
 
-    async fn look(&self, name: &str) -> Result<Option<Image>, ComputeCause> {
+    async fn look(&self, name: &str) -> Result<Option<Image>, SystemError> {
         let found: Option<Image> =
             self.engine().await?.get(&format!("/images/{name}/json")).await?;
         Ok(found.map(|image| image.named(name)))
@@ -153,7 +153,7 @@ impl DockerImages {
         request: ImageRequest<'_>,
         source: Option<&dyn ImageSource>,
         stage: Stage<'_>,
-    ) -> Result<Image, ComputeCause> {
+    ) -> Result<Image, SystemError> {
         // Only one caller at a time brings an image; the others find it.
         let _turn = self.shared.turns.wait(request.image).await;
         let present = self.find(request.image).await?;
@@ -174,7 +174,7 @@ impl DockerImages {
             return Ok(image);
         }
         let unavailable =
-            |said| ComputeCause::ImageUnavailable { image: request.image.to_owned(), said };
+            |said| SystemError::ImageUnavailable { image: request.image.to_owned(), said };
         let Some(source) = source else { return Err(unavailable(why)) };
         if members.is_empty() {
             return Err(unavailable(format!("{why}; no other member that answers has it")));
@@ -189,8 +189,8 @@ impl DockerImages {
         &self,
         name: &str,
         source: Option<&dyn ImageSource>,
-    ) -> Result<Image, ComputeCause> {
-        let image = self.find(name).await?.ok_or_else(|| ComputeCause::ImageUnavailable {
+    ) -> Result<Image, SystemError> {
+        let image = self.find(name).await?.ok_or_else(|| SystemError::ImageUnavailable {
             image: name.to_owned(),
             said: "it disappeared after it had been brought here".to_owned(),
         })?;
@@ -207,7 +207,7 @@ impl DockerImages {
         request: ImageRequest<'_>,
         has_other: bool,
         stage: Stage<'_>,
-    ) -> Result<Result<(), String>, ComputeCause> {
+    ) -> Result<Result<(), String>, SystemError> {
         if request.policy == PullPolicy::Never {
             let why = "it is not on this machine, and the service says never to pull it";
             return Ok(Err(why.to_owned()));
@@ -225,9 +225,9 @@ impl DockerImages {
         };
         match pulled {
             Ok(()) => Ok(Ok(())),
-            Err(
-                ComputeCause::Command { said, .. } | ComputeCause::ImageUnavailable { said, .. },
-            ) => Ok(Err(said)),
+            Err(SystemError::Command { said, .. } | SystemError::ImageUnavailable { said, .. }) => {
+                Ok(Err(said))
+            }
             Err(other) => Err(other),
         }
     }
@@ -237,7 +237,7 @@ impl DockerImages {
         request: ImageRequest<'_>,
         answered: &Notify,
         stage: Stage<'_>,
-    ) -> Result<(), ComputeCause> {
+    ) -> Result<(), SystemError> {
         let name = ImageReference::parse(request.image).short();
         stage(&format!("pulling {name}"));
         let platform = request.platform.map(|platform| format!("--platform={platform}"));
@@ -277,7 +277,7 @@ impl DockerImages {
         &self,
         image: &str,
         login: Option<&str>,
-    ) -> Result<(String, BTreeSet<String>), ComputeCause> {
+    ) -> Result<(String, BTreeSet<String>), SystemError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Distribution {
@@ -306,7 +306,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn architecture(&self) -> Result<String, ComputeCause> {
+    pub async fn architecture(&self) -> Result<String, SystemError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Version {
@@ -320,15 +320,15 @@ impl DockerImages {
     ///
     /// # Errors
     /// There is no client program, or its engine does not answer.
-    pub async fn inspect(&self, name: &str) -> Result<Option<Image>, ComputeCause> {
+    pub async fn inspect(&self, name: &str) -> Result<Option<Image>, SystemError> {
         let arguments = ["image", "inspect", "--format", "{{json .}}", name];
         let command = "docker image inspect".to_owned();
         match self.shared.client.run(DockerCommand::new(&arguments)).await {
             Ok(answer) => match serde_json::from_slice::<Image>(&answer) {
                 Ok(image) => Ok(Some(image.named(name))),
-                Err(source) => Err(ComputeCause::Answer { command, source }),
+                Err(source) => Err(SystemError::Answer { command, source }),
             },
-            Err(ComputeCause::ImageUnavailable { .. }) => Ok(None),
+            Err(SystemError::ImageUnavailable { .. }) => Ok(None),
             Err(cause) => Err(cause),
         }
     }
@@ -337,7 +337,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn count_present(&self, layers: &[String]) -> Result<usize, ComputeCause> {
+    pub async fn count_present(&self, layers: &[String]) -> Result<usize, SystemError> {
         let engine = self.engine().await?;
         let listed: Vec<Listed> = engine.get("/images/json").await?.unwrap_or_default();
         let ids: BTreeSet<String> = listed.into_iter().map(|image| image.id).collect();
@@ -361,7 +361,7 @@ impl DockerImages {
         image: &Image,
         wanted: BTreeSet<String>,
         folder: PathBuf,
-    ) -> Result<ImageFiles, ComputeCause> {
+    ) -> Result<ImageFiles, SystemError> {
         let (arguments, layers) = (["save", &image.name], image.layers());
         let call = DockerCommand::new(&arguments).timeout(PULL_TIMEOUT);
         let work = move |input: PipeWriter, output: PipeReader| {
@@ -380,7 +380,7 @@ impl DockerImages {
         tag: String,
         config: PathBuf,
         layers: Vec<(String, Option<PathBuf>)>,
-    ) -> Result<(), ComputeCause> {
+    ) -> Result<(), SystemError> {
         let call = DockerCommand::new(&["load", "--quiet"]).timeout(PULL_TIMEOUT);
         let work = move |input: PipeWriter, mut output: PipeReader| {
             archive::pack(input, &tag, &config, &layers)?;
@@ -393,7 +393,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn remove(&self, name: &str) -> Result<bool, ComputeCause> {
+    pub async fn remove(&self, name: &str) -> Result<bool, SystemError> {
         let path = format!("/images/{name}");
         let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;
         match answer.status() {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hyper::Method;
+use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
+use raptor_sys::error::SystemError;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::compute::error::ComputeCause;
-use crate::model::{LogLine, LogQuery, LogStream, Timestamp};
-use crate::runtime::docker::engine::{Answer, Engine};
-use crate::runtime::docker::status::Container;
+use crate::docker::engine::{Answer, Engine};
+use crate::docker::status::Container;
 
 /// A stopped container's log ends. Time until a look whether it runs again.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ pub(super) async fn send_lines(
     name: &str,
     query: LogQuery,
     lines: &mpsc::Sender<LogLine>,
-) -> Result<(), ComputeCause> {
+) -> Result<(), SystemError> {
     let path = format!("/containers/{name}/json");
     let mut last = String::new();
     loop {

@@ -22,24 +22,23 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
+use raptor_model::service::Runtime;
+use raptor_model::{
+    ClusterId, LogLine, LogQuery, NodeId, Progress, TaskId, TaskPhase, TaskSpec, TaskStatus,
+};
+use raptor_sys::docker::{Client, DockerCommand, HOME_LABEL};
+use raptor_sys::error::SystemError;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{Mutex, OnceCell, mpsc, watch};
 use tokio::time::sleep;
 
-use crate::compute::docker::HOME_LABEL;
-use crate::compute::docker::client::{Client, DockerCommand};
-use crate::compute::error::ComputeCause;
-use crate::model::service::Runtime;
-use crate::model::{
-    ClusterId, LogLine, LogQuery, NodeId, Progress, TaskId, TaskPhase, TaskSpec, TaskStatus,
-};
-use crate::runtime::docker::arguments::{ContainerArguments, container_name};
-use crate::runtime::docker::engine::{Engine, encode};
-use crate::runtime::docker::health::HealthMonitors;
-use crate::runtime::docker::open_ports::OpenPorts;
-use crate::runtime::docker::status::{Container, NODE_LABEL};
-use crate::runtime::{LOG_QUEUE, TaskError, TaskFuture, TaskRuntime};
+use crate::docker::arguments::{ContainerArguments, container_name};
+use crate::docker::engine::{Engine, encode};
+use crate::docker::health::HealthMonitors;
+use crate::docker::open_ports::OpenPorts;
+use crate::docker::status::{Container, NODE_LABEL};
+use crate::{LOG_QUEUE, TaskError, TaskFuture, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use image::Image;
@@ -87,13 +86,11 @@ struct Shared {
 
 impl DockerRuntime {
     /// Makes the runtime.
-    #[must_use]
     pub fn new(settings: &DockerRuntimeSettings) -> Self {
         Self::with_images(settings, DockerImages::new(&settings.program), None)
     }
 
     /// Makes the runtime with `images` of the same engine. Other members give what no registry gives.
-    #[must_use]
     pub fn with_images(
         settings: &DockerRuntimeSettings,
         images: DockerImages,
@@ -135,7 +132,7 @@ impl DockerRuntime {
             .map_err(TaskError::new(None, "remove the app's networks"))
     }
 
-    async fn remove_app_networks(&self, cluster: ClusterId, app: &str) -> Result<(), ComputeCause> {
+    async fn remove_app_networks(&self, cluster: ClusterId, app: &str) -> Result<(), SystemError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Network {
@@ -155,7 +152,7 @@ impl DockerRuntime {
         Ok(())
     }
 
-    async fn engine(&self) -> Result<&Engine, ComputeCause> {
+    async fn engine(&self) -> Result<&Engine, SystemError> {
         let find = async || {
             let engine = Engine::find(&self.shared.client).await?;
             let weak = Arc::downgrade(&self.shared);
@@ -181,10 +178,10 @@ impl DockerRuntime {
         &self,
         spec: &TaskSpec,
         progress: &dyn Progress,
-    ) -> Result<(), ComputeCause> {
+    ) -> Result<(), SystemError> {
         let Runtime::Docker { image, pull } = &spec.service.runtime else {
             let message = "its service runs processes".to_owned();
-            return Err(ComputeCause::Settings { path: "runtime".to_owned(), message });
+            return Err(SystemError::Settings { path: "runtime".to_owned(), message });
         };
         let engine = self.engine().await?;
         let name = self.container(&spec.id);
@@ -228,7 +225,7 @@ impl DockerRuntime {
     }
 
     /// The newest container of a service, whose network another service uses.
-    async fn container_of(&self, app: &str, service: &str) -> Result<String, ComputeCause> {
+    async fn container_of(&self, app: &str, service: &str) -> Result<String, SystemError> {
         let tasks = self.list_tasks().await?;
         let is_it = |task: &&TaskStatus| {
             let is_running = task.phase == TaskPhase::Running;
@@ -236,7 +233,7 @@ impl DockerRuntime {
         };
         match tasks.iter().filter(is_it).max_by_key(|task| task.id.serial()) {
             Some(task) => Ok(self.container(&task.id)),
-            None => Err(ComputeCause::Settings {
+            None => Err(SystemError::Settings {
                 path: "network_mode".to_owned(),
                 message: format!("the service {service} does not run on this machine"),
             }),
@@ -248,7 +245,7 @@ impl DockerRuntime {
         &self,
         verb: &[&str],
         container: &ContainerArguments,
-    ) -> Result<(), ComputeCause> {
+    ) -> Result<(), SystemError> {
         let words = container.arguments.iter().map(String::as_str);
         let words: Vec<&str> = verb.iter().copied().chain(words).collect();
         let call = DockerCommand::new(&words)
@@ -258,7 +255,7 @@ impl DockerRuntime {
     }
 
     /// Connects a new container to its other networks and starts it.
-    async fn finish_start(&self, spec: &TaskSpec, name: &str) -> Result<(), ComputeCause> {
+    async fn finish_start(&self, spec: &TaskSpec, name: &str) -> Result<(), SystemError> {
         let engine = self.engine().await?;
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
@@ -275,7 +272,7 @@ impl DockerRuntime {
     }
 
     /// The volumes that do not exist yet and begin with files: the folder, and where it is copied to.
-    async fn new_volumes(&self, spec: &TaskSpec) -> Result<Vec<(String, String)>, ComputeCause> {
+    async fn new_volumes(&self, spec: &TaskSpec) -> Result<Vec<(String, String)>, SystemError> {
         let mut found = Vec::new();
         for (name, target) in arguments::named_volumes(spec) {
             let path = format!("/volumes/{}", encode(&name.text));
@@ -286,7 +283,7 @@ impl DockerRuntime {
                     "the volume {} does not exist; `raptor volume create` makes it",
                     name.text
                 );
-                return Err(ComputeCause::Settings { path: target, message });
+                return Err(SystemError::Settings { path: target, message });
             }
             if let Some(folder) = spec.carried.get(&target).filter(|_| !is_there) {
                 let folder = folder.display();
@@ -303,7 +300,7 @@ impl DockerRuntime {
         Ok(found)
     }
 
-    async fn list_tasks(&self) -> Result<Vec<TaskStatus>, ComputeCause> {
+    async fn list_tasks(&self) -> Result<Vec<TaskStatus>, SystemError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Listed {
@@ -360,7 +357,7 @@ impl TaskRuntime for DockerRuntime {
         Box::pin(async move {
             match self.start_task(spec, progress).await {
                 // Another call for the same task was faster.
-                Ok(()) | Err(ComputeCause::NameTaken { .. }) => Ok(()),
+                Ok(()) | Err(SystemError::NameTaken { .. }) => Ok(()),
                 Err(cause) => Err(TaskError::new(spec.id.clone(), "start its container")(cause)),
             }
         })

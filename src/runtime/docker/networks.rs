@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
+use raptor_model::gateway::ContainerNetwork;
+use raptor_model::{AppSpec, ClusterId};
+use raptor_sys::error::SystemError;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::compute::error::ComputeCause;
-use crate::model::gateway::ContainerNetwork;
-use crate::model::{AppSpec, ClusterId};
-use crate::runtime::docker::DockerRuntime;
-use crate::runtime::docker::arguments::{AppNetwork, app_network};
-use crate::runtime::docker::engine::{Engine, encode};
-use crate::runtime::docker::status::or_default;
-use crate::runtime::error::TaskError;
+use crate::docker::DockerRuntime;
+use crate::docker::arguments::{AppNetwork, app_network};
+use crate::docker::engine::{Engine, encode};
+use crate::docker::status::or_default;
+use crate::error::TaskError;
 
 /// The option with the name of a network's bridge.
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
@@ -87,7 +87,7 @@ impl DockerRuntime {
         &self,
         app: (ClusterId, &str),
         network: &AppNetwork,
-    ) -> Result<Option<ContainerNetwork>, ComputeCause> {
+    ) -> Result<Option<ContainerNetwork>, SystemError> {
         self.create_networks(app, std::slice::from_ref(network)).await?;
         let path = format!("/networks/{}", encode(&network.name));
         let found: Option<Network> = self.engine().await?.get(&path).await?;
@@ -99,7 +99,7 @@ impl DockerRuntime {
         &self,
         (cluster, app): (ClusterId, &str),
         networks: &[AppNetwork],
-    ) -> Result<(), ComputeCause> {
+    ) -> Result<(), SystemError> {
         let engine = self.engine().await?;
         let _created = self.shared.networks.lock().await;
         for AppNetwork { name, is_internal } in networks {
@@ -121,7 +121,7 @@ impl DockerRuntime {
     }
 }
 
-async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), ComputeCause> {
+async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), SystemError> {
     let answer = engine.call(Method::POST, "/networks/create", Some(body)).await?;
     // Another task of the app was faster.
     if answer.status() != StatusCode::CONFLICT {
@@ -132,7 +132,7 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), Compute
 
 /// Creates the network again with half of its addresses for containers. The engine takes such a range only
 /// together with a subnet, and only the engine knows which subnets are free.
-async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), ComputeCause> {
+async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), SystemError> {
     let path = format!("/networks/{}", encode(name));
     let Some(found) = engine.get::<Network>(&path).await? else { return Ok(()) };
     let Some((network, subnet)) = found.shareable().filter(|_| found.shared().is_none()) else {
@@ -151,7 +151,7 @@ async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), ComputeCa
     shared["IPAM"] = json!({"Driver": "default", "Config": [range]});
     match create(engine, name, &shared).await {
         // Somebody took the subnet meanwhile.
-        Err(ComputeCause::Command { .. }) => create(engine, name, &body).await,
+        Err(SystemError::Command { .. }) => create(engine, name, &body).await,
         created => created,
     }
 }

@@ -8,10 +8,9 @@ use std::fs::File;
 use std::io::BufReader;
 use std::time::{Duration, Instant};
 
+use raptor_model::Health;
+use raptor_sys::sockets;
 use tokio::task::spawn_blocking;
-
-use crate::model::Health;
-use crate::runtime::sockets;
 
 /// How long an answer counts.
 const LIFETIME: Duration = Duration::from_millis(900);

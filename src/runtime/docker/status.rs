@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use raptor_model::service::Healthcheck;
+use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
-
-use crate::model::service::Healthcheck;
-use crate::model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";

@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::net::UnixDatagram as StdDatagram;
 use std::path::Path;
 
+use raptor_sys::files::SocketPath;
 use tokio::net::UnixDatagram;
 
-use crate::files::SocketPath;
-use crate::runtime::process::folder::TaskFolder;
+use crate::process::folder::TaskFolder;
 
 const NAME: &str = "changes.sock";
 

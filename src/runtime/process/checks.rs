@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use futures_util::future::join_all;
+use raptor_model::service::HealthTest;
+use raptor_model::{Health, TaskSpec};
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-use crate::model::service::HealthTest;
-use crate::model::{Health, TaskSpec};
-use crate::runtime::health::{HealthSchedule, answers_http, monitor, until_ready};
-use crate::runtime::process::folder::TaskFolder;
-use crate::runtime::process::{ports, program};
+use crate::health::{HealthSchedule, answers_http, monitor, until_ready};
+use crate::process::folder::TaskFolder;
+use crate::process::{ports, program};
 
 /// What a check found.
 pub(super) enum Change {

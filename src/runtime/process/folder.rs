@@ -4,28 +4,26 @@
 //! |---|---|---|
 //! | `task.json` | the [`TaskSpec`] | the agent, before anything starts |
 //! | `stop.json` | that the task must stop | the agent |
-//! | `state.json` | the [`TaskState`] | the supervisor |
+//! | `state.json` | the [`ProcessState`] | the supervisor |
 //! | `supervisor.lock` | locked while a supervisor runs | |
 //! | `stdout`, `stderr` | the program's output as pipes that survive the supervisor | the program |
 //! | `log/N` | the output with times | the supervisor |
 //! | `work/` | the program's working folder | the program |
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::Write as _;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
+use raptor_model::{Health, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp};
+use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
 use rustix::fs::{FlockOperation, Mode, fcntl_lock};
 use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::files::{FileError, create_folder, read_bounded, write_atomic};
-use crate::model::{Health, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp};
 
 /// A revision has at most some hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
@@ -44,7 +42,7 @@ pub struct TaskFolder {
 /// What the supervisor knows about its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct TaskState {
+pub(super) struct ProcessState {
     pub(super) phase: TaskPhase,
     /// Whether a supervisor was about to start the program, and may have been killed before it wrote it down.
     pub(super) has_started: bool,
@@ -58,7 +56,7 @@ pub(super) struct TaskState {
     pub(super) program: Option<ProgramRecord>,
 }
 
-impl Default for TaskState {
+impl Default for ProcessState {
     fn default() -> Self {
         Self {
             phase: TaskPhase::Starting,
@@ -73,7 +71,7 @@ impl Default for TaskState {
     }
 }
 
-impl TaskState {
+impl ProcessState {
     /// Whether the task has ended for good.
     pub(super) fn is_final(&self) -> bool {
         matches!(self.phase, TaskPhase::Exited { .. })
@@ -103,7 +101,6 @@ pub(super) struct SupervisorLock {
 
 impl TaskFolder {
     /// The folder at `path`, which need not exist.
-    #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
@@ -187,7 +184,7 @@ impl TaskFolder {
     }
 
     /// The state that the last supervisor wrote; that of a new task if there is none.
-    pub(super) fn state(&self) -> TaskState {
+    pub(super) fn state(&self) -> ProcessState {
         self.read("state.json").unwrap_or_default()
     }
 
@@ -195,7 +192,7 @@ impl TaskFolder {
     ///
     /// # Errors
     /// The disk is full, or the folder is gone.
-    pub(super) fn write_state(&self, state: &TaskState) -> Result<(), FileError> {
+    pub(super) fn write_state(&self, state: &ProcessState) -> Result<(), FileError> {
         if state.is_final() {
             // A job that is done must stay done after a power failure.
             return write_atomic(&self.path.join("state.json"), &to_json(state));
@@ -224,7 +221,7 @@ impl TaskFolder {
     /// The record is damaged.
     pub(super) fn status(&self) -> io::Result<TaskStatus> {
         let TaskSpec { id, revision, fingerprint, .. } = self.spec()?;
-        let TaskState { phase, health, restarts, started_at, addresses, .. } = self.state();
+        let ProcessState { phase, health, restarts, started_at, addresses, .. } = self.state();
         Ok(TaskStatus { id, revision, fingerprint, phase, health, addresses, restarts, started_at })
     }
 

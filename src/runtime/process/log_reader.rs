@@ -1,17 +1,17 @@
 //! Reads the log of a process task, also while it grows.
 
 use std::fs::File;
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::mem;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
-use std::{io, mem};
 
+use raptor_model::{LogLine, LogQuery, LogStream};
 use tokio::sync::mpsc;
 
-use crate::model::{LogLine, LogQuery, LogStream};
-use crate::runtime::process::folder::TaskFolder;
-use crate::runtime::process::log_writer::{file_numbers, file_path};
+use crate::process::folder::TaskFolder;
+use crate::process::log_writer::{file_numbers, file_path};
 
 const CHUNK_SIZE: usize = 32 * 1024;
 /// How often a follower looks for new lines. People do not notice this delay.

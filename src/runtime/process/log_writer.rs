@@ -1,16 +1,15 @@
 //! Keeps what a program writes: `log/1`, `log/2`, ... with the time of each line. The oldest file goes first.
 
-use std::fs::{File, OpenOptions};
-use std::io::Write as _;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use std::{fs, io};
 
+use raptor_model::{LogStream, Timestamp};
 use tokio::net::unix::pipe::{OpenOptions as PipeOptions, Receiver};
 
-use crate::model::{LogStream, Timestamp};
-use crate::runtime::process::folder::TaskFolder;
+use crate::process::folder::TaskFolder;
 
 /// Size of one file, as of Docker's logs.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;

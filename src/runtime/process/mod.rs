@@ -18,23 +18,24 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raptor_model::{LogLine, LogQuery, Progress, TaskId, TaskSpec, TaskStatus};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::{create_folder, installed_program};
+use raptor_sys::process::ProcessStat;
+use raptor_sys::sync::lock;
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::compute::ProcessStat;
-use crate::compute::error::ComputeCause;
-use crate::files::{create_folder, installed_program};
-use crate::model::{LogLine, LogQuery, Progress, TaskId, TaskSpec, TaskStatus};
-use crate::runtime::error::TaskError;
-use crate::runtime::{LOG_QUEUE, TaskFuture, TaskRuntime};
+use crate::error::TaskError;
+use crate::{LOG_QUEUE, TaskFuture, TaskRuntime};
 
 pub use folder::TaskFolder;
-pub(in crate::runtime) use mounts::missing;
-pub(in crate::runtime) use ports::targets;
+pub(crate) use mounts::missing;
+pub(crate) use ports::targets;
 pub use supervisor::supervise;
 
 /// First pause before a supervisor that failed is started again. It doubles each time.
@@ -83,10 +84,10 @@ impl ProcessRuntime {
     /// # Errors
     /// The folder cannot be used.
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
-        let failed = TaskError::new::<ComputeCause>;
+        let failed = TaskError::new::<SystemError>;
         let step = "open the tasks' folder";
         create_folder(&settings.tasks).map_err(TaskError::new(None, step))?;
-        let io = |source| failed(None, step)(ComputeCause::io("use", &settings.tasks, source));
+        let io = |source| failed(None, step)(SystemError::io("use", &settings.tasks, source));
         let socket = changes::listen(&settings.tasks).map_err(io)?;
         TaskFolder::clean(&settings.tasks).map_err(io)?;
         let tasks = TaskFolder::all(&settings.tasks).map_err(io)?;
@@ -113,12 +114,12 @@ impl ProcessRuntime {
 
     /// Keeps a supervisor running until the task has ended for good.
     fn watch(&self, id: TaskId, folder: TaskFolder) {
-        let mut watched = self.shared.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = lock(&self.shared.watched);
         if watched.insert(id.clone()) {
             let shared = Arc::clone(&self.shared);
             tokio::spawn(async move {
                 shared.keep_supervised(&folder).await;
-                shared.watched.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+                lock(&shared.watched).remove(&id);
                 shared.changes.send_replace(());
             });
         }
@@ -136,7 +137,7 @@ impl ProcessRuntime {
         while folder.exists() && !folder.state().is_final() {
             if Instant::now() >= deadline {
                 let pid = folder.state().program.map_or(0, |program| program.pid);
-                return Err(TaskError::new(id.clone(), step)(ComputeCause::DoesNotEnd { pid }));
+                return Err(TaskError::new(id.clone(), step)(SystemError::DoesNotEnd { pid }));
             }
             // The runtime keeps the sender.
             let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
@@ -219,7 +220,6 @@ fn unit_options(folder: &TaskFolder) -> io::Result<Vec<String>> {
 
 /// Replaces this process by `argv`, run as a part of the task in `folder`: with its environment and working
 /// folder. Returns only if that fails.
-#[must_use]
 pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
     let folder = TaskFolder::new(folder);
     let command = folder
@@ -246,7 +246,7 @@ impl TaskRuntime for ProcessRuntime {
                 let created =
                     TaskFolder::create(tasks, spec, |work| mounts::prepare(work, volumes, spec));
                 folder = created
-                    .map_err(|cause: ComputeCause| TaskError::new(spec.id.clone(), step)(cause))?;
+                    .map_err(|cause: SystemError| TaskError::new(spec.id.clone(), step)(cause))?;
             }
             self.watch(spec.id.clone(), folder);
             Ok(())
@@ -269,7 +269,7 @@ impl TaskRuntime for ProcessRuntime {
         Box::pin(async move {
             let tasks = &self.shared.settings.tasks;
             let folders = TaskFolder::all(tasks).map_err(|source| {
-                TaskError::new(None, "list the tasks")(ComputeCause::io("read", tasks, source))
+                TaskError::new(None, "list the tasks")(SystemError::io("read", tasks, source))
             })?;
             // One that is being removed has no record.
             Ok(folders.values().filter_map(|folder| folder.status().ok()).collect())

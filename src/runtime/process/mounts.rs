@@ -4,14 +4,15 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
-use crate::compute::error::ComputeCause;
-use crate::files::create_folder;
-use crate::model::TaskSpec;
-use crate::model::service::{Mount, MountSource};
-use crate::runtime::names::volume_name;
+use raptor_model::TaskSpec;
+use raptor_model::service::{Mount, MountSource};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::create_folder;
+
+use crate::names::volume_name;
 
 /// Fills the working folder `work`. Volumes are folders below `volumes`.
-pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), ComputeCause> {
+pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), SystemError> {
     for mount in &spec.service.mounts {
         let target = Path::new(&mount.target);
         let source = source(volumes, spec, mount)?;
@@ -20,7 +21,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
         }
         let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
         if !is_inside || mount.target.is_empty() {
-            return Err(ComputeCause::Settings {
+            return Err(SystemError::Settings {
                 path: mount.target.clone(),
                 message: "a process has its mounts in its working folder: write a relative path \
                           without `..`"
@@ -32,7 +33,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
             Some(source) => {
                 create_folder(place.parent().unwrap_or(work))?;
                 let linked = symlink(&source, &place);
-                linked.map_err(|error| ComputeCause::io("create", place, error))?;
+                linked.map_err(|error| SystemError::io("create", place, error))?;
             }
             None => create_folder(&place)?,
         }
@@ -41,7 +42,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
 }
 
 /// The path of what is mounted; none for a new folder.
-fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathBuf>, ComputeCause> {
+fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathBuf>, SystemError> {
     Ok(match &mount.source {
         MountSource::Volume { name, .. } if name.is_empty() => None,
         MountSource::Volume { name, subpath } => {
@@ -49,7 +50,7 @@ fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathB
             let is_new = !folder.exists();
             create_folder(&folder)?;
             if let Some(initial) = spec.carried.get(&mount.target).filter(|_| is_new) {
-                copy(initial, &folder).map_err(|error| ComputeCause::io("fill", &folder, error))?;
+                copy(initial, &folder).map_err(|error| SystemError::io("fill", &folder, error))?;
             }
             Some(subpath.as_ref().map_or(folder.clone(), |subpath| folder.join(subpath)))
         }
@@ -63,9 +64,9 @@ fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathB
 }
 
 /// The error for a file that should have travelled with the revision.
-pub(in crate::runtime) fn missing(target: &str) -> ComputeCause {
+pub(crate) fn missing(target: &str) -> SystemError {
     let message = "its content is not on this machine".to_owned();
-    ComputeCause::Settings { path: target.to_owned(), message }
+    SystemError::Settings { path: target.to_owned(), message }
 }
 
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
@@ -84,7 +85,7 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::fixtures::spec;
+    use crate::fixtures::spec;
 
     fn mount(target: &str, source: MountSource) -> Mount {
         Mount { target: target.to_owned(), source, read_only: false, options: Vec::new() }
@@ -122,7 +123,7 @@ mod tests {
         for target in ["/data", "../data", "a/../../b", ""] {
             spec.service.mounts = vec![volume(target)];
             let error = prepare(folder.path(), &folder.path().join("v"), &spec).unwrap_err();
-            assert!(matches!(error, ComputeCause::Settings { .. }), "{target}: {error}");
+            assert!(matches!(error, SystemError::Settings { .. }), "{target}: {error}");
         }
         let source = MountSource::HostPath { path: "/etc/hosts".to_owned() };
         spec.service.mounts = vec![mount("/etc/hosts", source)];

@@ -1,20 +1,21 @@
 //! The ports of a process task: free ones that it is given, and those on which it really listens.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::BufReader;
+use std::fs;
+use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::{fs, io};
 
-use crate::compute::local::process::group_members;
-use crate::model::service::ServiceSpec;
-use crate::runtime::health::accepts;
-use crate::runtime::sockets;
+use raptor_model::service::ServiceSpec;
+use raptor_sys::process::group_members;
+use raptor_sys::sockets;
+
+use crate::health::accepts;
 
 /// Where a program of this computer may listen. Some only take IPv6.
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 /// All ports that the service names.
-pub(in crate::runtime) fn targets(service: &ServiceSpec) -> BTreeSet<u16> {
+pub(crate) fn targets(service: &ServiceSpec) -> BTreeSet<u16> {
     let published = service.ports.iter().map(|port| port.target);
     published.chain(service.expose.iter().copied()).collect()
 }
@@ -75,8 +76,9 @@ fn listens(group: i32, port: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raptor_sys::process::ProcessStat;
+
     use super::*;
-    use crate::compute::ProcessStat;
 
     fn own_group() -> i32 {
         ProcessStat::read(i32::try_from(std::process::id()).unwrap()).unwrap().group

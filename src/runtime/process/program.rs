@@ -7,16 +7,15 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
 use std::time::Duration;
 
+use raptor_model::TaskSpec;
+use raptor_model::service::PORT_VARIABLE;
+use raptor_sys::process::{ProcessStat, group_members};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout_at};
 
-use crate::compute::ProcessStat;
-use crate::compute::local::process::group_members;
-use crate::model::TaskSpec;
-use crate::model::service::PORT_VARIABLE;
-use crate::runtime::process::folder::{ProgramRecord, TaskFolder};
+use crate::process::folder::{ProgramRecord, TaskFolder};
 
 /// Names the task's folder in the environment of its program, so that a new supervisor finds the program.
 const FOLDER_VARIABLE: &str = "RAPTOR_TASK";
@@ -226,9 +225,10 @@ pub(super) async fn wait_for_end(pid: i32, start_ticks: u64) {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::service::PublishedPort;
+
     use super::*;
-    use crate::model::service::PublishedPort;
-    use crate::runtime::fixtures::spec;
+    use crate::fixtures::spec;
 
     #[test]
     fn free_ports_replace_their_variables_everywhere() {
@@ -237,7 +237,7 @@ mod tests {
             host_ip: None,
             published: None,
             target,
-            protocol: crate::model::service::PortProtocol::Tcp,
+            protocol: raptor_model::service::PortProtocol::Tcp,
             http: None,
         };
         spec.service.ports = vec![port(8080), port(80)];

@@ -7,20 +7,20 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 use std::{io, mem};
 
+use raptor_model::service::RestartCondition;
+use raptor_model::{Health, TaskExit, TaskPhase, TaskSpec, Timestamp};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use crate::model::service::RestartCondition;
-use crate::model::{Health, TaskExit, TaskPhase, TaskSpec, Timestamp};
-use crate::runtime::process::checks::{Change, Checks};
-use crate::runtime::process::folder::{TaskFolder, TaskState};
-use crate::runtime::process::log_writer::LogCopier;
-use crate::runtime::process::program::Program;
-use crate::runtime::process::{changes, ports};
-use crate::runtime::restart::RestartCounter;
-use crate::runtime::{STOP_GRACE, signals};
+use crate::process::checks::{Change, Checks};
+use crate::process::folder::{ProcessState, TaskFolder};
+use crate::process::log_writer::LogCopier;
+use crate::process::program::Program;
+use crate::process::{changes, ports};
+use crate::restart::RestartCounter;
+use crate::{STOP_GRACE, signals};
 
 /// How often to look whether the task's folder is gone: then its machine was destroyed.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ async fn run(folder: TaskFolder) -> io::Result<()> {
 struct Supervisor {
     folder: TaskFolder,
     spec: TaskSpec,
-    state: TaskState,
+    state: ProcessState,
     /// Whether the program of an earlier supervisor may still run.
     may_run: bool,
     restarts: RestartCounter,

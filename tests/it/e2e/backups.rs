@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use raptor::backup::Archive;
-use raptor::secrets::AgeIdentity;
+use raptor_store::backup::Archive;
+use raptor_store::secrets::AgeIdentity;
 use serde_json::{Value, json};
 
 use crate::support::sandbox::Sandbox;

@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use raptor::model::service::{
+use raptor_model::service::{
     HealthTest, PortProtocol, PublishedPort, RestartCondition, RestartPolicy,
 };
-use raptor::model::{Health, LogQuery, TaskPhase, TaskSpec, TaskStatus};
-use raptor::runtime::{ProcessRuntime, ProcessSettings, TaskRuntime as _};
+use raptor_model::{Health, LogQuery, TaskPhase, TaskSpec, TaskStatus};
+use raptor_runtime::{ProcessRuntime, ProcessSettings, TaskRuntime as _};
 use rustix::process::Signal;
 use serde_json::Value;
 

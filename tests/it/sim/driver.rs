@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor::model::{Name, RequestId};
+use raptor_model::{Name, RequestId};
 
 /// A machine of the driver.
 #[derive(Debug, Clone)]

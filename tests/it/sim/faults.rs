@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rand::RngExt;
-use raptor::model::RequestId;
+use raptor_model::RequestId;
 
 use crate::sim::operator::BY_HAND;
 use crate::sim::world::{Event, World};

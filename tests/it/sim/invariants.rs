@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use raptor::document::Batch;
-use raptor::model::{NodeId, RequestId, Status};
+use raptor_model::{NodeId, RequestId, Status};
+use raptor_store::document::Batch;
 
 use crate::sim::world::World;
 

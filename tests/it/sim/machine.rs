@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
-use raptor::agent::controller::observer::{FleetObserver, seen_member};
-use raptor::agent::controller::{FleetObservation, InitialSync};
-use raptor::document::{Batch, Document};
-use raptor::gossip::{Gossip, GossipSettings};
-use raptor::model::{
+use raptor_agent::controller::observer::{FleetObserver, seen_member};
+use raptor_agent::controller::{FleetObservation, InitialSync};
+use raptor_mesh::gossip::{Gossip, GossipSettings};
+use raptor_model::{
     Genesis, MachineRecords, Moment, Name, NodeId, SecretKey, SecretRecords, Status, Timestamp,
     Tombstones,
 };
-use raptor::reconcile::{FleetExecutor, FleetPlan, SeenMember, UnknownHolders};
+use raptor_planner::machines::{FleetExecutor, FleetPlan, SeenMember, UnknownHolders};
+use raptor_store::document::{Batch, Document};
 
 /// The only compute type and its only scope. Every machine can use it.
 pub const CLOUD: &str = "cloud";
@@ -75,7 +75,7 @@ pub fn forget_records() {
 pub struct Records {
     pub machines: MachineRecords,
     pub tombstones: Tombstones,
-    pub members: BTreeMap<NodeId, raptor::document::MemberRecord>,
+    pub members: BTreeMap<NodeId, raptor_store::document::MemberRecord>,
     pub evicted: BTreeSet<NodeId>,
     /// The names of evicted members.
     pub gone: BTreeMap<NodeId, Name>,

@@ -1,9 +1,9 @@
 //! Packets and streams between the simulated agents.
 
 use rand::RngExt;
-use raptor::document::{Batch, agreed};
-use raptor::gossip::GossipOutput;
-use raptor::model::Timestamp;
+use raptor_mesh::gossip::GossipOutput;
+use raptor_model::Timestamp;
+use raptor_store::document::{Batch, agreed};
 
 use crate::sim::world::{Event, World};
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use rand::RngExt;
-use raptor::model::{NodeId, RequestId, Status};
-use raptor::reconcile::{
+use raptor_model::{NodeId, RequestId, Status};
+use raptor_planner::machines::{
     BlockReason, BlockedAction, ChangeSet, DocumentEdit, FleetStep, StepOutcome,
 };
 use serde_json::json;

@@ -7,11 +7,11 @@ use std::net::Ipv6Addr;
 use std::rc::Rc;
 
 use rand::RngExt;
-use raptor::agent::secrets::RewrappedKeys;
-use raptor::agent::secrets::rewrap::changes;
-use raptor::model::{Member, Moment, Name, NodeId, Role, Status};
-use raptor::reconcile::secret_recipients::{assigned_member, due_rewraps};
-use raptor::reconcile::{RecipientCandidate, Recipients, Rewrap};
+use raptor_agent::secrets::RewrappedKeys;
+use raptor_agent::secrets::rewrap::changes;
+use raptor_model::{Member, Moment, Name, NodeId, Role, Status};
+use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap};
+use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
 use serde_json::{Value, json};
 
 use crate::sim::Fault;
@@ -61,10 +61,10 @@ fn seen(node: NodeId, name: &Name) -> Member {
         dc: name.clone(),
         compute_type: String::new(),
         endpoints: Vec::new(),
-        nat: raptor::model::NatKind::default(),
+        nat: raptor_model::NatKind::default(),
         via: None,
         rtt_ms: None,
-        joined_at: raptor::model::Timestamp::from_millis(0),
+        joined_at: raptor_model::Timestamp::from_millis(0),
         labels: [(ZONE.to_owned(), zone(node).to_owned())].into(),
         restarting_for_ms: None,
     }

@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand::RngExt;
-use raptor::document::Batch;
-use raptor::model::{
+use raptor_model::{
     ClusterId, FieldChange, FieldPath, Machine as Listed, MachineRecord, Moment, Name, NodeId,
     RequestId, Status,
 };
-use raptor::reconcile::{DocumentEdit, FleetStep, Operation, OperationId, StepOutcome};
+use raptor_planner::machines::{DocumentEdit, FleetStep, Operation, OperationId, StepOutcome};
+use raptor_store::document::Batch;
 use serde_json::json;
 
 use crate::sim::Fault;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use raptor::document::{Batch, Document};
-use raptor::gossip::GossipSettings;
-use raptor::model::{FieldChange, Genesis, Moment, NodeId, RequestId};
-use raptor::reconcile::fleet::reconcile;
+use raptor_mesh::gossip::GossipSettings;
+use raptor_model::{FieldChange, Genesis, Moment, NodeId, RequestId};
+use raptor_planner::machines::fleet::reconcile;
+use raptor_store::document::{Batch, Document};
 use serde_json::json;
 
 use crate::sim::driver::SimulatedDriver;
@@ -50,7 +50,7 @@ pub enum Event {
     /// The driver completes a request, whoever has sent it.
     Land {
         request_id: RequestId,
-        name: raptor::model::Name,
+        name: raptor_model::Name,
     },
     /// A machine's agent starts.
     Start(usize),
@@ -363,6 +363,6 @@ impl World {
 
 /// A change of the document.
 pub fn set(keys: &[&str], value: serde_json::Value) -> FieldChange {
-    let path = raptor::model::FieldPath::from_keys(keys.iter().copied()).unwrap();
+    let path = raptor_model::FieldPath::from_keys(keys.iter().copied()).unwrap();
     FieldChange::Set { path, value }
 }

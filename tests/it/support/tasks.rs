@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor::model::service::{Runtime, ServiceSpec};
-use raptor::model::{
+use raptor_model::service::{Runtime, ServiceSpec};
+use raptor_model::{
     ClusterId, LogQuery, NoProgress, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus,
 };
-use raptor::runtime::{TaskError, TaskRuntime};
+use raptor_runtime::{TaskError, TaskRuntime};
 
 use crate::support::wait::wait_until;
 

@@ -6,9 +6,9 @@ use std::str::FromStr;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR, SOA};
 use hickory_proto::rr::{DNSClass, Name as DomainName, RData, Record, RecordType};
+use raptor_model::Name;
 
-use crate::agent::net::dns::zone::DnsZone;
-use crate::model::Name;
+use crate::net::dns::zone::DnsZone;
 
 /// The domain of the members' names.
 pub const DOMAIN: &str = "raptor";
@@ -64,7 +64,6 @@ enum Lookup {
 }
 
 /// Answers one message.
-#[must_use]
 pub fn answer(zone: &DnsZone, bytes: &[u8], transport: Transport) -> DnsAction {
     let Ok(request) = Message::from_vec(bytes) else { return malformed(bytes) };
     if request.metadata.message_type != MessageType::Query {

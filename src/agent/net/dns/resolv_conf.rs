@@ -2,12 +2,12 @@
 //! (musl) ask all servers at once and use the first answer. The original lines stay in the file as comments
 //! and in the agent's folder. They are restored when the agent stops.
 
-use std::io::{ErrorKind, Write as _};
+use std::fs;
+use std::io::{self, ErrorKind, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::{fs, io};
 
 use tokio::process::{Child, Command};
 
@@ -44,13 +44,11 @@ pub struct ResolvConf {
 }
 
 /// The copy of the original `resolv.conf` in the agent's folder.
-#[must_use]
 pub fn backup_file(agent_folder: &Path) -> PathBuf {
     agent_folder.join("resolv.conf.original")
 }
 
 /// The system's name servers, without the agent, which listens at `own`.
-#[must_use]
 pub fn upstreams(own: IpAddr) -> Vec<SocketAddr> {
     upstreams_in(&fs::read_to_string(RESOLV_CONF).unwrap_or_default(), own)
 }
@@ -106,16 +104,12 @@ impl ResolvConf {
     }
 
     /// The new content if another program has replaced the file; `None` if it is still ours.
-    #[must_use]
     pub fn rewritten(&self) -> Option<String> {
         let found = fs::read_to_string(RESOLV_CONF).ok()?;
         (!found.starts_with(&mark(&self.backup))).then_some(found)
     }
 
     /// Makes the agent the only server again. Returns the servers that the other program had set.
-    ///
-    /// # Errors
-    /// See [`Self::take`].
     pub fn take_again(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
         self.write()?;
         Ok(upstreams_in(text, self.server))

@@ -11,9 +11,9 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use crate::agent::net::dns::answer::{DnsAction, Transport, answer};
-use crate::agent::net::dns::upstreams::Upstreams;
-use crate::agent::net::dns::zone::SharedZone;
+use crate::net::dns::answer::{DnsAction, Transport, answer};
+use crate::net::dns::upstreams::Upstreams;
+use crate::net::dns::zone::SharedZone;
 
 /// Longest accepted datagram, in bytes.
 pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
@@ -142,7 +142,7 @@ mod tests {
     use hickory_proto::rr::RecordType;
 
     use super::*;
-    use crate::agent::net::dns::zone::DnsZone;
+    use crate::net::dns::zone::DnsZone;
 
     fn question(name: &str) -> Vec<u8> {
         let mut message = Message::query();

@@ -3,20 +3,20 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use raptor_machines::config::{DnsMode, DnsResolver};
+use raptor_mesh::tun::dns_redirect;
+use raptor_model::Name;
+use raptor_sys::sync::lock;
 use tokio::task::AbortHandle;
 
-use crate::agent::net::dns::resolv_conf::{DNS_PORT, ResolvConf};
-use crate::agent::net::dns::server::DnsServer;
-use crate::agent::net::dns::system_resolver::ResolverConfig;
-use crate::agent::net::dns::upstreams::Upstreams;
-use crate::agent::net::dns::zone::{DnsZone, SharedZone};
-use crate::agent::net::dns::{resolv_conf, system_resolver};
-use crate::config::{DnsMode, DnsResolver};
-use crate::mesh::tun::dns_redirect;
-use crate::model::Name;
+use crate::net::dns::resolv_conf::{self, DNS_PORT, ResolvConf};
+use crate::net::dns::server::DnsServer;
+use crate::net::dns::system_resolver::{self, ResolverConfig};
+use crate::net::dns::upstreams::Upstreams;
+use crate::net::dns::zone::{DnsZone, SharedZone};
 
 /// How often to check that the system's resolver still uses the agent.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,15 +64,13 @@ pub struct DnsReport {
 
 impl DnsHandle {
     /// The current state.
-    #[must_use]
     pub fn report(&self) -> DnsReport {
-        self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.report).clone()
     }
 
     fn set_report(&self, summary: String, problem: Option<String>) {
         tracing::info!(names = summary, problem, "names");
-        *self.report.lock().unwrap_or_else(PoisonError::into_inner) =
-            DnsReport { summary, problem };
+        *lock(&self.report) = DnsReport { summary, problem };
     }
 }
 
@@ -160,7 +158,7 @@ impl DnsService {
     pub fn close(self) {
         self.keeper.iter().for_each(AbortHandle::abort);
         let Some(wiring) = self.wiring else { return };
-        let mut wiring = wiring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wiring = lock(&wiring);
         let closed = ResolverConfig::Nothing { why: String::new() };
         if let Err(error) =
             system_resolver::restore_resolver(std::mem::replace(&mut wiring, closed))
@@ -205,7 +203,7 @@ impl ResolverKeeper {
         let mut run = system_resolver::systemd_resolved_id();
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
-            let mut wiring = wiring.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut wiring = lock(&wiring);
             let now = system_resolver::systemd_resolved_id();
             if now != run {
                 run = now;

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-use crate::agent::exec::is_systemd_unit;
-use crate::agent::net::dns::answer::{DOMAIN, REVERSE_DOMAIN};
-use crate::agent::net::dns::resolv_conf::{DNS_PORT, RESOLV_CONF, ResolvConf};
+use crate::exec::is_systemd_unit;
+use crate::net::dns::answer::{DOMAIN, REVERSE_DOMAIN};
+use crate::net::dns::resolv_conf::{DNS_PORT, RESOLV_CONF, ResolvConf};
 
 /// The socket of systemd-resolved (systemd-resolved.service(8)). The file remains when the service stops.
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
@@ -38,21 +38,18 @@ pub enum ResolverConfig {
 pub type SystemdResolvedId = (u64, i64, i64);
 
 /// The current run of systemd-resolved; `None` if it does not answer.
-#[must_use]
 pub fn systemd_resolved_id() -> Option<SystemdResolvedId> {
     let found = fs::metadata(RESOLVED_SOCKET).ok()?;
     Some((found.ino(), found.ctime(), found.ctime_nsec()))
 }
 
 /// True if systemd-resolved is running.
-#[must_use]
 pub fn is_resolved_there() -> bool {
     UnixStream::connect(RESOLVED_SOCKET).is_ok()
 }
 
 /// Configures the system's resolver to use `local`. `interface` is the mesh interface, if there is one.
 /// `may_write` allows changing `resolv.conf`.
-#[must_use]
 pub fn configure_resolver(
     local: SocketAddr,
     interface: Option<&str>,

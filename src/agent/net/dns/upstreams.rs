@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::agent::net::dns::server::{DATAGRAM_LENGTH_MAX, read_message, write_message};
+use crate::net::dns::server::{DATAGRAM_LENGTH_MAX, read_message, write_message};
 
 /// Time limit for one server.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,7 +19,6 @@ pub struct Upstreams(Arc<RwLock<Vec<SocketAddr>>>);
 
 impl Upstreams {
     /// Creates a list.
-    #[must_use]
     pub fn new(servers: Vec<SocketAddr>) -> Self {
         Self(Arc::new(RwLock::new(servers)))
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{PoisonError, RwLock};
 
-use crate::model::Name;
+use raptor_model::Name;
 
 /// One version of the names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,6 @@ pub struct DnsZone {
 
 impl DnsZone {
     /// A zone without members.
-    #[must_use]
     pub fn new(cluster: Name) -> Self {
         Self {
             cluster,
@@ -50,7 +49,6 @@ pub struct SharedZone(RwLock<DnsZone>);
 
 impl SharedZone {
     /// Shares `zone`.
-    #[must_use]
     pub fn new(zone: DnsZone) -> Self {
         Self(RwLock::new(zone))
     }

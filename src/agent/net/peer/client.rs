@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
+use raptor_api::{AgentError, Duplex, MeshView, TerminalRequest};
+use raptor_machines::config::{Artefact, ArtefactStore};
+use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_mesh::{KeepAlive, StreamEndpoint};
+use raptor_model::NodeId;
+use raptor_store::document::{Batch, BatchReceiver, frames};
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, join};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::agent::exec::ProcessEvent;
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::net::peer::request::{
+use crate::exec::ProcessEvent;
+use crate::handle::{AgentHandle, Command};
+use crate::net::peer::request::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, ConnectResult, PROCESS_FRAME_SIZE_MAX, PeerRequest,
     decode_event,
 };
-use crate::api::{AgentError, MeshView, TerminalRequest};
-use crate::config::{Artefact, ArtefactStore};
-use crate::document::{Batch, BatchReceiver, frames};
-use crate::mesh::stream::frame::{read_frame, write_frame};
-use crate::mesh::{KeepAlive, StreamEndpoint};
-use crate::model::NodeId;
 
 /// Time limit for a gossip exchange, a push, and each message of a sync.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,11 +42,6 @@ pub struct PeerClient {
     endpoint: StreamEndpoint,
     handle: AgentHandle,
 }
-
-/// A two-way byte stream.
-pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// A stream that keeps its connection open.
 struct KeepAliveStream {
@@ -84,7 +79,6 @@ impl AsyncWrite for KeepAliveStream {
 
 impl PeerClient {
     /// Creates a client. Received updates go to `handle`.
-    #[must_use]
     pub fn new(endpoint: StreamEndpoint, handle: AgentHandle) -> Self {
         Self { endpoint, handle }
     }

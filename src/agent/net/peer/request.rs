@@ -1,10 +1,10 @@
 //! The header of a request between members, and the frames of a running program.
 
 use bytes::Bytes;
+use raptor_api::{ExecStream, TerminalRequest};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::exec::ProcessEvent;
-use crate::api::{ExecStream, TerminalRequest};
+use crate::exec::ProcessEvent;
 
 /// Largest header, in bytes.
 pub const HEADER_SIZE_MAX: usize = 256 * 1024;
@@ -59,7 +59,7 @@ pub enum PeerRequest {
     /// Opens a connection to a ready task of a service on the server's machine, for the gateway of the
     /// client's. The answer is as for `connect`.
     ServicePort {
-        /// The port's name ([`crate::model::gateway::service_port`]).
+        /// The port's name ([`raptor_model::gateway::service_port`]).
         port: String,
     },
     /// Opens a connection to the API of the server's agent. Its bytes follow in both directions.
@@ -83,7 +83,6 @@ pub enum ConnectResult {
 
 impl ConnectResult {
     /// Encodes the result as a frame's payload.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Encoding cannot fail; a reader would refuse an empty frame.
         serde_json::to_vec(self).unwrap_or_default()
@@ -92,7 +91,6 @@ impl ConnectResult {
 
 impl PeerRequest {
     /// True if only full members may send this request.
-    #[must_use]
     pub fn needs_full_role(&self) -> bool {
         match self {
             Self::Exchange | Self::Sync => false,
@@ -109,7 +107,6 @@ impl PeerRequest {
 }
 
 /// Encodes a process event as a frame's payload: kind (1) and data.
-#[must_use]
 pub fn encode_event(event: &ProcessEvent) -> Vec<u8> {
     let (kind, data): (u8, &[u8]) = match event {
         ProcessEvent::Started => (0, &[]),
@@ -122,7 +119,6 @@ pub fn encode_event(event: &ProcessEvent) -> Vec<u8> {
 }
 
 /// Decodes a process event. `None` for an unknown kind.
-#[must_use]
 pub fn decode_event(payload: &Bytes) -> Option<ProcessEvent> {
     let (&kind, _) = payload.split_first()?;
     let data = payload.slice(1..);

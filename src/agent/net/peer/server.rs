@@ -4,34 +4,35 @@ use std::collections::BTreeMap;
 use std::io::SeekFrom;
 use std::net::Ipv6Addr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
+use raptor_api::AgentError;
+use raptor_api::error::chain;
+use raptor_machines::config::ArtefactStore;
+use raptor_mesh::StreamEndpoint;
+use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_model::{NodeId, Role};
+use raptor_store::document::Batch;
+use raptor_sys::files::SocketPath;
+use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt, join};
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use crate::agent::exec::{ProcessEvent, process, terminal};
-use crate::agent::handle::{AgentHandle, Command};
-use crate::agent::net::peer::client::{read_batches, send_batches, unavailable, write};
-use crate::agent::net::peer::request::{
+use crate::exec::{ProcessEvent, process, terminal};
+use crate::handle::{AgentHandle, Command};
+use crate::net::peer::client::{read_batches, send_batches, unavailable, write};
+use crate::net::peer::request::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, ConnectResult, HEADER_SIZE_MAX, PeerRequest, encode_event,
 };
-use crate::agent::net::peer::service_port;
-use crate::agent::net::peer_table::PeerTable;
-use crate::agent::net::service_ports::ServicePorts;
-use crate::agent::net::tcp_forward::{DialError, carry, dial};
-use crate::api::AgentError;
-use crate::api::error::chain;
-use crate::config::ArtefactStore;
-use crate::document::Batch;
-use crate::files::SocketPath;
-use crate::mesh::StreamEndpoint;
-use crate::mesh::stream::frame::{read_frame, write_frame};
-use crate::model::{NodeId, Role};
+use crate::net::peer::service_port;
+use crate::net::peer_table::PeerTable;
+use crate::net::service_ports::ServicePorts;
+use crate::net::tcp_forward::{DialError, carry, dial};
 
 /// Limit of parallel requests.
 const REQUESTS_MAX: usize = 512;
@@ -86,7 +87,7 @@ impl RequestPermit {
         node: NodeId,
         limit: usize,
     ) -> Option<Self> {
-        let mut held = counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = lock(&counts);
         let count = held.entry(node).or_default();
         if *count >= limit {
             return None;
@@ -98,7 +99,7 @@ impl RequestPermit {
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        let mut held = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = lock(&self.counts);
         if let Some(count) = held.get_mut(&self.node) {
             *count -= 1;
             if *count == 0 {
@@ -110,7 +111,6 @@ impl Drop for RequestPermit {
 
 impl PeerServer {
     /// Creates a server for the machine at `own`. It only answers members in `directory`.
-    #[must_use]
     pub fn new(
         own: Ipv6Addr,
         handle: AgentHandle,

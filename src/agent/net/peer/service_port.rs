@@ -4,17 +4,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raptor_api::AgentError;
+use raptor_api::error::chain;
+use raptor_mesh::stream::frame::write_frame;
+use raptor_model::gateway::READY_BYTE;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::agent::net::peer::client::unavailable;
-use crate::agent::net::peer::request::ConnectResult;
-use crate::agent::net::tcp_forward::carry;
-use crate::api::AgentError;
-use crate::api::error::chain;
-use crate::mesh::stream::frame::write_frame;
-use crate::model::gateway::READY_BYTE;
+use crate::net::peer::client::unavailable;
+use crate::net::peer::request::ConnectResult;
+use crate::net::tcp_forward::carry;
 
 /// How long the gateway may take to find a task that accepts.
 const READY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,11 +51,11 @@ async fn connect(address: SocketAddr) -> io::Result<Option<TcpStream>> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_mesh::stream::frame::read_frame;
     use tokio::io::duplex;
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::mesh::stream::frame::read_frame;
 
     /// What the caller hears if the gateway begins with `greeting`.
     async fn answer(greeting: &'static [u8]) -> (ConnectResult, Vec<u8>) {

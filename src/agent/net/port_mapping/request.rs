@@ -9,10 +9,10 @@ use crab_nat::{
     InternetProtocol, MappingFailure, PortMapping, PortMappingOptions, PortMappingType,
     TimeoutConfig, natpmp,
 };
+use raptor_mesh::interfaces::is_dialable;
 
-use crate::agent::net::port_mapping::gateway::DefaultGateway;
-use crate::agent::net::port_mapping::upnp::UpnpGateway;
-use crate::mesh::interfaces::is_dialable;
+use crate::net::port_mapping::gateway::DefaultGateway;
+use crate::net::port_mapping::upnp::UpnpGateway;
 
 /// Requested lifetime. Short, so that the mapping of a killed agent expires soon.
 const LIFETIME_SECONDS: u32 = 1_200;
@@ -61,9 +61,6 @@ pub(super) struct PortLease {
 
 impl PortLease {
     /// Requests a mapping to `port`, with the same external port if it is free.
-    ///
-    /// # Errors
-    /// See [`MappingError`].
     pub(super) async fn ask(way: DefaultGateway, port: NonZeroU16) -> Result<Self, MappingError> {
         let asked = match by_asking(way, port).await {
             Ok((mapping, endpoint)) => {

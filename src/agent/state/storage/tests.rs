@@ -1,7 +1,9 @@
+use raptor_model::Timestamp;
+use raptor_model::identity::testing::key;
+use raptor_store::document::testing::{genesis, set};
+use raptor_store::document::{Document, OpenedStore};
+
 use super::*;
-use crate::document::testing::{genesis, key, set};
-use crate::document::{Document, OpenedStore};
-use crate::model::Timestamp;
 
 fn open(folder: &std::path::Path) -> OpenedStore {
     DocumentStore::open(&folder.join("document"), &genesis(&key(1)), key(1).node_id()).unwrap()

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use raptor_runtime::process;
 
 use crate::cli::clone3_fallback;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
-use crate::runtime::process;
 
 /// A shell's exit status for a program that cannot be started.
 const CANNOT_START: i32 = 127;

@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::future::BoxFuture;
+use raptor_machines::compute::error::ComputeCause;
+use raptor_machines::compute::plugin::PluginDriver;
+use raptor_machines::compute::plugin::settings::PluginSettings;
+use raptor_machines::compute::{CheckResult, ConformanceOptions, conformance, no_secrets};
+use raptor_machines::config::Home;
+use raptor_machines::executor::{own_public_key, spawned_key_file};
+use raptor_machines::ssh::{Command, Host, KnownHosts, OpenSshHost, SshTarget};
+use raptor_model::{Machine, MachineAccess};
 use serde_json::{Map, Value, json};
 
-use crate::agent::machines::executor::{own_public_key, spawned_key_file};
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::output::{Table, print, print_json};
-use crate::compute::error::ComputeCause;
-use crate::compute::plugin::PluginDriver;
-use crate::compute::plugin::settings::PluginSettings;
-use crate::compute::{CheckResult, ConformanceOptions, conformance, no_secrets};
-use crate::config::Home;
-use crate::model::{Machine, MachineAccess};
-use crate::ssh::{Command, Host, KnownHosts, OpenSshHost, SshTarget};
 
 /// Time limit until a test machine accepts a login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -60,21 +60,21 @@ fn secret(text: &str) -> Result<(String, String), String> {
 /// # Errors
 /// The plug-in does not exist or cannot be tested, or the user declined.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ConformanceArguments,
 ) -> Result<ExitStatus, CliError> {
-    let home = Home::new(&invocation.home);
-    let plugin = open(invocation, &arguments)?;
+    let home = Home::new(&globals.home);
+    let plugin = open(globals, &arguments)?;
     let path = plugin.program().map_err(|error| to_error(&error.into()))?;
     let machines = conformance::machine_count(true);
     let plan = format!("create and destroy {machines} machines with {}", path.display());
-    if invocation.dry_run {
+    if globals.dry_run {
         let value = json!({"plugin": path, "machines": machines});
-        invocation.print_plan(&format!("{plan}\n"), &value)?;
+        globals.print_plan(&format!("{plan}\n"), &value)?;
         return Ok(ExitStatus::DONE);
     }
-    confirm(invocation, &plan).await?;
-    invocation.note(&format!("creating and destroying {machines} machines"));
+    confirm(globals, &plan).await?;
+    globals.note(&format!("creating and destroying {machines} machines"));
     let public_key = own_public_key(&home).await?;
     let options = ConformanceOptions {
         authorized_keys: vec![public_key],
@@ -82,10 +82,10 @@ pub async fn run(
         log_in: Some(Box::new(|machine| log_in(home.clone(), machine))),
     };
     let results = conformance::run(&plugin, options, |result| {
-        invocation.note(&format!("{}: {}", result.promise, verdict(result)));
+        globals.note(&format!("{}: {}", result.promise, verdict(result)));
     })
     .await;
-    report(invocation, &path, &results)
+    report(globals, &path, &results)
 }
 
 fn verdict(result: &CheckResult) -> &'static str {
@@ -93,7 +93,7 @@ fn verdict(result: &CheckResult) -> &'static str {
 }
 
 fn open(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &ConformanceArguments,
 ) -> Result<PluginDriver, CliError> {
     let settings = match &arguments.settings {
@@ -128,7 +128,7 @@ fn open(
     }
     plugin_settings.plugin = Some(arguments.plugin.clone());
     plugin_settings.check().map_err(|error| to_error(&error))?;
-    let own = Home::new(&invocation.home).drivers_folder();
+    let own = Home::new(&globals.home).drivers_folder();
     Ok(PluginDriver::new("test", plugin_settings, &own, no_secrets()))
 }
 
@@ -164,13 +164,13 @@ fn log_in(home: Home, machine: Machine) -> BoxFuture<'static, Result<(), String>
 }
 
 fn report(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     path: &Path,
     results: &[CheckResult],
 ) -> Result<ExitStatus, CliError> {
     let problem = |result: &CheckResult| result.fault.as_ref().map(|fault| with_causes(fault));
     let conforms = results.iter().all(|result| result.fault.is_none());
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let checks: Vec<Value> = results
             .iter()
             .map(|result| {

@@ -33,7 +33,7 @@ pub struct ImageArguments {
 /// # Errors
 /// A step failed.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: ImageArguments,
     interrupt: Interrupt,
 ) -> Result<ExitStatus, CliError> {
@@ -47,16 +47,16 @@ pub async fn run(
     let ImageArguments { compute_type, server_type, image } = arguments;
     let request = ImageRequest { compute_type, server_type, image };
     let (compute_type, image) =
-        create_image(invocation, request, progress(invocation), interrupt).await?;
+        create_image(globals, request, progress(globals), interrupt).await?;
     let value = json!({"compute_type": compute_type, "image": image});
-    if invocation.dry_run {
+    if globals.dry_run {
         let text = format!("create the image {image} from a {compute_type} machine\n");
-        invocation.print_plan(&text, &value)?;
-    } else if invocation.format.is_json() {
+        globals.print_plan(&text, &value)?;
+    } else if globals.format.is_json() {
         print_json(&value)?;
     } else {
         print(&format!("{image}\n"))?;
-        invocation.note(&format!(
+        globals.note(&format!(
             "to use the image: raptor config set compute_types.{compute_type}.image '\"{image}\"'"
         ));
     }

@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
+use raptor_machines::compute::plugin::PluginDriver;
+use raptor_machines::compute::plugin::find::{self, FoundPlugin};
+use raptor_machines::compute::plugin::settings::PluginSettings;
+use raptor_machines::config::Home;
 use serde::Serialize;
 
 use crate::cli::error::with_causes;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::Table;
-use crate::compute::plugin::find::FoundPlugin;
-use crate::compute::plugin::settings::PluginSettings;
-use crate::compute::plugin::{PluginDriver, find};
-use crate::config::Home;
 
 /// Time limit for a plug-in to describe itself.
 const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
@@ -33,8 +33,8 @@ pub(super) struct PluginStatus {
 }
 
 /// Asks all installed plug-ins what they are.
-pub(super) async fn installed(invocation: &GlobalOptions) -> Vec<PluginStatus> {
-    let folders = find::folders(None, &Home::new(&invocation.home).drivers_folder());
+pub(super) async fn installed(globals: &GlobalOptions) -> Vec<PluginStatus> {
+    let folders = find::folders(None, &Home::new(&globals.home).drivers_folder());
     join_all(find::all(&folders).into_iter().map(describe)).await
 }
 

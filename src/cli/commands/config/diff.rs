@@ -1,8 +1,7 @@
 //! Computes the changes from one configuration to another. Does no I/O.
 
+use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Map, Value};
-
-use crate::model::{FieldChange, FieldPath};
 
 /// The smallest set of changes that turns `before` into `after`. It leaves alone what others change at
 /// the same time.

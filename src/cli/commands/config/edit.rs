@@ -4,6 +4,9 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::process::Command;
 
+use raptor_machines::config::jsonc;
+use raptor_model::FieldChange;
+use raptor_model::text_decoding::decode;
 use serde_json::{Map, Value};
 
 use crate::cli::commands::config::{ConfigSource, diff, exact, write};
@@ -12,16 +15,13 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::output::print_message;
 use crate::cli::{configuration, private_folder};
-use crate::config::jsonc;
-use crate::model::FieldChange;
-use crate::model::text_decoding::decode;
 
 /// Opens the layer that changes are written to in an editor, again until the result is valid.
 ///
 /// # Errors
 /// The editor failed, the user gave up, somebody else changed the same values, or the write failed.
-pub async fn run(invocation: &GlobalOptions, note: Option<String>) -> Result<(), CliError> {
-    let (before, text) = current(invocation).await?;
+pub async fn run(globals: &GlobalOptions, note: Option<String>) -> Result<(), CliError> {
+    let (before, text) = current(globals).await?;
     let parent = std::env::temp_dir();
     let folder = private_folder::create(&parent)
         .map_err(|error| CliError::file("create a folder in", &parent, &error))?;
@@ -30,16 +30,16 @@ pub async fn run(invocation: &GlobalOptions, note: Option<String>) -> Result<(),
     loop {
         open_editor(&file)?;
         // Read again: the editor may be open for hours while others write.
-        let sources = ConfigSource::open(invocation).await?;
+        let sources = ConfigSource::open(globals).await?;
         let result = read(&file, &before)
-            .and_then(|edited| check(invocation, &sources, &edited.1).map(|()| edited));
+            .and_then(|edited| check(globals, &sources, &edited.1).map(|()| edited));
         let is_file = sources.document.is_none();
         match result {
             Ok((new, changes)) if changes.is_empty() && !(is_file && new != text) => {
-                return write::run(invocation, changes, note).await;
+                return write::run(globals, changes, note).await;
             }
             Ok((new, changes)) => {
-                let found = sources.own_layer(invocation)?;
+                let found = sources.own_layer(globals)?;
                 if let Some(error) = overtaken(&before, &found, &changes) {
                     // Keep the folder, so that the user's text is not lost.
                     let _ = folder.keep();
@@ -50,14 +50,14 @@ pub async fn run(invocation: &GlobalOptions, note: Option<String>) -> Result<(),
                 if is_file {
                     let comments = || changes.is_empty().then(|| "change comments".to_owned());
                     let note = note.or_else(comments);
-                    return write::write_file(invocation, &new, &changes, note);
+                    return write::write_file(globals, &new, &changes, note);
                 }
-                return write::with(invocation, sources, changes, note).await;
+                return write::with(globals, sources, changes, note).await;
             }
             Err(error) if std::io::stdin().is_terminal() => {
                 print_message(error.render(false).trim_end());
                 // With `--yes`, this would repeat forever.
-                confirm(&GlobalOptions { yes: false, ..invocation.clone() }, "edit again").await?;
+                confirm(&GlobalOptions { yes: false, ..globals.clone() }, "edit again").await?;
             }
             Err(error) => return Err(error),
         }
@@ -65,12 +65,12 @@ pub async fn run(invocation: &GlobalOptions, note: Option<String>) -> Result<(),
 }
 
 /// The layer that changes are written to, and its text. Only a file has comments.
-async fn current(invocation: &GlobalOptions) -> Result<(Value, String), CliError> {
-    let sources = ConfigSource::open(invocation).await?;
-    let layer = sources.own_layer(invocation)?;
+async fn current(globals: &GlobalOptions) -> Result<(Value, String), CliError> {
+    let sources = ConfigSource::open(globals).await?;
+    let layer = sources.own_layer(globals)?;
     let text = match sources.document {
         Some(_) => String::new(),
-        None => configuration::file_text(invocation)?,
+        None => configuration::file_text(globals)?,
     };
     let text = jsonc::update(&text, layer.as_object().unwrap_or(&Map::new()));
     Ok((layer, text))
@@ -135,14 +135,14 @@ fn read(file: &Path, before: &Value) -> Result<(String, Vec<FieldChange>), CliEr
 }
 
 fn check(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: &ConfigSource,
     changes: &[FieldChange],
 ) -> Result<(), CliError> {
     match &sources.document {
         Some(document) => {
-            let known = configuration::problems(invocation, document)?;
-            write::validate_document(invocation, document, &known, changes).map(drop)
+            let known = configuration::problems(globals, document)?;
+            write::validate_document(globals, document, &known, changes).map(drop)
         }
         // Without a cluster, the write itself validates before it replaces the file.
         None => Ok(()),

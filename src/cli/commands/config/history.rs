@@ -1,5 +1,7 @@
 //! `config log`, `diff` and `revert`: the changes that a member has applied.
 
+use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
+use raptor_store::document::{CONFIG, HistoryEntry, RecordedValue};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -8,16 +10,14 @@ use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, print, print_json};
-use crate::document::{CONFIG, HistoryEntry, RecordedValue};
-use crate::model::{FieldChange, FieldPath, NodeId, Timestamp};
 
 /// Shown characters of an id.
 const ID_LENGTH: usize = 10;
 
 /// Prints who changed what.
-pub(super) async fn log(invocation: &GlobalOptions, limit: u32) -> Result<(), CliError> {
-    let lines = agent::open(invocation).await?.client.document_log(limit).await?;
-    if invocation.format.is_json() {
+pub(super) async fn log(globals: &GlobalOptions, limit: u32) -> Result<(), CliError> {
+    let lines = agent::open(globals).await?.client.document_log(limit).await?;
+    if globals.format.is_json() {
         return print_json(&lines);
     }
     let mut table = Table::new(["Id", "Time", "Author", "Note", "Paths"]);
@@ -78,16 +78,16 @@ impl<'a> From<&'a HistoryEntry> for ShownEntry<'a> {
 }
 
 /// Prints the values before and after a change, or the last one.
-pub(super) async fn diff(invocation: &GlobalOptions, id: Option<String>) -> Result<(), CliError> {
+pub(super) async fn diff(globals: &GlobalOptions, id: Option<String>) -> Result<(), CliError> {
     let id = if let Some(id) = id {
         id
     } else {
-        let latest = agent::open(invocation).await?.client.document_log(1).await?;
+        let latest = agent::open(globals).await?.client.document_log(1).await?;
         let latest = latest.into_iter().next();
         latest.ok_or_else(|| CliError::user("nothing was changed yet"))?.id
     };
-    let entry = entry(invocation, &id).await?;
-    if invocation.format.is_json() {
+    let entry = entry(globals, &id).await?;
+    if globals.format.is_json() {
         return print_json(&ShownEntry::from(&entry));
     }
     let mut lines = vec![format!("{}: {}", entry.time, entry.note)];
@@ -108,11 +108,11 @@ pub(super) async fn diff(invocation: &GlobalOptions, id: Option<String>) -> Resu
 
 /// Restores the values that a change of the configuration replaced.
 pub(super) async fn revert(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     id: &str,
     note: Option<String>,
 ) -> Result<(), CliError> {
-    let entry = entry(invocation, id).await?;
+    let entry = entry(globals, id).await?;
     let changes = entry.revert().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let config = FieldPath::root().join(CONFIG);
     let inside = |change: FieldChange| {
@@ -125,21 +125,21 @@ pub(super) async fn revert(
             .with_hint(format!("`raptor config diff {id}` shows what it changed"))
     })?;
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
-    write::run(invocation, changes, Some(note)).await
+    write::run(globals, changes, Some(note)).await
 }
 
-async fn entry(invocation: &GlobalOptions, id: &str) -> Result<HistoryEntry, CliError> {
-    let entry = agent::open(invocation).await?.client.document_entry(id).await;
+async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CliError> {
+    let entry = agent::open(globals).await?.client.document_entry(id).await;
     entry.map_err(|error| CliError::from(error).with_hint("`raptor config log` lists the changes"))
 }
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_store::document::RecordedChange;
     use serde_json::json;
 
     use super::*;
-    use crate::document::RecordedChange;
-    use crate::model::identity::testing::key;
 
     #[test]
     fn values_of_a_change_are_json_for_programs() {

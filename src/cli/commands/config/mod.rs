@@ -3,19 +3,18 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use raptor_agent::configuration_problems;
+use raptor_machines::config::number_precision::inexact;
+use raptor_model::{FieldChange, FieldPath, Json};
 use serde_json::{Value, json};
 
-use crate::agent::configuration_problems;
-use crate::cli::configuration;
-use crate::cli::configuration::{DOCUMENT_KEY, ShownLayer};
+use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::InputFile;
 use crate::cli::output::print_json;
-use crate::config::number_precision::inexact;
-use crate::model::{FieldChange, FieldPath, Json};
 
 mod diff;
 mod edit;
@@ -166,14 +165,11 @@ pub struct NoteArguments {
 ///
 /// # Errors
 /// The configuration is invalid, or the agent refuses.
-pub async fn run(
-    invocation: &GlobalOptions,
-    command: ConfigCommand,
-) -> Result<ExitStatus, CliError> {
+pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> Result<ExitStatus, CliError> {
     match command {
-        ConfigCommand::Show(layer) => print_json(&read(invocation, &layer).await?)?,
+        ConfigCommand::Show(layer) => print_json(&read(globals, &layer).await?)?,
         ConfigCommand::Get { path, layer } => {
-            let tree = read(invocation, &layer).await?;
+            let tree = read(globals, &layer).await?;
             let value = path.find(&tree).ok_or_else(|| {
                 CliError::user(format!("nothing is set at {path}"))
                     .with_hint("`raptor config show` prints all values")
@@ -182,31 +178,31 @@ pub async fn run(
         }
         ConfigCommand::Set { path, value, note } => {
             let change = set(path, &value)?;
-            write::run(invocation, vec![change], note.note).await?;
+            write::run(globals, vec![change], note.note).await?;
         }
         ConfigCommand::Unset { path, note } => {
-            write::run(invocation, vec![FieldChange::Unset { path }], note.note).await?;
+            write::run(globals, vec![FieldChange::Unset { path }], note.note).await?;
         }
-        ConfigCommand::Edit(note) => edit::run(invocation, note.note).await?,
+        ConfigCommand::Edit(note) => edit::run(globals, note.note).await?,
         ConfigCommand::Apply { file, note } => {
             let patch = configuration::read_patch(InputFile::open(&file)?.path())?;
             let note = note.note.unwrap_or_else(|| format!("apply {}", file.display()));
-            write::run(invocation, diff::patch(&patch), Some(note)).await?;
+            write::run(globals, diff::patch(&patch), Some(note)).await?;
         }
         ConfigCommand::Export => {
-            let own = ConfigSource::open(invocation).await?;
-            print_json(&exported(invocation, &own)?)?;
+            let own = ConfigSource::open(globals).await?;
+            print_json(&exported(globals, &own)?)?;
         }
-        ConfigCommand::Log { limit } => history::log(invocation, limit).await?,
-        ConfigCommand::Diff { id } => history::diff(invocation, id).await?,
+        ConfigCommand::Log { limit } => history::log(globals, limit).await?,
+        ConfigCommand::Diff { id } => history::diff(globals, id).await?,
         ConfigCommand::Revert { id, note } => {
-            history::revert(invocation, &id, note.note).await?;
+            history::revert(globals, &id, note.note).await?;
         }
         ConfigCommand::Check { file } => {
             match file {
                 Some(file) => {
                     let file = InputFile::open(&file)?;
-                    let checked = configuration::check_file(invocation, file.path());
+                    let checked = configuration::check_file(globals, file.path());
                     checked.map_err(|error| {
                         if file.path().exists() {
                             return error;
@@ -216,12 +212,12 @@ pub async fn run(
                         )
                     })?;
                 }
-                None => drop(configuration::load(invocation, None)?),
+                None => drop(configuration::load(globals, None)?),
             }
-            if invocation.format.is_json() {
+            if globals.format.is_json() {
                 print_json(&json!({ "sound": true }))?;
             } else {
-                invocation.note("the configuration is valid");
+                globals.note("the configuration is valid");
             }
         }
         ConfigCommand::Schema => print_json(&configuration::schema())?,
@@ -237,8 +233,8 @@ pub(super) struct ConfigSource {
 
 impl ConfigSource {
     /// Opens the layers of the selected cluster, if there is one.
-    pub(super) async fn open(invocation: &GlobalOptions) -> Result<Self, CliError> {
-        let connection = agent::open_if_any(invocation).await?;
+    pub(super) async fn open(globals: &GlobalOptions) -> Result<Self, CliError> {
+        let connection = agent::open_if_any(globals).await?;
         let document = match &connection {
             Some(connection) => Some(connection.client.document().await?),
             None => None,
@@ -247,36 +243,34 @@ impl ConfigSource {
     }
 
     /// Opens the layers of the selected cluster; fails if there is none.
-    pub(super) async fn of_cluster(invocation: &GlobalOptions) -> Result<Self, CliError> {
-        let connection = agent::open(invocation).await?;
+    pub(super) async fn of_cluster(globals: &GlobalOptions) -> Result<Self, CliError> {
+        let connection = agent::open(globals).await?;
         let document = connection.client.document().await?;
         Ok(Self { connection: Some(connection), document: Some(document) })
     }
 
     /// The layer that changes are written to.
-    fn own_layer(&self, invocation: &GlobalOptions) -> Result<Value, CliError> {
+    fn own_layer(&self, globals: &GlobalOptions) -> Result<Value, CliError> {
         let layer = if self.document.is_some() { ShownLayer::Document } else { ShownLayer::File };
-        configuration::layer(invocation, layer, self.document.as_ref())
+        configuration::layer(globals, layer, self.document.as_ref())
     }
 }
 
-async fn read(invocation: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CliError> {
+async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CliError> {
     let layer = arguments.layer.filter(|_| !arguments.effective).unwrap_or(ShownLayer::Effective);
     let document = match layer {
-        ShownLayer::Document | ShownLayer::Effective => {
-            ConfigSource::open(invocation).await?.document
-        }
+        ShownLayer::Document | ShownLayer::Effective => ConfigSource::open(globals).await?.document,
         ShownLayer::Bundled | ShownLayer::Installed | ShownLayer::File => None,
     };
-    configuration::layer(invocation, layer, document.as_ref())
+    configuration::layer(globals, layer, document.as_ref())
 }
 
 /// The user's own settings without invalid values, so that `apply` accepts them.
-fn exported(invocation: &GlobalOptions, sources: &ConfigSource) -> Result<Value, CliError> {
-    let Some(document) = &sources.document else { return sources.own_layer(invocation) };
-    let (layer, problems) = configuration::sound_layer(invocation, document)?;
+fn exported(globals: &GlobalOptions, sources: &ConfigSource) -> Result<Value, CliError> {
+    let Some(document) = &sources.document else { return sources.own_layer(globals) };
+    let (layer, problems) = configuration::sound_layer(globals, document)?;
     for problem in &problems {
-        invocation.note(&format!(
+        globals.note(&format!(
             "corrected in the output: {}",
             configuration_problems::to_text(problem)
         ));

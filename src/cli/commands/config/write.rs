@@ -3,23 +3,21 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use raptor_agent::configuration_problems;
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::config::{Problem, jsonc};
+use raptor_model::FieldChange;
 use serde_json::{Map, Value, json};
 
-use crate::agent::configuration_problems;
-use crate::api::{DocumentChange, WriteRequest};
 use crate::cli::commands::config::{ConfigSource, at, in_document};
-use crate::cli::configuration;
-use crate::cli::configuration::{DOCUMENT_KEY, ShownLayer};
+use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::print_json;
-use crate::config::{Problem, jsonc};
-use crate::model::FieldChange;
 
 /// Number of problems in the document that a write reports; `raptor status` lists all.
 const FAULTS_SHOWN: usize = 5;
@@ -29,15 +27,15 @@ const FAULTS_SHOWN: usize = 5;
 /// # Errors
 /// The result would be invalid (nothing is written then), or the write failed.
 pub async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     changes: Vec<FieldChange>,
     note: Option<String>,
 ) -> Result<(), CliError> {
     if changes.is_empty() {
-        return report(invocation, None, "no changes");
+        return report(globals, None, "no changes");
     }
-    let sources = ConfigSource::open(invocation).await?;
-    with(invocation, sources, changes, note).await
+    let sources = ConfigSource::open(globals).await?;
+    with(globals, sources, changes, note).await
 }
 
 /// Like [`run`], with `sources` opened by the caller.
@@ -45,7 +43,7 @@ pub async fn run(
 /// # Errors
 /// Like [`run`].
 pub(in crate::cli::commands) async fn with(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     sources: ConfigSource,
     changes: Vec<FieldChange>,
     note: Option<String>,
@@ -53,53 +51,48 @@ pub(in crate::cli::commands) async fn with(
     if let (Some(connection), Some(document)) = (sources.connection, sources.document) {
         let note = note.unwrap_or_else(|| summary(&changes));
         let layer = document.get(DOCUMENT_KEY).unwrap_or(&Value::Null);
-        let known = configuration::problems(invocation, &document)?;
+        let known = configuration::problems(globals, &document)?;
         let asked = changes.clone();
         let changes = unblocked(changes, layer, &known);
-        let after = validate_document(invocation, &document, &known, &changes)?;
+        let after = validate_document(globals, &document, &known, &changes)?;
         if after == document {
-            return report(invocation, None, "no changes");
+            return report(globals, None, "no changes");
         }
         let request = WriteRequest { note, changes: changes.iter().map(document_change).collect() };
-        if invocation.dry_run {
-            return show(invocation, &request, &asked);
+        if globals.dry_run {
+            return show(globals, &request, &asked);
         }
         connection.client.write(&request).await?;
-        for problem in configuration::problems(invocation, &after)?.iter().take(FAULTS_SHOWN) {
-            invocation
-                .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
+        for problem in configuration::problems(globals, &after)?.iter().take(FAULTS_SHOWN) {
+            globals.note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
         }
-        remind(invocation, &asked)?;
+        remind(globals, &asked)?;
         let message = format!("written: {}", request.note);
-        return report(invocation, Some(&request.note), &message);
+        return report(globals, Some(&request.note), &message);
     }
-    let text = configuration::file_text(invocation)?;
-    write_file(invocation, &text, &changes, note)
+    let text = configuration::file_text(globals)?;
+    write_file(globals, &text, &changes, note)
 }
 
 /// Tells the user if a removed setting is also in this computer's file.
-fn remind(invocation: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CliError> {
-    let file = configuration::layer(invocation, ShownLayer::File, None)?;
+fn remind(globals: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CliError> {
+    let file = configuration::layer(globals, ShownLayer::File, None)?;
     let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
     for path in removed.map(FieldChange::path).filter(|path| path.find(&file).is_some()) {
-        let file = invocation.mutable_config();
+        let file = globals.mutable_config();
         let message =
             format!("{path} is still set in {}, for commands on this computer", file.display());
-        invocation.note(&message);
+        globals.note(&message);
     }
     Ok(())
 }
 
 /// Reports what was written: a note for people, JSON for programs.
-fn report(
-    invocation: &GlobalOptions,
-    written: Option<&str>,
-    message: &str,
-) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+fn report(globals: &GlobalOptions, written: Option<&str>, message: &str) -> Result<(), CliError> {
+    if globals.format.is_json() {
         return print_json(&json!({ "written": written }));
     }
-    invocation.note(message);
+    globals.note(message);
     Ok(())
 }
 
@@ -123,7 +116,7 @@ fn unblocked(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec
 /// # Errors
 /// The changes cannot be made, or add a problem.
 pub fn validate_document(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     document: &Value,
     known: &[Problem],
     changes: &[FieldChange],
@@ -141,7 +134,7 @@ pub fn validate_document(
         change.check().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
         moved.apply(&mut after).map_err(|error| CliError::caused(ErrorKind::Config, &error))?;
     }
-    configuration::check_document(invocation, document, known, &after)?;
+    configuration::check_document(globals, document, known, &after)?;
     Ok(after)
 }
 
@@ -179,7 +172,7 @@ fn summary(changes: &[FieldChange]) -> String {
 }
 
 fn show(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     request: &WriteRequest,
     changes: &[FieldChange],
 ) -> Result<(), CliError> {
@@ -188,7 +181,7 @@ fn show(
         FieldChange::SetExact { path, value } => format!("set {path} to {}\n", value.as_str()),
         FieldChange::Unset { path } => format!("unset {path}\n"),
     };
-    invocation.print_plan(&changes.iter().map(line).collect::<String>(), request)
+    globals.print_plan(&changes.iter().map(line).collect::<String>(), request)
 }
 
 /// Writes to the user's own file, before there is a cluster. `text` is its text or a new one for it, whose
@@ -197,29 +190,29 @@ fn show(
 /// # Errors
 /// Like [`run`].
 pub(in crate::cli::commands) fn write_file(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     text: &str,
     changes: &[FieldChange],
     note: Option<String>,
 ) -> Result<(), CliError> {
     let note = note.unwrap_or_else(|| summary(changes));
-    let path = invocation.mutable_config();
-    let mut tree = configuration::layer(invocation, ShownLayer::File, None)?;
+    let path = globals.mutable_config();
+    let mut tree = configuration::layer(globals, ShownLayer::File, None)?;
     for change in changes {
         change.apply(&mut tree).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     }
-    if invocation.dry_run {
+    if globals.dry_run {
         let full_changes =
             changes.iter().map(|change| change_at(change, change.path().to_string()));
         let request = WriteRequest { note, changes: full_changes.collect() };
-        return show(invocation, &request, changes);
+        return show(globals, &request, changes);
     }
     let text = jsonc::update(text, tree.as_object().unwrap_or(&Map::new()));
     let failed = |error| CliError::file("write", &path, &error);
     let draft = path.with_extension(format!("json.{}", std::process::id()));
     let result = write_draft(&draft, &text).map_err(failed).and_then(|()| {
         // Validated as a file, so that an error names its line; renamed only if valid.
-        let checked = GlobalOptions { config_file: Some(draft.clone()), ..invocation.clone() };
+        let checked = GlobalOptions { config_file: Some(draft.clone()), ..globals.clone() };
         configuration::load(&checked, None)?;
         std::fs::rename(&draft, &path).map_err(failed)
     });
@@ -227,7 +220,7 @@ pub(in crate::cli::commands) fn write_file(
         let _ = std::fs::remove_file(&draft);
     }
     result?;
-    report(invocation, Some(&note), &format!("written to {}", path.display()))
+    report(globals, Some(&note), &format!("written to {}", path.display()))
 }
 
 fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
@@ -257,14 +250,14 @@ mod tests {
 
         let home = tempfile::tempdir().unwrap();
         let words = ["raptor", "-q", "--home", home.path().to_str().unwrap(), "members"];
-        let invocation = GlobalOptions::new(Arguments::parse_from(words).global).unwrap();
-        run(&invocation, vec![set("mesh.rings", json!(4))], None).await.unwrap();
-        run(&invocation, vec![set("mesh.ping_interval_ms", json!(900))], None).await.unwrap();
+        let globals = GlobalOptions::new(Arguments::parse_from(words).global).unwrap();
+        run(&globals, vec![set("mesh.rings", json!(4))], None).await.unwrap();
+        run(&globals, vec![set("mesh.ping_interval_ms", json!(900))], None).await.unwrap();
         let typo = vec![set("mesh.ring", json!(1))];
-        let error = run(&invocation, typo, None).await.unwrap_err().render(false);
+        let error = run(&globals, typo, None).await.unwrap_err().render(false);
         assert!(error.contains("did you mean \"rings\"?"), "{error}");
 
-        let path = invocation.mutable_config();
+        let path = globals.mutable_config();
         let written: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         assert_eq!(written, json!({"mesh": {"rings": 4, "ping_interval_ms": 900}}));
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -275,16 +268,15 @@ mod tests {
             ("mesh.rings", json!({"mesh": {"ping_interval_ms": 900}})),
             ("mesh.ping_interval_ms", json!({})),
         ] {
-            run(&invocation, unset(path), None).await.unwrap();
+            run(&globals, unset(path), None).await.unwrap();
             let written: Value =
-                serde_json::from_slice(&std::fs::read(invocation.mutable_config()).unwrap())
-                    .unwrap();
+                serde_json::from_slice(&std::fs::read(globals.mutable_config()).unwrap()).unwrap();
             assert_eq!(written, left);
         }
 
         std::fs::write(&path, "{\n  // Three are enough.\n  \"mesh\": {\"rings\": 3,},\n}\n")
             .unwrap();
-        run(&invocation, vec![set("user.a", json!(1))], None).await.unwrap();
+        run(&globals, vec![set("user.a", json!(1))], None).await.unwrap();
         let written = std::fs::read_to_string(&path).unwrap();
         assert!(written.contains("// Three are enough.\n  \"mesh\": {\"rings\": 3,}"), "{written}");
         assert!(written.contains("\"a\": 1"), "{written}");

@@ -1,18 +1,18 @@
 //! Finds volumes that are older than their app, so that its services start where the data is.
 
+use raptor_api::{ApiClient, DocumentChange, VolumeDriver, VolumeReport};
+use raptor_model::{AppRecord, AppSpec};
+use raptor_planner::services::volumes::app_volumes;
 use serde_json::json;
 
-use crate::api::{ApiClient, DocumentChange, VolumeDriver, VolumeReport};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::apps::app_path;
-use crate::model::{AppRecord, AppSpec};
-use crate::services::volumes::app_volumes;
 
 /// The changes that name the member of each volume which exists, and which the app's record does not know:
 /// `service rm` has left it, `volume create` has made it, or another app uses it.
 pub(super) async fn existing_volumes(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     client: &ApiClient,
     record: Option<&AppRecord>,
     spec: &AppSpec,
@@ -49,7 +49,7 @@ pub(super) async fn existing_volumes(
             continue;
         };
         if found.len() > 1 {
-            invocation.note(&format!(
+            globals.note(&format!(
                 "warning: several members have the volume {}; the app uses that of {}. \
                  `x-machines` in the file chooses another",
                 volume.name, member.name

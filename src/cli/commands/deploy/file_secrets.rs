@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
+use raptor_api::DocumentChange;
+use raptor_compose::Reading;
+use raptor_model::{AppRecord, AppSpec, Name, SecretRecord};
 use serde_json::Value;
 
-use crate::api::DocumentChange;
 use crate::cli::commands::secret;
 use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::secret_decryption;
-use crate::model::{AppRecord, AppSpec, Name, SecretRecord};
-use crate::services::compose::Reading;
 
 /// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
 const VERSIONS_MAX: u32 = 100;
@@ -22,7 +22,7 @@ const VERSIONS_MAX: u32 = 100;
 /// The changes for values that the cluster does not have. Gives the app in `reading` the names that hold its
 /// values.
 pub(super) async fn file_secrets(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     record: Option<&AppRecord>,
@@ -32,7 +32,7 @@ pub(super) async fn file_secrets(
     if reading.secrets.is_empty() {
         return Ok(changes);
     }
-    let open = secret_decryption::open(invocation, document, connection.status.cluster_id)?;
+    let open = secret_decryption::open(globals, document, connection.status.cluster_id)?;
     let texts = record.into_iter().flat_map(|record| record.revisions.values());
     let kept: Vec<AppSpec> = texts.filter_map(|json| serde_json::from_str(json).ok()).collect();
     let in_use: BTreeSet<&str> = kept.iter().flat_map(AppSpec::secrets).collect();
@@ -57,8 +57,7 @@ pub(super) async fn file_secrets(
             let note = secret::usage::note_of_app(&reading.app.name);
             let record = SecretRecord { note, ..SecretRecord::default() };
             let value = || Ok(new.value.clone());
-            changes
-                .push(secret::sealed(invocation, connection, document, name, record, value).await?);
+            changes.push(secret::sealed(globals, connection, document, name, record, value).await?);
         }
     }
     Ok(changes)

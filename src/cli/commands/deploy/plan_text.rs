@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::services::{ChangeKind, ServiceChange, Step, desired};
+use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 
 /// The services of a deploy, one in a line.
 pub(super) fn summary(app: &str, revision: &str, changes: &[ServiceChange]) -> String {

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt;
+use raptor_agent::backups::create;
+use raptor_machines::compute::Driver;
+use raptor_model::{Machine, Status};
+use raptor_store::backup::ArchiveHeader;
 
-use crate::agent::backups::create;
-use crate::backup::ArchiveHeader;
 use crate::cli::commands::restore::RestoreArguments;
 use crate::cli::commands::restore::find_backup::Backup;
 use crate::cli::connect::{Connection, agent};
@@ -14,8 +16,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::survivors;
 use crate::cli::output::print_message;
-use crate::compute::Driver;
-use crate::model::{Machine, Status};
 
 /// Maximum number of lines to print of each kind.
 const LINES_MAX: usize = 10;
@@ -34,23 +34,23 @@ pub(super) struct RestoreDestination {
 
 /// Looks for the old cluster. Refuses if anything is left of it, unless the user gives it up.
 pub(super) async fn find(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     backup: &Backup,
     arguments: &RestoreArguments,
 ) -> Result<RestoreDestination, CliError> {
     let head = &backup.archive.head;
-    let known = agent::open_if_known(invocation).await;
+    let known = agent::open_if_known(globals).await;
     if let Ok(Some(connection)) = known {
         let updates = backup.archive.content.document_updates;
         check_living(&connection, head, updates, arguments.force).await?;
         return Ok(RestoreDestination { living: Some(connection), old: Vec::new() });
     }
-    invocation.detail("looking for machines of the old cluster");
-    let survivors = survivors::look(invocation, &backup.archive, &backup.key).await;
+    globals.detail("looking for machines of the old cluster");
+    let survivors = survivors::look(globals, &backup.archive, &backup.key).await;
     let (cluster, made_at) = (&head.cluster, head.created_at);
     if !arguments.force {
         for why in shortened(&survivors.unchecked) {
-            invocation.note(&format!("could not check {why}"));
+            globals.note(&format!("could not check {why}"));
         }
         if !survivors.found.is_empty() {
             let count = survivors.found.len();
@@ -74,26 +74,26 @@ pub(super) async fn find(
         return Ok(RestoreDestination::default());
     }
     if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
-        invocation.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
+        globals.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
     }
     let fate = |machine: &String| {
         let is_listed = survivors.machines.iter().any(|(_, it)| machine.contains(&it.id));
         if arguments.destroy_old && is_listed { "to be destroyed" } else { "left as it is" }
     };
     for machine in &survivors.found {
-        invocation.note(&format!("old machine, {}: {machine}", fate(machine)));
+        globals.note(&format!("old machine, {}: {machine}", fate(machine)));
     }
     for why in shortened(&survivors.unchecked) {
-        invocation.note(&format!("ignored, because it could not be checked: {why}"));
+        globals.note(&format!("ignored, because it could not be checked: {why}"));
     }
-    if arguments.destroy_old && !survivors.machines.is_empty() && !invocation.dry_run {
+    if arguments.destroy_old && !survivors.machines.is_empty() && !globals.dry_run {
         let count = survivors.machines.len();
-        confirm(invocation, &format!("destroy {count} machines of the old cluster")).await?;
+        confirm(globals, &format!("destroy {count} machines of the old cluster")).await?;
     }
-    if known.is_err() && !invocation.dry_run {
-        let mut contexts = agent::read_contexts(invocation)?;
+    if known.is_err() && !globals.dry_run {
+        let mut contexts = agent::read_contexts(globals)?;
         contexts.remove(cluster);
-        contexts.save(&invocation.home)?;
+        contexts.save(&globals.home)?;
     }
     Ok(RestoreDestination { living: None, old: survivors.machines })
 }
@@ -147,7 +147,7 @@ async fn check_living(
 
 /// Destroys the machines of the old cluster. Returns how many are left.
 pub(super) async fn destroy(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     old: Vec<(Arc<dyn Driver>, Machine)>,
 ) -> usize {
     let destroying = old.iter().map(|(driver, machine)| async {
@@ -160,6 +160,6 @@ pub(super) async fn destroy(
     for why in &left {
         print_message(why);
     }
-    invocation.note(&format!("destroyed {} old machines", old.len() - left.len()));
+    globals.note(&format!("destroyed {} old machines", old.len() - left.len()));
     left.len()
 }

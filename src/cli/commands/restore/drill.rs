@@ -1,14 +1,14 @@
 //! `raptor restore --drill`: tests a backup in a cluster that does nothing by itself.
 
+use raptor_machines::ssh::quote::quote;
+use raptor_model::Name;
+use raptor_store::document::CONFIG;
 use serde_json::{Value, json};
 
 use crate::cli::configuration;
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::document::CONFIG;
-use crate::model::Name;
-use crate::ssh::quote::quote;
 
 /// Default compute type of a drill: it costs nothing.
 pub(super) const COMPUTE_TYPE: &str = "local";
@@ -26,19 +26,19 @@ pub(super) fn name(cluster: &Name) -> Name {
 }
 
 /// Refuses if an earlier drill still exists.
-pub(super) async fn check_free(invocation: &GlobalOptions) -> Result<(), CliError> {
-    match agent::open_if_known(invocation).await {
+pub(super) async fn check_free(globals: &GlobalOptions) -> Result<(), CliError> {
+    match agent::open_if_known(globals).await {
         Ok(None) => Ok(()),
         _ => Err(CliError::user("there is a drill of this cluster already")
-            .with_hint(format!("`{}` removes it", removal(invocation)))),
+            .with_hint(format!("`{}` removes it", removal(globals)))),
     }
 }
 
 /// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks
 /// and backup targets, and orders no certificates from others.
-pub(super) fn calm(invocation: &GlobalOptions, document: &mut Value) -> Result<(), CliError> {
+pub(super) fn calm(globals: &GlobalOptions, document: &mut Value) -> Result<(), CliError> {
     // Hooks in this home's own file would run, too.
-    let own = configuration::loaded(invocation, None)?.config.hooks;
+    let own = configuration::loaded(globals, None)?.config.hooks;
     calm_down(document, own.keys());
     Ok(())
 }
@@ -64,23 +64,23 @@ fn object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
 }
 
 /// Explains the drill, and how to remove it.
-pub(super) fn print_next_steps(invocation: &GlobalOptions) {
-    let command = command(invocation);
-    invocation.note(&format!(
+pub(super) fn print_next_steps(globals: &GlobalOptions) {
+    let command = command(globals);
+    globals.note(&format!(
         "this is a drill: its rules are paused, its hooks and scheduled backups are off\n\
          `{command} status` shows its status\n`{}` removes it",
-        removal(invocation)
+        removal(globals)
     ));
 }
 
-fn removal(invocation: &GlobalOptions) -> String {
-    format!("{} destroy --all --yes", command(invocation))
+fn removal(globals: &GlobalOptions) -> String {
+    format!("{} destroy --all --yes", command(globals))
 }
 
 /// Start of a command for the drill.
-fn command(invocation: &GlobalOptions) -> String {
-    let home = quote(&invocation.home.display().to_string());
-    let cluster = invocation.cluster.as_ref().map(Name::as_str).unwrap_or_default();
+fn command(globals: &GlobalOptions) -> String {
+    let home = quote(&globals.home.display().to_string());
+    let cluster = globals.cluster.as_ref().map(Name::as_str).unwrap_or_default();
     format!("raptor --home {home} -c {cluster}")
 }
 

@@ -1,17 +1,18 @@
 //! Finds the backup to restore, and opens it with the right key.
 
-use crate::agent::clock::wall_clock;
-use crate::agent::secrets::recovery_key;
-use crate::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
+use raptor_machines::config::{Config, Home};
+use raptor_machines::recovery_key;
+use raptor_machines::ssh::quote::quote;
+use raptor_model::Name;
+use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
+use raptor_store::secrets::AgeIdentity;
+use raptor_sys::clock::wall_clock;
+
 use crate::cli::commands::backup::{access, credentials};
 use crate::cli::commands::restore::RestoreArguments;
 use crate::cli::error::{CliError, ErrorKind, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::duration;
-use crate::config::{Config, Home};
-use crate::model::Name;
-use crate::secrets::AgeIdentity;
-use crate::ssh::quote::quote;
 
 /// The backup to restore.
 pub(super) struct Backup {
@@ -23,19 +24,19 @@ pub(super) struct Backup {
 
 /// Reads and opens the backup that the user selected.
 pub(super) async fn read(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &RestoreArguments,
 ) -> Result<Backup, CliError> {
     let credentials = credentials(arguments.credentials_file.as_ref())?;
-    let mut access = access(invocation, &Config::default(), credentials);
+    let mut access = access(globals, &Config::default(), credentials);
     access.identity_file.clone_from(&arguments.identity);
     let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let target = store::open(&arguments.target, access).map_err(|error| user(&error))?;
-    let found = catalog::read(&target, invocation.cluster.as_ref()).await;
+    let found = catalog::read(&target, globals.cluster.as_ref()).await;
     let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
     for other in passed_over {
         let other = quote(&within(&arguments.target, &other));
-        invocation.note(&format!(
+        globals.note(&format!(
             "restoring the backup {name} of the cluster that was restored before. The original cluster went \
              on with backups: `raptor restore {other}` takes its newest one"
         ));
@@ -51,7 +52,7 @@ pub(super) async fn read(
         }
     };
     let head = ArchiveHeader::read(&bytes).map_err(|error| refuse(&error))?;
-    let keys = keys(invocation, arguments, &head)?;
+    let keys = keys(globals, arguments, &head)?;
     let mut opened = Err(ArchiveError::WrongKey);
     let mut fitting = None;
     for key in keys {
@@ -85,12 +86,12 @@ fn within(place: &str, name: &str) -> String {
 
 /// The key that the user named. Otherwise the keys of this home, the cluster's own first.
 fn keys(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     arguments: &RestoreArguments,
     head: &ArchiveHeader,
 ) -> Result<Vec<AgeIdentity>, CliError> {
     let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     let path = arguments.key.clone().unwrap_or_else(|| home.recovery_file(head.cluster_id));
     let mut keys: Vec<_> =
         recovery_key::load(&path).map_err(|error| user(&error))?.into_iter().collect();

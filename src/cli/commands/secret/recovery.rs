@@ -1,11 +1,16 @@
 //! `raptor secret recovery`
 
+use raptor_agent::secrets::new_recovery_key;
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::config::{Home, identity_file};
+use raptor_machines::executor::backup_key::proof_of;
+use raptor_machines::recovery_key;
+use raptor_model::{Name, SecretRecords, Status};
+use raptor_store::document::RECOVERY;
+use raptor_store::secrets::Decryptor;
+use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
-use crate::agent::clock::wall_clock;
-use crate::agent::machines::backup_key::proof_of;
-use crate::agent::secrets::{new_recovery_key, recovery_key};
-use crate::api::{DocumentChange, WriteRequest};
 use crate::cli::commands::secret::recipients;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
@@ -13,19 +18,12 @@ use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{print, print_json};
 use crate::cli::secret_decryption;
-use crate::config::{Home, identity_file};
-use crate::document::RECOVERY;
-use crate::model::{Name, SecretRecords, Status};
-use crate::secrets::Decryptor;
 
 /// Shows the recovery keys of this home, when no member answers (`error`).
-pub(super) fn show_kept(
-    invocation: &GlobalOptions,
-    error: CliError,
-) -> Result<ExitStatus, CliError> {
-    let home = Home::new(&invocation.home);
-    let contexts = agent::read_contexts(invocation)?;
-    let name = invocation.cluster.as_ref().or(contexts.current.as_ref());
+pub(super) fn show_kept(globals: &GlobalOptions, error: CliError) -> Result<ExitStatus, CliError> {
+    let home = Home::new(&globals.home);
+    let contexts = agent::read_contexts(globals)?;
+    let name = globals.cluster.as_ref().or(contexts.current.as_ref());
     let genesis = name.and_then(|name| contexts.contexts.get(name)?.genesis.as_ref());
     let own = genesis.map(|genesis| home.recovery_file(genesis.cluster_id()));
     let mut kept = recovery_key::kept(&home);
@@ -36,12 +34,12 @@ pub(super) fn show_kept(
         let folder = home.recovery_folder();
         return Err(error.with_detail(format!("there is no recovery key in {}", folder.display())));
     };
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let public = first.key.recipient().to_string();
         print_json(&json!({ "public": public, "path": first.path }))?;
         return Ok(ExitStatus::DONE);
     }
-    invocation.note("no member answers; recovery keys in this home:");
+    globals.note("no member answers; recovery keys in this home:");
     let paths = kept.iter().map(|kept| format!("{}\n", kept.path.display()));
     print(&paths.collect::<String>())?;
     Ok(ExitStatus::DONE)
@@ -49,12 +47,12 @@ pub(super) fn show_kept(
 
 /// Shows where the recovery key is, or creates a new one.
 pub(super) async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     new: bool,
 ) -> Result<(), CliError> {
-    let home = Home::new(&invocation.home);
+    let home = Home::new(&globals.home);
     let (cluster, name) = (connection.status.cluster_id, &connection.status.cluster);
     let path = home.recovery_file(cluster);
     let known = recipients(document);
@@ -62,10 +60,10 @@ pub(super) async fn run(
         let secrets = secret_decryption::records(document);
         let openers = openers(&home)?;
         refuse_loss(connection, &secrets, &openers).await?;
-        if invocation.dry_run {
+        if globals.dry_run {
             let plan = json!({ "note": "create a new recovery key", "path": path });
             let text = format!("create a new recovery key in {}\n", path.display());
-            return invocation.print_plan(&text, &plan);
+            return globals.print_plan(&text, &plan);
         }
         let failed = |error| CliError::caused(ErrorKind::User, &error);
         let recipient = recovery_key::create(&home, cluster, name).map_err(failed)?;
@@ -81,7 +79,7 @@ pub(super) async fn run(
             .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
         let note = "replace the recovery key".to_owned();
         connection.client.write(&WriteRequest { note, changes }).await?;
-        return print_key(invocation, &path, Some(&public), true);
+        return print_key(globals, &path, Some(&public), true);
     }
     let ours =
         recovery_key::load(&path).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
@@ -89,7 +87,7 @@ pub(super) async fn run(
     let known = known?;
     let is_here = ours.is_some_and(|ours| known.contains(&ours));
     let public = known.first().map(ToString::to_string);
-    print_key(invocation, &path, public.as_deref(), is_here)
+    print_key(globals, &path, public.as_deref(), is_here)
 }
 
 /// The keys in this home that may open secrets: replaced recovery keys, too.
@@ -124,12 +122,12 @@ async fn refuse_loss(
 }
 
 fn print_key(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     path: &std::path::Path,
     public: Option<&str>,
     is_here: bool,
 ) -> Result<(), CliError> {
-    if invocation.format.is_json() {
+    if globals.format.is_json() {
         let path = is_here.then_some(path);
         return print_json(&json!({ "public": public, "path": path }));
     }
@@ -141,7 +139,7 @@ fn print_key(
         ))
         .with_hint("look on the computer that created the cluster; `--new` makes a new key")),
         Some(_) => {
-            invocation.note("keep a private copy outside this computer");
+            globals.note("keep a private copy outside this computer");
             print(&format!("{}\n", path.display()))
         }
     }

@@ -1,11 +1,11 @@
 //! Who needs a secret, for the question before it is removed.
 
+use raptor_model::{AppRecord, AppSpec, FieldPath, Name};
+use raptor_planner::services::desired::current_revisions;
+use raptor_store::document::{CONFIG, SECRETS};
 use serde_json::Value;
 
 use crate::cli::operations::apps::records;
-use crate::document::{CONFIG, SECRETS};
-use crate::model::{AppRecord, AppSpec, FieldPath, Name};
-use crate::services::desired::current_revisions;
 
 /// What the keys of settings that name a secret end with.
 const KEYS: [&str; 2] = ["secret", "sealed_with"];

@@ -1,17 +1,17 @@
 //! `raptor service certificates`
 
 use clap::Args;
+use raptor_agent::certificates::ROOT_SECRET;
+use raptor_api::{ApiClient, CertificateStatus, DocumentChange, WriteRequest};
+use raptor_model::{FieldPath, SecretRecord, Timestamp};
+use raptor_store::document::{CERTIFICATES, SECRETS};
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
-use crate::agent::certificates::ROOT_SECRET;
-use crate::agent::clock::wall_clock;
-use crate::api::{ApiClient, CertificateStatus, DocumentChange, WriteRequest};
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{Table, print, print_json};
-use crate::document::{CERTIFICATES, SECRETS};
-use crate::model::{FieldPath, SecretRecord, Timestamp};
 
 /// Options of `service certificates`.
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ pub struct CertificatesArguments {
 
 /// Lists or renews the certificates.
 pub(super) async fn run(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     client: &ApiClient,
     arguments: &CertificatesArguments,
 ) -> Result<ExitStatus, CliError> {
@@ -36,8 +36,8 @@ pub(super) async fn run(
     }
     let certificates = client.certificates().await?;
     if let Some(host) = &arguments.renew {
-        renew(invocation, client, &certificates, host).await?;
-    } else if invocation.format.is_json() {
+        renew(globals, client, &certificates, host).await?;
+    } else if globals.format.is_json() {
         print_json(&certificates)?;
     } else {
         print(&table(&certificates))?;
@@ -62,7 +62,7 @@ async fn print_root(client: &ApiClient) -> Result<ExitStatus, CliError> {
 }
 
 async fn renew(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     client: &ApiClient,
     certificates: &[CertificateStatus],
     host: &str,
@@ -82,7 +82,7 @@ async fn renew(
     client
         .write(&WriteRequest { note: format!("renew the certificate of {host}"), changes })
         .await?;
-    invocation.note(&format!(
+    globals.note(&format!(
         "{host} gets a new certificate; `raptor service certificates` shows when it has"
     ));
     Ok(())

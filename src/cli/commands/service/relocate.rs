@@ -1,20 +1,20 @@
 //! `raptor service move`
 
 use clap::Args;
+use raptor_api::{DocumentChange, ServiceKind, ServiceReport, TaskReport, WriteRequest};
 use serde_json::json;
 
-use crate::api::{DocumentChange, ServiceKind, ServiceReport, TaskReport, WriteRequest};
 use crate::cli::commands::service::Service;
 use crate::cli::error::CliError;
 use crate::cli::exit_status::ExitStatus;
-use crate::cli::operations::apps::{ServiceTarget, app_path};
+use crate::cli::operations::apps::{ServiceSelector, app_path};
 
 /// Options of `service move`.
 #[derive(Debug, Args)]
 pub struct MoveArguments {
     /// App and service, such as shop/web
     #[arg(value_name = "APP/SERVICE")]
-    pub target: ServiceTarget,
+    pub target: ServiceSelector,
 
     /// Member: name, id or unique prefix of an id
     pub node: String,
@@ -39,7 +39,7 @@ impl Service<'_> {
             |now: &ServiceReport| now.ready >= now.replicas && now.tasks.iter().all(is_there);
         let note = format!("move {name} to {}", member.name);
         let done = self.change(app, service, note, change, is_done).await;
-        if !self.invocation.dry_run {
+        if !self.globals.dry_run {
             // The wish ends with the move, so that a later failure does not bring the service back.
             let changes = vec![DocumentChange::Unset { path }];
             let request = WriteRequest { note: format!("end the move of {name}"), changes };

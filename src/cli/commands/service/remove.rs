@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
+use raptor_api::{DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use serde_json::json;
 
-use crate::api::{DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use crate::cli::commands::secret::usage::only_of_app;
 use crate::cli::commands::service::{CHANGE_TIMEOUT, INTERVAL, Service};
 use crate::cli::error::CliError;
@@ -32,17 +32,17 @@ impl Service<'_> {
         let paths = std::iter::once(app_path(&app, &[])).chain(secrets);
         let changes = paths.map(|path| DocumentChange::Unset { path }).collect();
         let request = WriteRequest { note: format!("remove app {app}"), changes };
-        if self.invocation.dry_run {
+        if self.globals.dry_run {
             let verb = if with_volumes { "delete" } else { "keep" };
             let data = has_data.then(|| format!("{verb} its data: {}\n", describe(&volumes)));
             let text = format!("{}\n{}", request.note, data.unwrap_or_default());
             let value = json!({"note": request.note, "changes": request.changes, (key): names});
-            self.invocation.print_plan(&text, &value)?;
+            self.globals.print_plan(&text, &value)?;
             return Ok(ExitStatus::DONE);
         }
         if with_volumes && has_data {
             let question = format!("remove {app} and delete its data: {}", describe(&volumes));
-            confirm(self.invocation, &question).await?;
+            confirm(self.globals, &question).await?;
         }
         client.write(&request).await?;
         let started = Instant::now();
@@ -59,13 +59,13 @@ impl Service<'_> {
                 client.remove_volume(&VolumeRequest { name, driver, node }).await?;
             }
         }
-        if self.invocation.format.is_json() {
+        if self.globals.format.is_json() {
             print_json(&json!({"removed": app, (key): names}))?;
         } else if with_volumes || !has_data {
-            self.invocation.note(&format!("{app} is removed"));
+            self.globals.note(&format!("{app} is removed"));
         } else {
             let stays = describe(&volumes);
-            self.invocation.note(&format!("{app} is removed; its volumes stay: {stays}"));
+            self.globals.note(&format!("{app} is removed; its volumes stay: {stays}"));
         }
         Ok(ExitStatus::DONE)
     }

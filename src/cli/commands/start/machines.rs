@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::config::LoadedConfig;
+use raptor_machines::executor::machine_records::machines;
+use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Name, Status};
 use tokio::time::timeout;
 
-use crate::agent::machines::machine_records::machines;
 use crate::cli::connect::{Connection, Context, agent};
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::{configuration, secret_decryption};
-use crate::compute;
-use crate::compute::{Driver, SecretLookup};
-use crate::config::LoadedConfig;
-use crate::model::{ClusterId, Genesis, Machine, MachineRecords, Name, Status};
 
 /// How long a compute type may take to list its machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,7 +54,7 @@ impl StoppedMachine {
 
 /// The cluster's stopped machines. If a member answers, its document says which machines to look for.
 pub(super) async fn find(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     context: Option<&Context>,
     connection: Option<&Connection>,
 ) -> Result<Vec<StoppedMachine>, CliError> {
@@ -71,10 +70,10 @@ pub(super) async fn find(
         if silent.is_empty() {
             return Ok(Vec::new());
         }
-        secrets = secret_decryption::open(invocation, &current, cluster)?;
+        secrets = secret_decryption::open(globals, &current, cluster)?;
         (records, document) = (Some(silent), Some(current));
     }
-    let loaded = configuration::loaded(invocation, document.as_ref())?;
+    let loaded = configuration::loaded(globals, document.as_ref())?;
     let is_meant = |compute_type: &String| {
         let has_machines = |records: &MachineRecords| {
             records.values().any(|record| record.compute_type == *compute_type)
@@ -82,7 +81,7 @@ pub(super) async fn find(
         compute_type != LOCAL && records.as_ref().is_none_or(has_machines)
     };
     let compute_types = loaded.config.compute_types.keys().filter(|name| is_meant(name));
-    let lists = compute_types.map(|name| list(invocation, &loaded, name, &secrets, cluster));
+    let lists = compute_types.map(|name| list(globals, &loaded, name, &secrets, cluster));
     let listed = join_all(lists).await.into_iter().flatten();
     let is_wanted = |off: &StoppedMachine| {
         records.as_ref().is_none_or(|it| it.contains_key(&off.machine.request_id))
@@ -107,24 +106,24 @@ async fn silent(
 
 /// The stopped machines of one compute type; none if it cannot list them.
 async fn list(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     loaded: &LoadedConfig,
     compute_type: &str,
     secrets: &SecretLookup,
     cluster: ClusterId,
 ) -> Vec<StoppedMachine> {
     let opened =
-        configuration::open_driver(invocation, &loaded.config, compute_type, Arc::clone(secrets));
+        configuration::open_driver(globals, &loaded.config, compute_type, Arc::clone(secrets));
     let Ok(driver) = opened else { return Vec::new() };
     let machines = match timeout(LIST_TIMEOUT, driver.list(cluster)).await {
         Ok(Ok(machines)) => machines,
         Ok(Err(error)) => {
-            invocation.detail(&format!("{compute_type}: {}", with_causes(&error)));
+            globals.detail(&format!("{compute_type}: {}", with_causes(&error)));
             return Vec::new();
         }
         Err(_) => {
             let seconds = LIST_TIMEOUT.as_secs();
-            invocation.detail(&format!("{compute_type}: no answer within {seconds} s"));
+            globals.detail(&format!("{compute_type}: no answer within {seconds} s"));
             return Vec::new();
         }
     };
@@ -137,12 +136,12 @@ async fn list(
 /// # Errors
 /// No member answers.
 pub(super) async fn wait_for(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     names: &BTreeSet<Name>,
 ) -> Result<Option<Connection>, CliError> {
     let deadline = Instant::now() + RETURN_TIMEOUT;
     loop {
-        let opened = agent::open_if_any(invocation).await;
+        let opened = agent::open_if_any(globals).await;
         let members = match &opened {
             Ok(Some(connection)) => connection.client.members().await.unwrap_or_default(),
             _ => Vec::new(),

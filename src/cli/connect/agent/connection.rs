@@ -1,10 +1,10 @@
 //! A connection to an agent, and what it knows about its machine.
 
-use crate::agent::member_overview;
-use crate::api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus};
+use raptor_api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, member_overview};
+use raptor_model::Member;
+
 use crate::cli::connect::endpoint::Endpoint;
 use crate::cli::error::CliError;
-use crate::model::Member;
 
 /// A connection to an agent that answers.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::path::Path;
 use axum::routing::get;
 use axum::{Json, Router};
 use clap::Parser;
+use raptor_model::Genesis;
+use raptor_model::identity::testing::key;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::cli::arguments::Arguments;
-use crate::model::Genesis;
-use crate::model::identity::testing::key;
 
 fn genesis(name: &str) -> Genesis {
     Genesis { founder: key(0).node_id(), nonce: 1, name: name.parse().unwrap() }
@@ -43,7 +43,7 @@ fn serve_status(socket: &Path, status: Value, document: Value) -> tokio::task::J
     tokio::spawn(async move { drop(axum::serve(listener, router).await) })
 }
 
-fn invocation(home: &Path, options: &[&str]) -> GlobalOptions {
+fn globals(home: &Path, options: &[&str]) -> GlobalOptions {
     let home = home.display().to_string();
     let words = ["raptor", "--home", &home].into_iter().chain(options.iter().copied());
     GlobalOptions::new(Arguments::parse_from(words.chain(["members"])).global).unwrap()
@@ -56,22 +56,22 @@ fn unix(path: &Path) -> Endpoint {
 #[tokio::test]
 async fn error_without_a_cluster_suggests_spawn() {
     let home = tempfile::tempdir().unwrap();
-    let error = open(&invocation(home.path(), &[])).await.unwrap_err().render(false);
+    let error = open(&globals(home.path(), &[])).await.unwrap_err().render(false);
     assert!(error.starts_with("error: there is no cluster yet\n  hint: `raptor spawn`"), "{error}");
-    let error = open(&invocation(home.path(), &["-c", "lab"])).await.unwrap_err().render(false);
+    let error = open(&globals(home.path(), &["-c", "lab"])).await.unwrap_err().render(false);
     assert!(error.starts_with("error: no cluster named lab is known here\n"), "{error}");
-    assert!(open_if_any(&invocation(home.path(), &[])).await.unwrap().is_none());
+    assert!(open_if_any(&globals(home.path(), &[])).await.unwrap().is_none());
 }
 
 #[tokio::test]
 async fn local_agent_is_used_unless_another_cluster_is_requested() {
     let home = tempfile::tempdir().unwrap();
     serve(&home.path().join("agent/agent.sock"), &genesis("default"));
-    let connection = open(&invocation(home.path(), &[])).await.unwrap();
+    let connection = open(&globals(home.path(), &[])).await.unwrap();
     assert_eq!(connection.status.name.as_str(), "web-1");
     assert!(!Contexts::path(home.path()).exists(), "a plain member keeps no list");
 
-    let error = open(&invocation(home.path(), &["-c", "lab"])).await.unwrap_err().render(false);
+    let error = open(&globals(home.path(), &["-c", "lab"])).await.unwrap_err().render(false);
     assert!(error.contains("it belongs to cluster default, not to lab"), "{error}");
 }
 
@@ -87,7 +87,7 @@ async fn unreachable_members_are_skipped_and_the_one_that_answers_moves_first() 
     contexts.remember(&genesis.name, None, &unix(&dead));
     contexts.save(home.path()).unwrap();
 
-    let connection = open(&invocation(home.path(), &[])).await.unwrap();
+    let connection = open(&globals(home.path(), &[])).await.unwrap();
     assert_eq!(connection.endpoint, unix(&alive));
     let contexts = Contexts::load(home.path()).unwrap();
     assert_eq!(contexts.contexts[&genesis.name].connections, [unix(&alive), unix(&dead)]);
@@ -104,10 +104,10 @@ async fn member_without_the_document_is_only_used_if_it_is_alone() {
         contexts.remember(&genesis.name, Some(&genesis), &unix(socket));
     }
     contexts.save(home.path()).unwrap();
-    let connection = open(&invocation(home.path(), &[])).await.unwrap();
+    let connection = open(&globals(home.path(), &[])).await.unwrap();
     assert_eq!(connection.endpoint, unix(&empty));
     serve(&full, &genesis);
-    let connection = open(&invocation(home.path(), &[])).await.unwrap();
+    let connection = open(&globals(home.path(), &[])).await.unwrap();
     assert_eq!(connection.endpoint, unix(&full));
 }
 
@@ -131,7 +131,7 @@ async fn endpoints_learnt_from_a_member_still_work_when_it_is_gone() {
     let mut contexts = Contexts::default();
     contexts.remember(&genesis.name, None, &unix(&known));
     contexts.save(home.path()).unwrap();
-    open(&invocation(home.path(), &[])).await.unwrap();
+    open(&globals(home.path(), &[])).await.unwrap();
     let learnt = Contexts::load(home.path()).unwrap().contexts[&genesis.name].clone();
     assert_eq!(learnt.endpoints, [unix(&other.join("agent/agent.sock"))]);
     assert_eq!(learnt.genesis, Some(genesis.clone()));
@@ -139,7 +139,7 @@ async fn endpoints_learnt_from_a_member_still_work_when_it_is_gone() {
     server.abort();
     std::fs::remove_file(&known).unwrap();
     serve(&other.join("agent/agent.sock"), &genesis);
-    let connection = open(&invocation(home.path(), &[])).await.unwrap();
+    let connection = open(&globals(home.path(), &[])).await.unwrap();
     assert_eq!(connection.endpoint, unix(&other.join("agent/agent.sock")));
 }
 
@@ -156,7 +156,7 @@ async fn connection_error_names_every_unreachable_member_with_its_cause() {
     contexts.remember(&genesis.name, None, &unix(&other));
     contexts.save(home.path()).unwrap();
 
-    let error = open(&invocation(home.path(), &[])).await.unwrap_err().render(false);
+    let error = open(&globals(home.path(), &[])).await.unwrap_err().render(false);
     assert!(error.starts_with("error: no member of the cluster answers\n"), "{error}");
     assert!(error.contains("other.sock: it belongs to another cluster that is also named lab\n"));
     assert!(error.contains("gone.sock: ") && error.contains("No such file"), "{error}");
@@ -169,24 +169,24 @@ async fn connect_option_uses_only_the_given_agent_and_does_not_store_it() {
     let named = home.path().join("named.sock");
     serve(&named, &genesis("lab"));
     let connect = format!("unix:{}", named.display());
-    let invocation = invocation(home.path(), &["--connect", &connect]);
-    assert_eq!(open(&invocation).await.unwrap().status.cluster.as_str(), "lab");
+    let globals = globals(home.path(), &["--connect", &connect]);
+    assert_eq!(open(&globals).await.unwrap().status.cluster.as_str(), "lab");
     assert!(!Contexts::path(home.path()).exists());
 }
 
 #[test]
 fn new_computer_remembers_the_cluster_that_the_user_connects_to() {
     let home = tempfile::tempdir().unwrap();
-    let invocation = invocation(home.path(), &["--connect", "root@a"]);
-    let named = invocation.connect.clone().unwrap();
+    let globals = globals(home.path(), &["--connect", "root@a"]);
+    let named = globals.connect.clone().unwrap();
     let status = |name: &str| serde_json::from_value(status(&genesis(name), &json!({}))).unwrap();
     let mut contexts = Contexts::default();
-    assert!(learn(&invocation, &mut contexts, &status("default"), &named));
+    assert!(learn(&globals, &mut contexts, &status("default"), &named));
     assert_eq!(contexts.current, Some("default".parse().unwrap()));
     let context = &contexts.contexts[&"default".parse().unwrap()];
     assert_eq!(context.genesis, Some(genesis("default")));
     assert_eq!(context.connections, std::slice::from_ref(&named));
-    assert!(!learn(&invocation, &mut contexts, &status("lab"), &named), "it has a cluster already");
+    assert!(!learn(&globals, &mut contexts, &status("lab"), &named), "it has a cluster already");
     assert_eq!(contexts.contexts.len(), 1);
 }
 
@@ -208,7 +208,7 @@ async fn member_that_is_cut_off_is_not_used_if_another_answers() {
         contexts.remember(&genesis.name, Some(&genesis), endpoint);
     }
     contexts.save(home.path()).unwrap();
-    let connection = open(&invocation(home.path(), &[])).await.unwrap();
+    let connection = open(&globals(home.path(), &[])).await.unwrap();
     assert_eq!(connection.endpoint, healthy);
     let parted: Vec<&Endpoint> = connection.parted.iter().map(|one| &one.endpoint).collect();
     assert_eq!(parted, [&cut_off]);

@@ -1,15 +1,13 @@
 //! The change of the document that starts a deploy.
 
+use raptor_api::DocumentChange;
+use raptor_model::service::Replicas;
+use raptor_model::{AppRecord, AppRecords, AppSpec, Deploy, FieldPath, NodeId};
+use raptor_store::document::APPS;
+use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
-use crate::agent::clock::wall_clock;
-use crate::api::DocumentChange;
-use crate::document::APPS;
-use crate::model::service::Replicas;
-use crate::model::{AppRecord, AppRecords, AppSpec, Deploy, FieldPath, NodeId};
-
 /// The apps in `document`. Leaves out those that cannot be read.
-#[must_use]
 pub fn records(document: &Value) -> AppRecords {
     let apps = document.get(APPS).and_then(Value::as_object);
     let record = |(name, value): (&String, &Value)| {
@@ -20,14 +18,12 @@ pub fn records(document: &Value) -> AppRecords {
 }
 
 /// The path of a part of an app's record.
-#[must_use]
 pub fn app_path(app: &str, keys: &[&str]) -> String {
     let root = FieldPath::root().join(APPS).join(app);
     keys.iter().fold(root, |path, key| path.join(*key)).to_string()
 }
 
 /// Who is deploying, as `USER@COMPUTER`.
-#[must_use]
 pub fn person() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
     let user = user.unwrap_or_else(|_| "somebody".to_owned());
@@ -36,7 +32,6 @@ pub fn person() -> String {
 }
 
 /// The name of another attempt: the revision, or `REVISION.N` if it has failed before.
-#[must_use]
 pub fn attempt_name(record: Option<&AppRecord>, revision: &str) -> String {
     let has_failed = |name: &String| record.is_some_and(|record| record.failed.contains_key(name));
     let names =
@@ -45,7 +40,6 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &str) -> String {
 }
 
 /// The changes that make `spec` the desired revision, and the name of the attempt. `node` runs a new app.
-#[must_use]
 pub fn deploy_changes(
     record: Option<&AppRecord>,
     spec: &AppSpec,
@@ -77,8 +71,9 @@ pub fn deploy_changes(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+
     use super::*;
-    use crate::model::identity::testing::key;
 
     #[test]
     fn failed_revision_gets_another_attempt() {
@@ -92,7 +87,7 @@ mod tests {
     #[test]
     fn number_in_the_file_replaces_the_one_set_by_hand() {
         let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
-        spec.services.insert("web".to_owned(), crate::model::ServiceSpec::default());
+        spec.services.insert("web".to_owned(), raptor_model::ServiceSpec::default());
         let node = key(1).node_id();
         let scale = [("web".to_owned(), 3)].into();
         let record = AppRecord { node: Some(node), scale, ..AppRecord::default() };

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::process::Stdio;
 
+use raptor_compose::Build;
+use raptor_model::AppSpec;
+use raptor_model::service::{PullPolicy, Runtime};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::model::AppSpec;
-use crate::model::service::{PullPolicy, Runtime};
-use crate::services::compose::Build;
 
 /// The program that builds.
 const DOCKER: &str = "docker";
@@ -23,15 +23,15 @@ const TAG_DIGITS: usize = 12;
 /// # Errors
 /// Docker is missing, or a build fails. Its output has been printed.
 pub async fn build_images(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     app: &mut AppSpec,
     builds: &BTreeMap<String, Build>,
 ) -> Result<(), CliError> {
     for (name, build) in builds {
         let Some(service) = app.services.get_mut(name) else { continue };
         let Runtime::Docker { image, pull } = &mut service.runtime else { continue };
-        invocation.note(&format!("{name}: building {image}"));
-        let id = build_one(invocation, name, image, build).await?;
+        globals.note(&format!("{name}: building {image}"));
+        let id = build_one(globals, name, image, build).await?;
         let repository = match image.rsplit_once(':') {
             Some((repository, tag)) if !tag.contains('/') => repository,
             _ => image.as_str(),
@@ -46,7 +46,7 @@ pub async fn build_images(
 
 /// Returns the id of the image.
 async fn build_one(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     service: &str,
     image: &str,
     build: &Build,
@@ -59,7 +59,7 @@ async fn build_one(
     command.arg("--").arg(&build.context);
     command.stdin(if build.dockerfile.is_some() { Stdio::piped() } else { Stdio::null() });
     // The progress of the build is no answer of this command.
-    let errors = if invocation.quiet { Stdio::null() } else { Stdio::inherit() };
+    let errors = if globals.quiet { Stdio::null() } else { Stdio::inherit() };
     command.stdout(Stdio::null()).stderr(errors).kill_on_drop(true);
     let mut child = command.spawn().map_err(|error| no_docker(&error))?;
     if let (Some(text), Some(mut input)) = (&build.dockerfile, child.stdin.take()) {

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raptor_api::{ApiClient, AppState, AppStatus, ClientError};
+use raptor_model::Progress;
+use raptor_planner::services::plan::revision_of;
 use serde::Serialize;
 
-use crate::api::{ApiClient, AppState, AppStatus, ClientError};
 use crate::cli::error::CliError;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::records;
-use crate::model::Progress;
-use crate::services::plan::revision_of;
 
 /// Time between two looks.
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -3,19 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::try_join_all;
+use raptor_api::{ApiClient, ClientError, FindImages, FindLayers, ImageContent, PinImage};
+use raptor_machines::config::Home;
+use raptor_model::image::ImageBlob;
+use raptor_model::service::{PullPolicy, Runtime};
+use raptor_model::{AppSpec, ImageReference, Progress, ServiceSpec};
+use raptor_runtime::{DockerImages, Image, ImageFiles};
+use raptor_sys::files::create_folder;
 use tempfile::TempDir;
 
-use crate::api::{
-    ApiClient, ClientError, FindImages, FindLayers, ImageBlob, ImageContent, PinImage,
-};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::progress::progress;
-use crate::config::Home;
-use crate::files::create_folder;
-use crate::model::service::{PullPolicy, Runtime};
-use crate::model::{AppSpec, ImageReference, Progress, ServiceSpec};
-use crate::runtime::{DockerImages, Image, ImageFiles};
 
 /// The program that manages images on this computer.
 const DOCKER: &str = "docker";
@@ -66,7 +65,7 @@ fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
 /// # Errors
 /// Nobody has an image.
 pub async fn pin_images(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     client: &ApiClient,
     app: &mut AppSpec,
     last: Option<&AppSpec>,
@@ -83,7 +82,7 @@ pub async fn pin_images(
     let pins = wanted.into_iter().map(|(image, policy)| {
         let (docker, last) = (&docker, last.get(&image));
         async move {
-            let pinned = if invocation.dry_run {
+            let pinned = if globals.dry_run {
                 last.map(|(reference, policy)| Pinned {
                     reference: reference.clone(),
                     policy: *policy,
@@ -92,7 +91,7 @@ pub async fn pin_images(
                 })
             } else {
                 let last = last.map(|(reference, _)| reference.clone());
-                Some(pin(invocation, client, docker, &image, policy, last).await?)
+                Some(pin(globals, client, docker, &image, policy, last).await?)
             };
             Ok::<_, CliError>((image, pinned))
         }
@@ -137,7 +136,7 @@ fn set_architectures(
 }
 
 async fn pin(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     client: &ApiClient,
     docker: &DockerImages,
     image: &str,
@@ -178,7 +177,7 @@ async fn pin(
         Err(error) => return Err(error.into()),
     };
     if let (Some(problem), true) = (&pinned.problem, request.last.as_ref() == Some(&pinned.image)) {
-        invocation.note(&format!("warning: {image} stays as it was deployed last: {problem}"));
+        globals.note(&format!("warning: {image} stays as it was deployed last: {problem}"));
     }
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
     let local = here.filter(|_| is_local);
@@ -196,7 +195,7 @@ async fn pin(
 /// # Errors
 /// The member has no Docker engine, or the connection breaks.
 pub async fn push_image(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     client: &ApiClient,
     local: &LocalImage,
 ) -> Result<u64, CliError> {
@@ -205,17 +204,17 @@ pub async fn push_image(
     if client.find_images(&request).await?.iter().any(|report| is_same(&report.pinned)) {
         return Ok(0);
     }
-    let progress = progress(invocation);
+    let progress = progress(globals);
     let name = ImageReference::parse(&local.reference).short();
     let layers = local.image.layers();
     let request = FindLayers { layers: layers.clone(), is_forwarded: false };
     let present = client.find_layers(&request).await?.present.min(layers.len());
     progress.stage(&name, "reading the image");
-    let files = save(invocation, local, &layers[present..]).await?;
+    let files = save(globals, local, &layers[present..]).await?;
     let mut sent = files.send(client, local, &*progress, &name).await;
     // podman and containerd's store need the files of all layers.
     if matches!(sent, Err(ClientError::Refused { status: 502, .. })) && present > 0 {
-        let files = save(invocation, local, &layers).await?;
+        let files = save(globals, local, &layers).await?;
         sent = files.send(client, local, &*progress, &name).await;
     }
     match sent {
@@ -237,12 +236,12 @@ struct SavedImage {
 }
 
 async fn save(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     local: &LocalImage,
     layers: &[String],
 ) -> Result<SavedImage, CliError> {
     // The folder for temporary files may be in memory.
-    let parent = Home::new(&invocation.home).images_folder();
+    let parent = Home::new(&globals.home).images_folder();
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     create_folder(&parent).map_err(|error| failed(&error))?;
     let folder = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;

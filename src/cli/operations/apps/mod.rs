@@ -12,4 +12,4 @@ pub use build::build_images;
 pub use follow::{DeployOutcome, DeployResult, follow};
 pub use images::{LocalImage, pin_images, push_image};
 pub use project_files::Project;
-pub use target::ServiceTarget;
+pub use target::ServiceSelector;

@@ -1,13 +1,13 @@
 //! The files of the person who deploys: Compose files and what services mount.
 
-use std::io::{ErrorKind, Read};
+use std::fs;
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use crate::files::sha256;
-use crate::model::service::{CarriedFile, FolderOwner};
-use crate::services::compose::{LocalPath, ProjectFiles};
+use raptor_compose::{LocalPath, ProjectFiles};
+use raptor_model::service::{CarriedFile, FolderOwner};
+use raptor_sys::files::sha256;
 
 /// Largest file that is read as text.
 const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;

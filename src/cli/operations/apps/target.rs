@@ -2,17 +2,18 @@
 
 use std::str::FromStr;
 
-use crate::api::{AppStatus, ServiceReport};
+use raptor_api::{AppStatus, ServiceReport};
+
 use crate::cli::error::CliError;
 
 /// An app or one of its services, as the user wrote it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServiceTarget {
+pub struct ServiceSelector {
     first: String,
     service: Option<String>,
 }
 
-impl FromStr for ServiceTarget {
+impl FromStr for ServiceSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -27,7 +28,7 @@ impl FromStr for ServiceTarget {
     }
 }
 
-impl ServiceTarget {
+impl ServiceSelector {
     /// The app, and the service if one is meant.
     ///
     /// # Errors

@@ -4,24 +4,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::ApiClient;
+use raptor_api::error::chain;
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::{Config, Home, Modules};
+use raptor_machines::executor::{
+    ExecutorContext, ExecutorSettings, MachineExecutor, spawned_key_file,
+};
+use raptor_machines::ssh::{Command, Host, InstallPaths, OpenSshHost, SshCause, SshTarget};
+use raptor_model::{
+    ClusterId, MachineAccess, MachineRecord, NoProgress, RequestId, SshDestination,
+};
+use raptor_planner::machines::ADOPTED;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::agent::machines::executor::spawned_key_file;
-use crate::agent::machines::{ExecutorContext, ExecutorSettings, MachineExecutor};
-use crate::api::ApiClient;
-use crate::api::error::chain;
 use crate::cli::connect::{ApiConnector, SshTunnel, TunnelListener};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::survivors::SurvivorCheck;
 use crate::cli::private_folder;
-use crate::compute::SecretLookup;
-use crate::config::{Config, Home, Modules};
-use crate::model::{
-    ClusterId, MachineAccess, MachineRecord, NoProgress, RequestId, SshDestination,
-};
-use crate::reconcile::ADOPTED;
-use crate::ssh::{Command, Host, InstallPaths, OpenSshHost, SshCause, SshTarget};
 
 /// Time limit for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -37,7 +38,7 @@ pub(super) struct BackupLogin {
 
 impl BackupLogin {
     pub(super) fn new(
-        invocation: &GlobalOptions,
+        globals: &GlobalOptions,
         config: &Config,
         secrets: SecretLookup,
         cluster: ClusterId,
@@ -48,7 +49,7 @@ impl BackupLogin {
         let settings = ExecutorSettings {
             concurrent: 1,
             identity_file: None,
-            sudo_password: invocation.sudo_password.clone(),
+            sudo_password: globals.sudo_password.clone(),
             force: false,
             binary: PathBuf::new(),
             member: None,
@@ -64,7 +65,7 @@ impl BackupLogin {
             progress: Arc::new(NoProgress),
             interrupt: watch::channel(false).1,
         });
-        let own_key = spawned_key_file(&Home::new(&invocation.home));
+        let own_key = spawned_key_file(&Home::new(&globals.home));
         Ok(Self { executor, own_key, cluster, _host_keys: folder })
     }
 

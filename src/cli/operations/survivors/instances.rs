@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use raptor_machines::compute::{Driver, SecretLookup};
+use raptor_machines::config::Config;
+use raptor_model::{ClusterId, Machine, MachineRecord, RequestId};
 use tokio::time::timeout;
 
 use crate::cli::configuration;
 use crate::cli::global_options::GlobalOptions;
-use crate::compute::{Driver, SecretLookup};
-use crate::config::Config;
-use crate::model::{ClusterId, Machine, MachineRecord, RequestId};
 
 /// Time limit for a driver to list its machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,13 +31,13 @@ pub(super) struct InstanceAnswer {
 
 /// Asks every driver for the machines of `cluster`, including those created after the backup.
 pub(super) async fn ask_all(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     config: &Config,
     secrets: &SecretLookup,
     cluster: ClusterId,
 ) -> Vec<DriverAnswer> {
     let asking = config.compute_types.keys().map(|compute_type| async {
-        let asked = ask(invocation, config, compute_type, Arc::clone(secrets), cluster);
+        let asked = ask(globals, config, compute_type, Arc::clone(secrets), cluster);
         let answer = timeout(LIST_TIMEOUT, asked).await;
         let late = |_| Err(anyhow!("no answer within {} s", LIST_TIMEOUT.as_secs()));
         DriverAnswer { compute_type: compute_type.clone(), answer: answer.unwrap_or_else(late) }
@@ -46,13 +46,13 @@ pub(super) async fn ask_all(
 }
 
 async fn ask(
-    invocation: &GlobalOptions,
+    globals: &GlobalOptions,
     config: &Config,
     compute_type: &str,
     secrets: SecretLookup,
     cluster: ClusterId,
 ) -> anyhow::Result<InstanceAnswer> {
-    let driver = configuration::open_driver(invocation, config, compute_type, secrets)?;
+    let driver = configuration::open_driver(globals, config, compute_type, secrets)?;
     let machines = driver.list(cluster).await?;
     let scope = driver.scope().await.ok();
     Ok(InstanceAnswer { driver, scope, machines })

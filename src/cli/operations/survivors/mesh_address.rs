@@ -5,11 +5,11 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use raptor_store::document::MemberRecord;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use crate::cli::operations::survivors::SurvivorCheck;
-use crate::document::MemberRecord;
 
 /// Time limit for another computer to report that nothing listens.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Attacks: injected packets from outside, changes by a relay, and copies.
 
 use super::*;
-use crate::mesh::data_plane::header::{
+use crate::data_plane::header::{
     BOUND_PLACE, HEADROOM, Header, OVERHEAD, ROUTE_PLACE, SEALED_PLACE,
 };
 

@@ -3,19 +3,17 @@
 use data_encoding::HEXLOWER;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use raptor_model::SecretKey;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::mesh::cookie;
-use crate::mesh::data_plane::suite::Suites;
-use crate::mesh::fixture::{cluster, key};
-use crate::mesh::handshake::{
-    HandshakePurpose, Handshaker, LINK_PROLOGUE, SESSION_PROLOGUE, mac_key,
-};
-use crate::mesh::session::Session;
-use crate::mesh::session_message::SessionMessage;
-use crate::mesh::wire::{Frame, write_challenge};
-use crate::model::SecretKey;
+use crate::cookie;
+use crate::data_plane::suite::Suites;
+use crate::fixture::{cluster, key};
+use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, SESSION_PROLOGUE, mac_key};
+use crate::session::Session;
+use crate::session_message::SessionMessage;
+use crate::wire::{Frame, write_challenge};
 
 const BOOTS: [u64; 2] = [0x0102_0304_0506_0708, 0x1112_1314_1516_1718];
 const TIMESTAMP: u64 = 1_795_246_200_250;
@@ -63,8 +61,8 @@ fn handshake(purpose: HandshakePurpose, suites: Suites) -> (Value, DirectionKeys
         (one, SessionMessage::Response { sender, receiver, noise: &second }.to_bytes())
     } else {
         let mac_key = mac_key(&key(1).node_id(), cluster(0));
-        let one = crate::mesh::challenge::write_initiation(INDICES[0], &first, &mac_key);
-        (one, crate::mesh::wire::write_response(INDICES[1], INDICES[0], &second))
+        let one = crate::challenge::write_initiation(INDICES[0], &first, &mac_key);
+        (one, crate::wire::write_response(INDICES[1], INDICES[0], &second))
     };
     let value = json!({
         "initiator": { "ephemeral_secret": ephemeral(seeds.0), "index": INDICES[0], "boot": BOOTS[0],

@@ -6,16 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, poll_immediate};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
+use raptor_model::identity::testing::key;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use crate::mesh::stream::endpoint::StreamEndpoint;
-use crate::mesh::stream::error::StreamError;
-use crate::mesh::stream::frame::{read_frame, write_frame};
-use crate::mesh::stream::keep_alive::KeepAlive;
-use crate::mesh::stream::packet_channel::packet_channel;
-use crate::mesh::stream::tests::network::{Machine, Members, Network, key};
-use crate::mesh::stream::trust::TrustPolicy;
+use crate::stream::endpoint::StreamEndpoint;
+use crate::stream::error::StreamError;
+use crate::stream::frame::{read_frame, write_frame};
+use crate::stream::keep_alive::KeepAlive;
+use crate::stream::packet_channel::packet_channel;
+use crate::stream::tests::network::{Machine, Members, Network};
+use crate::stream::trust::TrustPolicy;
 
 const MESSAGE_MAX: usize = 16 << 20;
 

@@ -6,15 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use raptor_model::{NodeId, SecretKey};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::mesh::stream::endpoint::{StreamEndpoint, StreamSettings};
-use crate::mesh::stream::packet_channel::{PacketChannelDriver, packet_channel};
-use crate::mesh::stream::trust::TrustPolicy;
-use crate::model::{NodeId, SecretKey};
-
-pub(super) use crate::model::identity::testing::key;
+use crate::stream::endpoint::{StreamEndpoint, StreamSettings};
+use crate::stream::packet_channel::{PacketChannelDriver, packet_channel};
+use crate::stream::trust::TrustPolicy;
 
 type Inbox = mpsc::UnboundedSender<(NodeId, Bytes)>;
 

@@ -2,10 +2,10 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::sync::Mutex;
 
+use raptor_model::identity::testing::key;
 use rustls::{AlertDescription, ClientConnection, HandshakeKind, ServerConnection};
 
 use super::*;
-use crate::model::identity::testing::key;
 
 /// The current members.
 #[derive(Default)]

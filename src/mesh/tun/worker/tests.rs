@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use super::*;
-use crate::mesh::data_plane::PacketAction;
-use crate::mesh::socket::MeshSocket;
-use crate::mesh::tun::packet_transport::Seal;
-use crate::mesh::tun::virtio::VirtioHeader;
+use crate::data_plane::PacketAction;
+use crate::socket::MeshSocket;
+use crate::tun::packet_transport::Seal;
+use crate::tun::virtio::VirtioHeader;
 
 const OWN: Ipv6Addr = Ipv6Addr::new(0xfc01, 0, 0, 0, 0, 0, 0, 1);
 const OTHER: Ipv6Addr = Ipv6Addr::new(0xfc02, 0, 0, 0, 0, 0, 0, 2);

@@ -1,7 +1,8 @@
+use raptor_model::identity::testing::key;
+use raptor_model::service::{Healthcheck, PortProtocol, PublishedPort, Runtime, VolumeSpec};
+
 use super::*;
-use crate::model::identity::testing::key;
-use crate::model::service::{Healthcheck, PortProtocol, PublishedPort, Runtime, VolumeSpec};
-use crate::runtime::fixtures;
+use crate::fixtures;
 
 fn spec() -> TaskSpec {
     let mut spec = fixtures::spec("shop.web.1.4", &["serve", "-v"]);

@@ -4,12 +4,12 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use raptor::model::service::{
+use raptor_model::service::{
     HealthTest, Mount, MountSource, PortProtocol, PublishedPort, PullPolicy, RestartCondition,
     RestartPolicy, Runtime, SecretMount,
 };
-use raptor::model::{Health, LogQuery, NodeId, SecretKey, TaskPhase, TaskSpec, TaskStatus};
-use raptor::runtime::{DockerRuntime, DockerRuntimeSettings};
+use raptor_model::{Health, LogQuery, NodeId, SecretKey, TaskPhase, TaskSpec, TaskStatus};
+use raptor_runtime::{DockerRuntime, DockerRuntimeSettings};
 
 use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
 use crate::support::tasks::{TaskAgent, task};

@@ -1,0 +1,254 @@
+//! The logs of an app from all members, merged by time.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream};
+use axum::http::Method;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::{BoxStream, unfold};
+use raptor_api::{AgentError, LogRecord, LogsRequest};
+use raptor_model::NodeId;
+use raptor_sys::clock::wall_clock;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::AgentContext;
+use crate::services::{LogEvent, MergedLogs};
+
+/// Lines that wait for a slow reader.
+const QUEUE: usize = 256;
+
+/// Longest line between members, in bytes.
+const LINE_MAX: usize = 1024 * 1024;
+
+/// New lines are held for this long, so that those of several members can be sorted.
+const SORTING_TIME: Duration = Duration::from_millis(250);
+const SORTING_INTERVAL: Duration = Duration::from_millis(25);
+
+/// New lines that are held at most.
+const SORTED_MAX: usize = 100_000;
+
+/// The log of this member as the answer to another one: a line of JSON for each line, and an empty one after
+/// those of the past.
+pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> Response {
+    let lines = unfold(events, |mut events| async {
+        let mut line = match events.recv().await? {
+            LogEvent::Line(record) => serde_json::to_vec(&record).ok()?,
+            LogEvent::Past => Vec::new(),
+        };
+        line.push(b'\n');
+        Some((Ok::<_, Infallible>(Bytes::from(line)), events))
+    });
+    ([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+}
+
+/// The log of all members as the answer to a person.
+pub(super) fn merged(
+    services: AgentContext,
+    app: String,
+    query: LogsRequest,
+    nodes: BTreeSet<NodeId>,
+) -> Response {
+    let (sender, lines) = mpsc::channel(QUEUE);
+    tokio::spawn(merge(services, app, query, nodes, sender));
+    let lines = unfold(lines, |mut lines: mpsc::Receiver<LogRecord>| async {
+        let mut line = serde_json::to_vec(&lines.recv().await?).ok()?;
+        line.push(b'\n');
+        Some((Ok::<_, Infallible>(Bytes::from(line)), lines))
+    });
+    ([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+}
+
+async fn merge(
+    services: AgentContext,
+    app: String,
+    query: LogsRequest,
+    mut nodes: BTreeSet<NodeId>,
+    lines: mpsc::Sender<LogRecord>,
+) {
+    let (started, started_at) = (Instant::now(), wall_clock());
+    let mut sources: Vec<_> =
+        nodes.iter().map(|node| open(&services, *node, &app, &query)).collect();
+    let mut sorter = LineSorter::default();
+    let mut past = MergedLogs::new(sources.iter_mut().map(past_lines)).await;
+    while let Some(line) = past.next().await {
+        if query.follow && line.at >= started_at {
+            // Another member may have read its log before this line was written.
+            sorter.add(Instant::now(), line);
+        } else if lines.send(line).await.is_err() {
+            return;
+        }
+    }
+    drop(past);
+    if !query.follow {
+        return;
+    }
+    let (news, mut new_lines) = mpsc::channel(QUEUE);
+    for source in sources {
+        tokio::spawn(pass_on(source, news.clone()));
+    }
+    let mut records = services.apps().records.subscribe();
+    let mut looks = interval(SORTING_INTERVAL);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = lines.closed() => return,
+            changed = records.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let record = records.borrow_and_update().clone();
+                let record = record.as_ref().and_then(|records| records.get(&app));
+                let placed = record.into_iter().flat_map(|record| record.nodes.values().flatten());
+                for node in placed.copied().collect::<Vec<_>>() {
+                    if nodes.insert(node) {
+                        let since = u64::try_from(started.elapsed().as_millis()).ok();
+                        let query = LogsRequest { since_ms: since, tail: None, ..query.clone() };
+                        let source = open(&services, node, &app, &query);
+                        tokio::spawn(pass_on(source, news.clone()));
+                    }
+                }
+            }
+            Some(line) = new_lines.recv(), if sorter.lines.len() < SORTED_MAX => {
+                sorter.add(Instant::now(), line);
+            }
+            now = looks.tick(), if !sorter.lines.is_empty() => {
+                for line in sorter.take(now) {
+                    if lines.send(line).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The lines of a member that were there when it was asked.
+fn past_lines<'a>(source: &'a mut mpsc::Receiver<LogEvent>) -> BoxStream<'a, LogRecord> {
+    let next = |source: &'a mut mpsc::Receiver<LogEvent>| async move {
+        match source.recv().await {
+            Some(LogEvent::Line(line)) => Some((line, source)),
+            Some(LogEvent::Past) | None => None,
+        }
+    };
+    unfold(source, next).boxed()
+}
+
+/// Sorts new lines of several members.
+#[derive(Default)]
+struct LineSorter {
+    /// Each with the moment of its arrival.
+    lines: Vec<(Instant, LogRecord)>,
+}
+
+impl LineSorter {
+    fn add(&mut self, now: Instant, line: LogRecord) {
+        self.lines.push((now, line));
+    }
+
+    /// The lines before which no other can arrive any more, in the order of time.
+    fn take(&mut self, now: Instant) -> Vec<LogRecord> {
+        let due = self.lines.iter().filter(|(arrived, _)| now - *arrived >= SORTING_TIME);
+        let Some(last) = due.map(|(_, line)| line.at).max() else { return Vec::new() };
+        let due = self.lines.extract_if(.., |(_, line)| line.at <= last);
+        let mut due: Vec<LogRecord> = due.map(|(_, line)| line).collect();
+        due.sort_by_key(|line| line.at);
+        due
+    }
+}
+
+async fn pass_on(mut source: mpsc::Receiver<LogEvent>, lines: mpsc::Sender<LogRecord>) {
+    while let Some(event) = source.recv().await {
+        if let LogEvent::Line(line) = event
+            && lines.send(line).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// The log of one member. It ends early if the member cannot be reached.
+fn open(
+    services: &AgentContext,
+    node: NodeId,
+    app: &str,
+    query: &LogsRequest,
+) -> mpsc::Receiver<LogEvent> {
+    if node == services.me() {
+        return services.apps().logs(app, query);
+    }
+    let (sender, events) = mpsc::channel(QUEUE);
+    let (services, app, query) = (services.clone(), app.to_owned(), query.clone());
+    tokio::spawn(async move {
+        if let Err(error) = read(&services, node, &app, &query, &sender).await {
+            tracing::debug!(%error, "the log of a member ends");
+        }
+    });
+    events
+}
+
+async fn read(
+    services: &AgentContext,
+    node: NodeId,
+    app: &str,
+    query: &LogsRequest,
+    events: &mpsc::Sender<LogEvent>,
+) -> Result<(), AgentError> {
+    let body = serde_json::to_vec(query).map_err(|error| AgentError::Bug(error.to_string()))?;
+    let path = format!("/v1/apps/{app}/logs");
+    let answer = services.send_to(node, Method::POST, &path, Bytes::from(body)).await?;
+    let mut stream: BodyDataStream = answer.into_body().into_data_stream();
+    let mut rest: Vec<u8> = Vec::new();
+    while let Some(bytes) = stream.next().await {
+        rest.extend_from_slice(&bytes.map_err(|error| AgentError::Unavailable(error.to_string()))?);
+        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = rest.drain(..=end).collect();
+            let event = if end == 0 {
+                LogEvent::Past
+            } else {
+                let record = serde_json::from_slice(&line);
+                LogEvent::Line(record.map_err(|error| AgentError::Unavailable(error.to_string()))?)
+            };
+            if events.send(event).await.is_err() {
+                return Ok(());
+            }
+        }
+        if rest.len() > LINE_MAX {
+            return Err(AgentError::Unavailable("a line is too long".to_owned()));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::{LogStream, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn new_lines_leave_in_the_order_of_time_although_some_arrive_late() {
+        let start = Instant::now();
+        let after = |millis| start + Duration::from_millis(millis);
+        let mut sorter = LineSorter::default();
+        let mut taken = Vec::new();
+        // When each line arrives, and when it was written.
+        for (arrived, at) in [(0, 0), (20, 10), (90, 80), (95, 30), (240, 230), (300, 235)] {
+            taken.extend(sorter.take(after(arrived)));
+            let (task, at) = ("shop.web.1.1".parse().unwrap(), Timestamp::from_millis(at));
+            let text = String::new();
+            sorter.add(after(arrived), LogRecord { task, at, stream: LogStream::Stdout, text });
+        }
+        taken.extend(sorter.take(after(490)));
+        let times = |lines: &[LogRecord]| -> Vec<u64> {
+            lines.iter().map(|line| line.at.as_millis()).collect()
+        };
+        assert_eq!(times(&taken), [0, 10, 30, 80, 230]);
+        assert_eq!(times(&sorter.take(after(550))), [235]);
+    }
+}

@@ -1,0 +1,30 @@
+//! The agent. One event loop owns its sockets, timers and state.
+
+pub(crate) mod artefact_fetcher;
+pub mod backups;
+pub mod certificates;
+pub mod configuration_problems;
+pub mod controller;
+pub(crate) mod controller_handle;
+pub(crate) mod core;
+pub(crate) mod event_loop;
+pub mod exec;
+pub(crate) mod failure;
+pub(crate) mod handle;
+pub mod http;
+pub(crate) mod images;
+pub mod join;
+mod member_api;
+pub mod net;
+pub(crate) mod remote_exec;
+pub mod secrets;
+pub mod services;
+pub mod start;
+pub(crate) mod state;
+pub mod supervisor;
+
+pub use failure::AgentFailure;
+pub use remote_exec::AgentContext;
+
+/// Version of the protocol between members.
+pub const PROTOCOL: u32 = 1;

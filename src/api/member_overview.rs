@@ -1,0 +1,364 @@
+//! The list of members for users. It combines the document with the observations of gossip and mesh. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use raptor_model::{
+    Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Selectable,
+    Status, Timestamp,
+};
+use raptor_store::document::{MemberRecord, TicketRecord};
+
+use crate::AgentError;
+
+/// A member's data in the document.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AdmittedMember {
+    pub name: Name,
+    /// Its UDP addresses when it joined.
+    pub endpoints: Vec<SocketAddr>,
+    /// When it joined.
+    pub added_at: Timestamp,
+}
+
+/// What is observed of a member.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedMember<'a> {
+    /// Its status in gossip.
+    pub status: Option<Status>,
+    /// Its own facts.
+    pub facts: Option<&'a Facts>,
+    /// The first hop, if there is no direct link.
+    pub via: Option<NodeId>,
+    /// Round-trip time of the path in milliseconds.
+    pub rtt_ms: Option<f64>,
+    /// Time since it stopped for a restart, if it announced one.
+    pub restarting_for: Option<Duration>,
+}
+
+/// One row of the list.
+pub fn member(
+    id: NodeId,
+    dc: &Name,
+    admitted: &AdmittedMember,
+    observed: &ObservedMember<'_>,
+    names: &BTreeMap<NodeId, Name>,
+) -> Member {
+    let facts = observed.facts;
+    let unknown = || "-".to_owned();
+    let status = observed.status.unwrap_or(Status::Booting);
+    let restarting_for = observed.restarting_for.filter(|_| status != Status::Alive);
+    Member {
+        id,
+        name: admitted.name.clone(),
+        address: id.address(),
+        // It said goodbye, so it has not failed.
+        status: match status {
+            Status::Failed if restarting_for.is_some() => Status::Left,
+            other => other,
+        },
+        server_type: facts.map_or_else(unknown, |facts| shown(&facts.server_type)),
+        build: facts.map_or_else(unknown, |facts| shown(&facts.build)),
+        protocol: facts.map_or(0, |facts| facts.protocol),
+        dc: dc.clone(),
+        compute_type: facts.map_or_else(unknown, |facts| shown(&facts.compute_type)),
+        endpoints: facts
+            .map_or_else(|| admitted.endpoints.clone(), |facts| facts.endpoints.clone()),
+        nat: facts.map_or_else(NatKind::default, |facts| facts.nat),
+        via: observed.via.and_then(|via| names.get(&via).cloned()),
+        rtt_ms: observed.rtt_ms,
+        joined_at: facts.map_or(admitted.added_at, |facts| facts.joined_at),
+        labels: facts.map_or_else(Labels::new, |facts| {
+            facts.labels.iter().map(|(key, value)| (shown(key), shown(value))).collect()
+        }),
+        restarting_for_ms: restarting_for
+            .map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+    }
+}
+
+/// Finds a member by name, id or unique prefix of its id.
+///
+/// # Errors
+/// [`AgentError::NotFound`], with the most similar name; [`AgentError::Conflict`] when several members match.
+pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
+    if let Some(member) = members.iter().find(|member| member.name.as_str() == word) {
+        return Ok(member);
+    }
+    let fitting: Vec<&Member> = members
+        .iter()
+        .filter(|member| {
+            !word.is_empty()
+                && (member.address.to_string() == word
+                    || member.attribute("id").is_some_and(|id| id.starts_with(word)))
+        })
+        .collect();
+    match fitting.as_slice() {
+        [member] => Ok(member),
+        [] => Err(AgentError::NotFound(unknown_node(members, word))),
+        several => {
+            let names: Vec<&str> = several.iter().map(|member| member.name.as_str()).collect();
+            Err(AgentError::Conflict(format!(
+                "{word:?} matches several members: {}",
+                names.join(", ")
+            )))
+        }
+    }
+}
+
+/// Key in a ticket's record: when it was revoked.
+pub const REVOKED_AT: &str = "revoked_at";
+
+/// Why a ticket is not valid; `None` if it is.
+pub fn ticket_fault(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
+    if ticket.rest.contains_key(REVOKED_AT) {
+        return Some("the ticket was revoked".to_owned());
+    }
+    if ticket.expires_at < now {
+        return Some(format!("the ticket expired at {}", ticket.expires_at));
+    }
+    (ticket.uses_left == 0).then(|| "the ticket is used up".to_owned())
+}
+
+/// What will happen to a member that does not answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecoveryForecast {
+    /// It announced a restart.
+    Restarts,
+    /// A rule will replace it. The plan describes that.
+    IsReplaced,
+    /// Nothing happens automatically.
+    Unknown,
+}
+
+/// The problem of a member for `raptor status`; `None` if it is alive.
+pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<String> {
+    let name = &member.name;
+    match member.status {
+        Status::Alive => None,
+        _ if outlook == RecoveryForecast::Restarts => {
+            Some(format!("{name} was shut down or is restarting"))
+        }
+        Status::Failed if outlook == RecoveryForecast::IsReplaced => {
+            Some(format!("{name} failed: no member can reach it"))
+        }
+        Status::Failed => Some(format!(
+            "{name} failed: no member can reach it; `raptor start` on that machine starts its agent, \
+             `raptor prune` removes it; if UDP is blocked there, see `raptor help relay`"
+        )),
+        Status::Suspect => Some(format!("{name} does not answer; checking through other members")),
+        Status::Left => Some(format!(
+            "{name} left: its agent was stopped; `raptor start` on that machine starts it, `raptor \
+             prune` removes it from the cluster"
+        )),
+        Status::Booting => Some(format!("{name} has joined but has not been seen yet")),
+    }
+}
+
+/// Messages for `raptor status` about machines whose member was evicted by a user. They still run and may
+/// cost money.
+pub fn evicted_machines<'a>(
+    machines: &'a MachineRecords,
+    evicted: &'a BTreeMap<NodeId, MemberRecord>,
+) -> impl Iterator<Item = String> + 'a {
+    let is_evicted = |record: &&MachineRecord| {
+        record.lifecycle.ending().is_none()
+            && record.node.is_some_and(|it| evicted.contains_key(&it))
+    };
+    machines.values().filter(is_evicted).map(|record| {
+        let name = &record.name;
+        format!(
+            "{name} was evicted, but its machine still exists ({}); `raptor destroy {name}` removes it",
+            record.compute_type
+        )
+    })
+}
+
+fn unknown_node(members: &[Member], word: &str) -> String {
+    /// Minimum similarity for a suggested name (Jaro-Winkler).
+    const ALIKE: f64 = 0.75;
+    let nearest = members
+        .iter()
+        .map(|member| (strsim::jaro_winkler(member.name.as_str(), word), member))
+        .filter(|(alike, _)| *alike >= ALIKE)
+        .max_by(|left, right| left.0.total_cmp(&right.0));
+    match nearest {
+        Some((_, member)) => {
+            format!("no member {word:?}; did you mean {:?}?", member.name.as_str())
+        }
+        None => format!("no member {word:?}"),
+    }
+}
+
+/// Gives members with the same name unique names. Two members may admit machines at the same time without
+/// knowing of each other. The member that joined first keeps the name. The result only depends on the
+/// document, so all members agree on it.
+pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
+    let mut by_age: Vec<NodeId> = members.keys().copied().collect();
+    by_age.sort_by_key(|node| (members.get(node).map(|admission| admission.added_at), *node));
+    let wanted: BTreeSet<Name> = members.values().map(|admission| admission.name.clone()).collect();
+    if wanted.len() == members.len() {
+        return;
+    }
+    let mut taken: BTreeSet<Name> = BTreeSet::new();
+    for node in by_age {
+        let Some(admission) = members.get_mut(&node) else { continue };
+        if taken.contains(&admission.name) {
+            let is_taken = |name: &Name| taken.contains(name) || wanted.contains(name);
+            admission.name = free_name(&admission.name, &is_taken);
+        }
+        taken.insert(admission.name.clone());
+    }
+}
+
+/// A text from a member's facts, without characters that could control a terminal.
+fn shown(text: &str) -> String {
+    text.chars().filter(|character| !character.is_control()).take(SHOWN_LENGTH_MAX).collect()
+}
+
+/// Longest text that is shown, in characters.
+const SHOWN_LENGTH_MAX: usize = 100;
+
+/// A free name: `wanted`, `wanted-2`, `wanted-3`, ...
+pub fn free_name(wanted: &Name, taken: &dyn Fn(&Name) -> bool) -> Name {
+    if !taken(wanted) {
+        return wanted.clone();
+    }
+    // There are more numbers than members, so one is free.
+    (2..=u32::MAX)
+        .filter_map(|number| numbered_name(wanted, number))
+        .find(|name| !taken(name))
+        .unwrap_or_else(|| wanted.clone())
+}
+
+/// Tells the user that a member got the name `name` because `wanted` is taken; none if it is not.
+pub fn why_renamed(wanted: &Name, name: &Name) -> Option<String> {
+    (wanted != name && is_name_of(name, wanted))
+        .then(|| format!("its name is {name}, because {wanted} is another member"))
+}
+
+/// True if `name` is `wanted` or derived from it by [`free_name`].
+pub fn is_name_of(name: &Name, wanted: &Name) -> bool {
+    let numbered = name.as_str().rsplit_once('-').and_then(|(_, number)| number.parse().ok());
+    name == wanted
+        || numbered.is_some_and(|number| numbered_name(wanted, number) == Some(name.clone()))
+}
+
+fn numbered_name(wanted: &Name, number: u32) -> Option<Name> {
+    let base: String = wanted.as_str().chars().take(52).collect();
+    format!("{}-{number}", base.trim_end_matches('-')).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Role;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    fn members(names: &[&str]) -> Vec<Member> {
+        let dc: Name = "default".parse().unwrap();
+        names
+            .iter()
+            .zip(0..)
+            .map(|(name, number)| {
+                let admitted = AdmittedMember {
+                    name: name.parse().unwrap(),
+                    endpoints: Vec::new(),
+                    added_at: Timestamp::default(),
+                };
+                member(
+                    key(number).node_id(),
+                    &dc,
+                    &admitted,
+                    &ObservedMember::default(),
+                    &BTreeMap::new(),
+                )
+            })
+            .collect()
+    }
+
+    #[test]
+    fn members_are_found_by_name_id_prefix_and_address() {
+        let members = members(&["web-1", "web-2"]);
+        for word in [
+            "web-1".to_owned(),
+            members[0].id.to_string(),
+            members[0].id.to_string()[..20].to_owned(),
+            members[0].address.to_string(),
+        ] {
+            assert_eq!(find(&members, &word).unwrap().name.as_str(), "web-1", "{word}");
+        }
+        let error = find(&members, "wbe-1").unwrap_err();
+        assert!(error.to_string().contains("did you mean"), "{error}");
+        assert_eq!(find(&members, "xyz").unwrap_err().to_string(), "no member \"xyz\"");
+        assert!(find(&members, "").is_err());
+    }
+
+    #[test]
+    fn a_taken_name_gets_a_number() {
+        let taken = |name: &Name| ["box", "box-2"].contains(&name.as_str());
+        assert_eq!(free_name(&"box".parse().unwrap(), &taken).as_str(), "box-3");
+        assert_eq!(free_name(&"new".parse().unwrap(), &taken).as_str(), "new");
+    }
+
+    #[test]
+    fn members_with_the_same_name_get_unique_names_in_the_order_they_joined() {
+        let admission = |name: &str, added_at: u64| MemberRecord {
+            name: name.parse().unwrap(),
+            role: Role::Full,
+            endpoints: Vec::new(),
+            added_at: Timestamp::from_millis(added_at),
+            evicted: false,
+            rest: serde_json::Map::default(),
+        };
+        let ids: Vec<NodeId> = members(&["a", "b", "c", "d"]).iter().map(|one| one.id).collect();
+        let mut admitted: BTreeMap<NodeId, MemberRecord> = [
+            (ids[0], admission("box", 2)),
+            (ids[1], admission("box", 1)),
+            (ids[2], admission("box-2", 9)),
+            (ids[3], admission("box", 3)),
+        ]
+        .into();
+        make_names_unique(&mut admitted);
+        let names: Vec<&str> = ids.iter().map(|id| admitted[id].name.as_str()).collect();
+        assert_eq!(names, ["box-3", "box", "box-2", "box-4"]);
+        let before = admitted.clone();
+        make_names_unique(&mut admitted);
+        assert_eq!(admitted, before);
+    }
+
+    #[test]
+    fn terminal_control_characters_are_removed_from_shown_text() {
+        assert_eq!(shown("head\u{1b}[2Jless\n\u{9b}1m"), "head[2Jless1m");
+        assert_eq!(shown(&"x".repeat(1000)).len(), SHOWN_LENGTH_MAX);
+    }
+
+    #[test]
+    fn member_that_announced_a_restart_has_left_and_not_failed() {
+        let (dc, node): (Name, _) = ("default".parse().unwrap(), key(1).node_id());
+        let admitted = AdmittedMember {
+            name: "web-1".parse().unwrap(),
+            endpoints: Vec::new(),
+            added_at: Timestamp::default(),
+        };
+        let seen = |status, restarting_for| {
+            let observed = ObservedMember {
+                status: Some(status),
+                restarting_for,
+                ..ObservedMember::default()
+            };
+            let member = member(node, &dc, &admitted, &observed, &BTreeMap::new());
+            (member.status, member.restarting_for_ms)
+        };
+        let since = Some(Duration::from_secs(5));
+        assert_eq!(seen(Status::Failed, since), (Status::Left, Some(5_000)));
+        assert_eq!(seen(Status::Failed, None), (Status::Failed, None));
+        assert_eq!(seen(Status::Alive, since), (Status::Alive, None), "it is back");
+    }
+
+    #[test]
+    fn member_that_nobody_has_seen_yet_is_booting() {
+        assert_eq!(members(&["a"])[0].status, Status::Booting);
+    }
+}

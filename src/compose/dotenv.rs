@@ -1,0 +1,232 @@
+//! Files with variables (`.env`, `env_file`), with the quoting rules of Compose.
+
+use std::collections::BTreeMap;
+
+use crate::interpolate::{TemplateError, interpolate};
+
+pub(super) type Variables = BTreeMap<String, String>;
+
+/// Why a file is not usable, and where.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct DotenvError {
+    pub line: u32,
+    pub reason: String,
+}
+
+/// Reads the lines `KEY=VALUE` of a text. `outer` knows the variables that go before those of the file.
+pub(super) fn parse(
+    text: &str,
+    outer: &dyn Fn(&str) -> Option<String>,
+) -> Result<Variables, DotenvError> {
+    let mut lines = Lines { text, rest: text.strip_prefix('\u{feff}').unwrap_or(text) };
+    let mut found = Variables::new();
+    while lines.next_statement() {
+        let (key, has_value) = lines.key()?;
+        if !has_value {
+            // `KEY` alone takes the value from outside.
+            if let Some(value) = outer(&key) {
+                found.insert(key, value);
+            }
+            continue;
+        }
+        let line = lines.line();
+        let (value, is_template) = lines.value()?;
+        let value = if is_template {
+            let lookup = |name: &str| outer(name).or_else(|| found.get(name).cloned());
+            interpolate(&value, &lookup, &mut Vec::new())
+                .map_err(|error| DotenvError { line, reason: describe(&error, &value) })?
+        } else {
+            value
+        };
+        found.insert(key, value);
+    }
+    Ok(found)
+}
+
+/// An error of a template, for people.
+pub(super) fn describe(error: &TemplateError, text: &str) -> String {
+    match error {
+        TemplateError::Syntax => {
+            format!("{text:?} is not a valid template; a `$` that is just text is written `$$`")
+        }
+        TemplateError::Required { variable, message } if message.is_empty() => {
+            format!("the variable {variable} needs a value")
+        }
+        TemplateError::Required { variable, message } => {
+            format!("the variable {variable} needs a value: {message}")
+        }
+    }
+}
+
+struct Lines<'t> {
+    text: &'t str,
+    rest: &'t str,
+}
+
+impl Lines<'_> {
+    fn line(&self) -> u32 {
+        let read = &self.text[..self.text.len() - self.rest.len()];
+        u32::try_from(read.bytes().filter(|byte| *byte == b'\n').count() + 1).unwrap_or(u32::MAX)
+    }
+
+    fn fail<T>(&self, reason: String) -> Result<T, DotenvError> {
+        Err(DotenvError { line: self.line(), reason })
+    }
+
+    /// Skips empty lines and comments. False at the end.
+    fn next_statement(&mut self) -> bool {
+        loop {
+            self.rest = self.rest.trim_start();
+            if !self.rest.starts_with('#') {
+                return !self.rest.is_empty();
+            }
+            self.rest = self.rest.find('\n').map_or("", |end| &self.rest[end..]);
+        }
+    }
+
+    /// The key, and whether a value follows.
+    fn key(&mut self) -> Result<(String, bool), DotenvError> {
+        if let Some(after) = self.rest.strip_prefix("export")
+            && after.starts_with([' ', '\t'])
+        {
+            self.rest = after.trim_start_matches([' ', '\t']);
+        }
+        let end = self.rest.find(['=', ':', '\n']).unwrap_or(self.rest.len());
+        let key = self.rest[..end].trim_end();
+        let is_name =
+            |letter: char| letter.is_alphanumeric() || ['_', '.', '-', '[', ']'].contains(&letter);
+        if key.is_empty() || !key.chars().all(is_name) {
+            return self.fail(format!("{key:?} is not the name of a variable"));
+        }
+        let key = key.to_owned();
+        let has_value = self.rest[end..].starts_with(['=', ':']);
+        self.rest = self.rest.get(end + 1..).unwrap_or_default();
+        if has_value {
+            self.rest = self
+                .rest
+                .trim_start_matches(|letter: char| letter != '\n' && letter.is_whitespace());
+        }
+        Ok((key, has_value))
+    }
+
+    /// The value, and whether variables in it are replaced.
+    fn value(&mut self) -> Result<(String, bool), DotenvError> {
+        let quote = match self.rest.as_bytes().first() {
+            Some(b'"') => '"',
+            Some(b'\'') => '\'',
+            _ => {
+                let end = self.rest.find('\n').unwrap_or(self.rest.len());
+                let value = &self.rest[..end];
+                self.rest = &self.rest[end..];
+                let value = value.split_once(" #").map_or(value, |(value, _)| value);
+                return Ok((value.trim_end().to_owned(), true));
+            }
+        };
+        let mut value = String::new();
+        let mut escaped = false;
+        for (place, letter) in self.rest.char_indices().skip(1) {
+            if letter == quote && !escaped {
+                self.rest = &self.rest[place + 1..];
+                let is_template = quote == '"';
+                return Ok((if is_template { unescape(&value) } else { value }, is_template));
+            }
+            if letter == '\\' && !escaped {
+                escaped = true;
+                continue;
+            }
+            if escaped && letter != quote {
+                value.push('\\');
+            }
+            escaped = false;
+            value.push(letter);
+        }
+        self.fail("a quoted value does not end".to_owned())
+    }
+}
+
+/// Replaces `\n` and the like. `\$` becomes `$$`, so that it is no variable.
+fn unescape(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(place) = rest.find('\\') {
+        result.push_str(&rest[..place]);
+        rest = &rest[place + 1..];
+        let Some(letter) = rest.chars().next() else {
+            result.push('\\');
+            break;
+        };
+        let plain = match letter {
+            'a' => "\u{7}",
+            'b' => "\u{8}",
+            'f' => "\u{c}",
+            'n' => "\n",
+            'r' => "\r",
+            't' => "\t",
+            'v' => "\u{b}",
+            '$' => "$$",
+            '"' => "\"",
+            '\\' => "\\",
+            _ => {
+                result.push('\\');
+                continue;
+            }
+        };
+        result.push_str(plain);
+        rest = &rest[1..];
+    }
+    result.push_str(rest);
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn outer(name: &str) -> Option<String> {
+        (name == "OUTER").then(|| "out".to_owned())
+    }
+
+    /// Recorded from `docker-compose config`.
+    #[test]
+    fn values_are_those_of_compose() {
+        let text = concat!(
+            "\u{feff}# comment\nA=1\nexport B = two words # comment\nC=\"x\\ny $A\" # comment\n",
+            "D='$A \\n'\nE=${A:-x}$OUTER\nF=\nOUTER\nNONE\nG: yaml\nH=a#b\nI=\"\\$A\"\nJ='it\\'s'\n",
+            "K=\"two\nlines\"\nL=a=b:c"
+        );
+        let found = parse(text, &outer).unwrap();
+        let expected = [
+            ("A", "1"),
+            ("B", "two words"),
+            ("C", "x\ny 1"),
+            ("D", "$A \\n"),
+            ("E", "1out"),
+            ("F", ""),
+            ("G", "yaml"),
+            ("H", "a#b"),
+            ("I", "$A"),
+            ("J", "it's"),
+            ("K", "two\nlines"),
+            ("L", "a=b:c"),
+            ("OUTER", "out"),
+        ];
+        let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        assert_eq!(found, Variables::from(expected));
+    }
+
+    #[test]
+    fn errors_name_their_line() {
+        for (text, line) in [("A=1\n\nB C=1", 3), ("A='x\ny", 1), ("A=1\nB=${", 2), ("=1", 1)] {
+            assert_eq!(parse(text, &outer).unwrap_err().line, line, "{text:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_text_never_panics(text in "[A=:#'\"\\\\$\\{\\} \né]{0,40}") {
+            let _ = parse(&text, &outer);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! `build`.
+
+use crate::engine_options;
+use crate::local_files::join;
+use crate::node::{Map, Node};
+use crate::read::Reader;
+
+/// How to build the image of a service on the person's computer.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Build {
+    /// The folder with the sources, or an address.
+    pub context: String,
+    /// The text of the Dockerfile, if the Compose file contains it.
+    pub dockerfile: Option<String>,
+    /// Flags of `docker build`.
+    pub options: Vec<String>,
+}
+
+const KEYS: &[&str] = &[
+    "additional_contexts",
+    "args",
+    "cache_from",
+    "cache_to",
+    "context",
+    "dockerfile",
+    "dockerfile_inline",
+    "entitlements",
+    "extra_hosts",
+    "isolation",
+    "labels",
+    "network",
+    "no_cache",
+    "no_cache_filter",
+    "platforms",
+    "privileged",
+    "provenance",
+    "pull",
+    "sbom",
+    "secrets",
+    "shm_size",
+    "ssh",
+    "tags",
+    "target",
+    "ulimits",
+];
+
+pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
+    if node.text().is_some() {
+        let context = context(reader, node);
+        return Some(Build { context, ..Build::default() });
+    }
+    let map = reader.notes.section(node, KEYS)?;
+    let context = match map.get("context") {
+        Some(node) => context(reader, node),
+        None => reader.notes.folder(node.place).to_owned(),
+    };
+    let dockerfile = map.get("dockerfile_inline").and_then(|node| reader.notes.text(node));
+    let mut build = Build { context, dockerfile, options: Vec::new() };
+    if let Some(dockerfile) = map.get("dockerfile").and_then(|node| reader.notes.text(node)) {
+        let is_address = build.context.contains("://");
+        let path = if is_address { dockerfile } else { join(&build.context, &dockerfile) };
+        build.options.push(format!("--file={path}"));
+    }
+    build.options.extend(flags(reader, map));
+    if let Some(node) = map.get("secrets") {
+        build.options.extend(secrets(reader, node));
+    }
+    Some(build)
+}
+
+/// `--secret=id=NAME,src=FILE`, or `env=VARIABLE`. No value appears on the command line.
+fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
+    let mut flags = Vec::new();
+    let declared = reader.root.get("secrets");
+    let notes = &mut reader.notes;
+    for item in node.items() {
+        let source = item.get("source").unwrap_or(item);
+        let Some(key) = notes.text(source) else { continue };
+        let id = item.get("target").and_then(Node::text).unwrap_or(&key);
+        let secret = declared.and_then(|declared| declared.get(&key));
+        let field = |name: &str| secret.and_then(|secret| secret.get(name));
+        if let Some((node, path)) = field("file").and_then(|node| Some((node, node.text()?))) {
+            flags.push(format!("--secret=id={id},src={}", join(notes.folder(node.place), path)));
+            continue;
+        }
+        let variable = field("environment").and_then(Node::text);
+        if let Some(name) = variable.filter(|name| reader.request.variables.contains_key(*name)) {
+            flags.push(format!("--secret=id={id},env={name}"));
+        } else {
+            let advice = "Declare it with `file: PATH`, or with a variable of your shell";
+            notes.refuse(item.place, format!("the secret {key} has no value here"), advice);
+        }
+    }
+    flags
+}
+
+fn context(reader: &mut Reader<'_>, node: &Node) -> String {
+    let text = reader.notes.text(node).unwrap_or_default();
+    let is_address = text.contains("://") || text.starts_with("git@");
+    if is_address { text } else { join(reader.notes.folder(node.place), &text) }
+}
+
+fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
+    let mut flags = Vec::new();
+    let notes = &mut reader.notes;
+    if let Some(node) = map.get("args") {
+        for (key, (value, place)) in notes.pairs(node) {
+            // An argument without a value is the person's variable.
+            if let Some(value) = value.or_else(|| notes.variable(place, &key)) {
+                flags.push(format!("--build-arg={key}={value}"));
+            }
+        }
+    }
+    for (key, flag) in [("additional_contexts", "build-context"), ("labels", "label")] {
+        let pairs = map.get(key).map(|node| notes.plain_pairs(node)).unwrap_or_default();
+        flags.extend(pairs.into_iter().map(|(key, value)| format!("--{flag}={key}={value}")));
+    }
+    for (key, flag) in [
+        ("cache_from", "cache-from"),
+        ("cache_to", "cache-to"),
+        ("entitlements", "allow"),
+        ("network", "network"),
+        ("no_cache_filter", "no-cache-filter"),
+        ("provenance", "provenance"),
+        ("sbom", "sbom"),
+        ("isolation", "isolation"),
+        ("ssh", "ssh"),
+        ("tags", "tag"),
+        ("target", "target"),
+    ] {
+        let values = map.get(key).map(|node| notes.strings(node)).unwrap_or_default();
+        flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
+    }
+    let platforms = map.get("platforms").map(|node| notes.strings(node)).unwrap_or_default();
+    if !platforms.is_empty() {
+        flags.push(format!("--platform={}", platforms.join(",")));
+    }
+    for (key, flag) in [("no_cache", "--no-cache"), ("pull", "--pull")] {
+        if map.get(key).and_then(|node| notes.flag(node)) == Some(true) {
+            flags.push(flag.to_owned());
+        }
+    }
+    // These have the same names for `docker run`.
+    let shared = ["extra_hosts", "shm_size", "ulimits"];
+    let shared = shared.iter().filter_map(|key| Some(((*key).to_owned(), map.get(*key)?.clone())));
+    flags.extend(engine_options::read(&shared.collect(), notes));
+    flags
+}

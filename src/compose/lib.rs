@@ -1,0 +1,138 @@
+//! Reads Compose files: `read` turns them into an [`AppSpec`], with everything that a person should know and
+//! all reasons to refuse them at once.
+//!
+//! The values are those of Docker Compose. What it does that looks wrong (`0440` without quotes is 288) is
+//! done here as well, because people's files depend on it.
+
+mod deploy;
+mod dotenv;
+mod engine_options;
+mod fields;
+mod finding;
+mod health;
+mod image_build;
+mod interpolate;
+mod keys;
+mod load;
+mod local_files;
+mod locate;
+mod merge;
+mod mounts;
+mod node;
+mod number;
+mod ports;
+mod proxy_labels;
+mod read;
+mod resources;
+mod seed;
+mod service;
+mod shared_network;
+mod shell_words;
+mod timestamp;
+mod volumes_from;
+mod x_raptor;
+mod yaml;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use raptor_model::AppSpec;
+use raptor_model::service::{CarriedFile, FolderOwner};
+use zeroize::Zeroizing;
+
+pub use finding::Finding;
+pub use image_build::Build;
+pub use read::read;
+
+/// What to read, and the person's surroundings.
+#[derive(Debug, Clone, Default)]
+pub struct Request {
+    /// The Compose files. Later ones override earlier ones. Empty: `compose.yaml`, and what Compose reads
+    /// with it, in the folder or in the next one above.
+    pub files: Vec<String>,
+    /// The folder, an absolute path. Relative paths in the files begin here.
+    pub folder: String,
+    /// The app's name; none: the files' `name:`, else the folder's.
+    pub app: Option<String>,
+    /// Files with variables; empty: `.env` in the folder, if it is there.
+    pub env_files: Vec<String>,
+    /// The person's environment variables. They go before those of files.
+    pub variables: BTreeMap<String, String>,
+    /// Active profiles, besides those in `COMPOSE_PROFILES`.
+    pub profiles: BTreeSet<String>,
+}
+
+/// Access to the person's files. All paths are absolute.
+pub trait ProjectFiles {
+    /// The text of a file; none if there is no such file.
+    ///
+    /// # Errors
+    /// Why it cannot be read, for people.
+    fn read(&self, path: &str) -> Result<Option<String>, String>;
+
+    /// What is at a path that a service mounts.
+    ///
+    /// # Errors
+    /// Why it cannot be read, for people.
+    fn inspect(&self, path: &str) -> Result<LocalPath, String>;
+}
+
+/// What is at a path on the person's computer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LocalPath {
+    /// Nothing.
+    Missing,
+    /// A file.
+    File(CarriedFile),
+    /// A folder with these files, at any depth, and whom it belongs to. None: it is empty, and its owner says
+    /// nothing about who will write to it.
+    Folder(Vec<CarriedFile>, Option<FolderOwner>),
+    /// More than can travel with a revision.
+    TooLarge,
+    /// A socket or a device.
+    Special,
+}
+
+/// What a file means.
+#[derive(Debug, Default)]
+pub struct Reading {
+    /// The app. It is only complete if nothing was refused.
+    pub app: AppSpec,
+    /// Images to build before the deploy, by service.
+    pub builds: BTreeMap<String, Build>,
+    /// The bytes that travel with the revision, by their SHA-256.
+    pub contents: BTreeMap<String, Content>,
+    /// Secrets to store in the cluster before the deploy.
+    pub secrets: Vec<NewSecret>,
+    /// What works differently here, or not at all, and does no harm.
+    pub warnings: Vec<Finding>,
+    /// Why the files cannot be deployed. All reasons at once.
+    pub refusals: Vec<Finding>,
+}
+
+/// Where the bytes of a file are that travels with a revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Content {
+    /// In this file of the person.
+    File(String),
+    /// In the Compose file itself.
+    Inline(Vec<u8>),
+}
+
+/// A secret whose value comes from the person's files or variables.
+#[derive(Clone, PartialEq, Eq)]
+pub struct NewSecret {
+    /// Its name in the cluster.
+    pub name: String,
+    /// Its value.
+    pub value: Zeroizing<String>,
+}
+
+impl fmt::Debug for NewSecret {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("NewSecret").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests;

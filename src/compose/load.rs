@@ -1,0 +1,378 @@
+//! From files to one tree: variables, `include`, `extends` and several files over each other.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use crate::dotenv::{self, Variables};
+use crate::fields::{Notes, Source};
+use crate::interpolate::{TemplateError, interpolate};
+use crate::local_files::{below, join, parent};
+use crate::locate::{FILE_NAMES, variable_files};
+use crate::merge::{merge, strip_resets};
+use crate::node::{Map, Node, Place, Value};
+use crate::yaml::{self, NODES_MAX};
+use crate::{ProjectFiles, Request};
+
+/// Most files of one app.
+const FILES_MAX: usize = 200;
+/// What to do with a file that is elsewhere.
+const COPY_IT: &str = "Copy it to this computer, and write its path";
+/// Longest chain of `extends`.
+const EXTENDS_MAX: usize = 32;
+
+/// Reads the files of a request.
+pub(super) struct Loader<'r> {
+    files: &'r dyn ProjectFiles,
+    request: &'r Request,
+    pub notes: Notes,
+    /// Variables that were reported as not set.
+    unset: BTreeSet<String>,
+    /// How many values `extends` and `include` may still copy.
+    budget: usize,
+}
+
+/// Where a group of files belongs.
+#[derive(Clone)]
+struct Project {
+    folder: String,
+    variables: Rc<Variables>,
+    /// The files that include this one.
+    including: Vec<String>,
+}
+
+/// The services of one file, for `extends`.
+struct Siblings<'s> {
+    path: &'s str,
+    project: &'s Project,
+    services: &'s Map,
+}
+
+impl<'r> Loader<'r> {
+    pub(super) fn new(files: &'r dyn ProjectFiles, request: &'r Request) -> Self {
+        let (notes, unset) = (Notes::default(), BTreeSet::new());
+        let mut loader = Self { files, request, notes, unset, budget: 10 * NODES_MAX };
+        // What concerns the whole app belongs to its first file.
+        let usual = join(&request.folder, FILE_NAMES[0]);
+        let first = request.files.first().unwrap_or(&usual);
+        let place = loader.source(first, &request.folder, &Rc::default());
+        if request.files.is_empty() {
+            let advice = "Name the file: raptor deploy FILE";
+            loader.notes.refuse(place, "there is no such file", advice);
+        }
+        loader
+    }
+
+    /// The person's variables and those of the files that belong to the project.
+    pub(super) fn variables(&mut self) -> Variables {
+        let request = self.request;
+        self.read_variables(&variable_files(request), &request.folder, &request.variables)
+    }
+
+    /// `outer`, and what the files add to it. The flag says whether a file must be there.
+    fn read_variables(
+        &mut self,
+        paths: &[(String, bool)],
+        folder: &str,
+        outer: &Variables,
+    ) -> Variables {
+        let mut found = Variables::new();
+        for (path, required) in paths {
+            let place = self.source(path, folder, &Rc::default());
+            let text = match self.files.read(path) {
+                Ok(Some(text)) => text,
+                Ok(None) if !required => continue,
+                Ok(None) => {
+                    self.notes.refuse(place, "there is no such file", "");
+                    continue;
+                }
+                Err(reason) => {
+                    self.notes.refuse(place, reason, "");
+                    continue;
+                }
+            };
+            let lookup = |name: &str| outer.get(name).or_else(|| found.get(name)).cloned();
+            match dotenv::parse(&text, &lookup) {
+                Ok(more) => found.extend(more),
+                Err(error) => {
+                    self.notes.refuse(Place { line: error.line, ..place }, error.reason, "");
+                }
+            }
+        }
+        found.extend(outer.iter().map(|(key, value)| (key.clone(), value.clone())));
+        found
+    }
+
+    /// The `name:` of the files, which templates in them may use.
+    pub(super) fn name(&mut self, variables: &Variables) -> Option<String> {
+        let names = self.request.files.iter().filter_map(|path| {
+            let documents = yaml::parse(&self.files.read(path).ok()??, 0).ok()?;
+            let name = documents.iter().filter_map(|node| node.get("name")?.text()).next_back()?;
+            interpolate(name, &|name| variables.get(name).cloned(), &mut Vec::new()).ok()
+        });
+        names.last()
+    }
+
+    /// All files as one tree. None if one cannot be read.
+    pub(super) fn load(&mut self, variables: &Rc<Variables>) -> Option<Node> {
+        let Request { files, folder, .. } = self.request;
+        let variables = Rc::clone(variables);
+        let project = Project { folder: folder.clone(), variables, including: Vec::new() };
+        if files.is_empty() { None } else { self.load_files(files, &project) }
+    }
+
+    fn load_files(&mut self, paths: &[String], project: &Project) -> Option<Node> {
+        let mut whole = Node::new(Value::Map(Map::new()), Place::default());
+        for path in paths {
+            for document in self.documents(path, project)? {
+                let place = document.place;
+                let document = self.include(document, path, project)?;
+                let document = self.extend_all(document, path, project)?;
+                whole = match merge(whole, document, &[]) {
+                    Ok(merged) => merged,
+                    Err(mismatch) => {
+                        self.notes.refuse(mismatch.place, mismatch.reason, "");
+                        return None;
+                    }
+                };
+                whole.place = place;
+                strip_resets(&mut whole);
+            }
+        }
+        Some(whole)
+    }
+
+    /// The place of a whole file.
+    fn source(&mut self, path: &str, folder: &str, variables: &Rc<Variables>) -> Place {
+        let name = shown(&self.request.folder, path);
+        let variables = Rc::clone(variables);
+        self.notes.sources.push(Source { name, folder: folder.to_owned(), variables });
+        Place { source: self.notes.sources.len() - 1, line: 0 }
+    }
+
+    /// The documents of a file, with the values of their variables.
+    fn documents(&mut self, path: &str, project: &Project) -> Option<Vec<Node>> {
+        let place = self.source(path, &project.folder, &project.variables);
+        if place.source > FILES_MAX {
+            self.notes.refuse(place, "the app has more than 200 files", "");
+            return None;
+        }
+        let text = match self.files.read(path) {
+            Ok(Some(text)) => text,
+            Ok(None) => {
+                self.notes.refuse(place, "there is no such file", "");
+                return None;
+            }
+            Err(reason) => {
+                self.notes.refuse(place, reason, "");
+                return None;
+            }
+        };
+        let mut documents = match yaml::parse(&text, place.source) {
+            Ok(documents) => documents,
+            Err(error) => {
+                self.notes.refuse(Place { line: error.line, ..place }, error.reason, "");
+                return None;
+            }
+        };
+        documents.retain(|document| !document.is_null());
+        for document in &mut documents {
+            if document.map().is_none() {
+                let reason = "this is not a Compose file: it has no keys at the top";
+                self.notes.refuse(document.place, reason, "");
+                return None;
+            }
+            self.complete(document, &project.variables);
+        }
+        Some(documents)
+    }
+
+    /// Replaces the variables in all texts.
+    fn complete(&mut self, node: &mut Node, variables: &Variables) {
+        let place = node.place;
+        match &mut node.value {
+            Value::List(items) => items.iter_mut().for_each(|item| self.complete(item, variables)),
+            Value::Map(map) => map.values_mut().for_each(|value| self.complete(value, variables)),
+            Value::Text(text) if text.contains('$') => {
+                let mut unset = Vec::new();
+                let lookup = |name: &str| variables.get(name).cloned();
+                match interpolate(text, &lookup, &mut unset) {
+                    Ok(complete) => *text = complete,
+                    Err(error) => {
+                        let advice = match &error {
+                            TemplateError::Required { variable, .. } => {
+                                format!("Set it in `.env`, or: raptor deploy --set {variable}=...")
+                            }
+                            TemplateError::Syntax => String::new(),
+                        };
+                        self.notes.refuse(place, dotenv::describe(&error, text), &advice);
+                    }
+                }
+                for name in unset {
+                    if self.unset.insert(name.clone()) {
+                        let reason = format!("the variable {name} is not set, so it is empty");
+                        self.notes.warn(place, reason, "Set it in `.env`");
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds what `include` names. Values of the document itself win.
+    fn include(&mut self, mut document: Node, path: &str, project: &Project) -> Option<Node> {
+        let Value::Map(map) = &mut document.value else { return Some(document) };
+        let Some(include) = map.remove("include") else { return Some(document) };
+        let mut including = project.including.clone();
+        including.push(path.to_owned());
+        for item in include.items() {
+            let listed = item.get("path").unwrap_or(item);
+            let paths = self.notes.strings(listed);
+            if let Some(remote) = paths.iter().find(|path| is_remote(path)) {
+                self.notes.refuse(item.place, format!("{remote} is not a local file"), COPY_IT);
+                return None;
+            }
+            let paths: Vec<String> = paths.iter().map(|path| join(&project.folder, path)).collect();
+            let Some(first) = paths.first() else { continue };
+            if paths.iter().any(|path| including.contains(path)) {
+                self.notes.refuse(item.place, "this file includes itself", "");
+                return None;
+            }
+            let folder = match item.get("project_directory").and_then(Node::text) {
+                Some(folder) => join(&project.folder, folder),
+                None => parent(first).to_owned(),
+            };
+            let env_files = match item.get("env_file") {
+                Some(files) => self.notes.strings(files),
+                None => Vec::new(),
+            };
+            let mut env_files: Vec<(String, bool)> =
+                env_files.iter().map(|path| (join(&project.folder, path), true)).collect();
+            if env_files.is_empty() {
+                env_files.push((join(&folder, ".env"), false));
+            }
+            let variables = self.read_variables(&env_files, &folder, &project.variables);
+            let variables = Rc::new(variables);
+            let included = Project { folder, variables, including: including.clone() };
+            let mut included = self.load_files(&paths, &included)?;
+            if let Value::Map(map) = &mut included.value {
+                map.retain(|key, _| !["name", "version"].contains(&key.as_str()));
+            }
+            self.spend(item.place, included.size())?;
+            let place = document.place;
+            document = match merge(included, document, &[]) {
+                Ok(merged) => Node { place, ..merged },
+                Err(mismatch) => {
+                    self.notes.refuse(mismatch.place, mismatch.reason, "");
+                    return None;
+                }
+            };
+        }
+        Some(document)
+    }
+
+    /// Completes every service that has `extends`.
+    fn extend_all(&mut self, mut document: Node, path: &str, project: &Project) -> Option<Node> {
+        let Some(services) = document.get("services").and_then(Node::map) else {
+            return Some(document);
+        };
+        let siblings = Siblings { path, project, services };
+        let mut extended = Map::new();
+        for (name, service) in services {
+            if service.get("extends").is_some() {
+                let service = self.extend(name, &siblings, &mut Vec::new())?;
+                extended.insert(name.clone(), service);
+            }
+        }
+        if let Value::Map(map) = &mut document.value
+            && let Some(Node { value: Value::Map(services), .. }) = map.get_mut("services")
+        {
+            services.extend(extended);
+        }
+        Some(document)
+    }
+
+    /// The service `name` over the one that it extends.
+    fn extend(
+        &mut self,
+        name: &str,
+        siblings: &Siblings<'_>,
+        chain: &mut Vec<(String, String)>,
+    ) -> Option<Node> {
+        let mut service = siblings.services.get(name)?.clone();
+        self.spend(service.place, service.size())?;
+        let Value::Map(map) = &mut service.value else { return Some(service) };
+        let Some(extends) = map.remove("extends") else { return Some(service) };
+        let place = extends.place;
+        let link = (siblings.path.to_owned(), name.to_owned());
+        if chain.contains(&link) || chain.len() >= EXTENDS_MAX {
+            self.notes.refuse(place, format!("the service {name} extends itself"), "");
+            return None;
+        }
+        chain.push(link);
+        let base_name = self.notes.text(extends.get("service").unwrap_or(&extends))?;
+        let base = match extends.get("file").and_then(Node::text) {
+            None => self.find_base(&base_name, siblings, place, chain)?,
+            Some(file) if is_remote(file) => {
+                self.notes.refuse(place, format!("{file} is not a local file"), COPY_IT);
+                return None;
+            }
+            Some(file) => {
+                let path = join(&siblings.project.folder, file);
+                let project =
+                    Project { folder: parent(&path).to_owned(), ..siblings.project.clone() };
+                let services =
+                    self.documents(&path, &project)?.into_iter().find_map(
+                        |document| match document.value {
+                            Value::Map(mut map) => map.remove("services"),
+                            _ => None,
+                        },
+                    );
+                let services = services.as_ref().and_then(Node::map).cloned().unwrap_or_default();
+                let siblings = Siblings { path: &path, project: &project, services: &services };
+                self.find_base(&base_name, &siblings, place, chain)?
+            }
+        };
+        match merge(base, service, &["services", name]) {
+            Ok(merged) => Some(merged),
+            Err(mismatch) => {
+                self.notes.refuse(mismatch.place, mismatch.reason, "");
+                None
+            }
+        }
+    }
+
+    fn find_base(
+        &mut self,
+        name: &str,
+        siblings: &Siblings<'_>,
+        place: Place,
+        chain: &mut Vec<(String, String)>,
+    ) -> Option<Node> {
+        if siblings.services.contains_key(name) {
+            return self.extend(name, siblings, chain);
+        }
+        let file = shown(&self.request.folder, siblings.path);
+        self.notes.refuse(place, format!("there is no service {name} in {file}"), "");
+        None
+    }
+
+    /// Counts copied values, so that a small file cannot fill the memory.
+    fn spend(&mut self, place: Place, nodes: usize) -> Option<()> {
+        let left = self.budget.checked_sub(nodes);
+        if left.is_none() {
+            self.notes.refuse(place, "the app has more than 1,000,000 values", "");
+        }
+        self.budget = left?;
+        Some(())
+    }
+}
+
+/// Whether Compose would download a file first.
+fn is_remote(path: &str) -> bool {
+    path.contains("://") || path.starts_with("git@") || path.starts_with("github.com/")
+}
+
+/// The name of a file in findings.
+fn shown(folder: &str, path: &str) -> String {
+    below(folder, path).unwrap_or(path).to_owned()
+}

@@ -1,0 +1,273 @@
+//! `ports`, in Compose's short and long form, and `x-ports`, in uncloud's.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort};
+
+use crate::fields::Notes;
+use crate::node::{Node, Place};
+
+/// What every form of a port accepts.
+const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";
+const HTTP_GRAMMAR: &str = "Write HOST:PORT/https, such as app.example.com:8000/https";
+
+/// Most ports of one service, counting those that are written twice.
+pub(super) const PORTS_MAX: usize = 65_536;
+
+/// The ports of a service, each once.
+pub(super) fn read(node: &Node, notes: &mut Notes) -> Vec<PublishedPort> {
+    let mut ports: Vec<PublishedPort> = Vec::new();
+    let mut known = BTreeSet::new();
+    let mut left = PORTS_MAX;
+    for item in node.items() {
+        let found = if item.map().is_some() {
+            long(item, notes).into_iter().collect()
+        } else {
+            let Some(text) = notes.text(item) else { continue };
+            match short(&text) {
+                Ok(found) => found,
+                Err(reason) => {
+                    notes.refuse(item.place, format!("port {text:?}: {reason}"), GRAMMAR);
+                    continue;
+                }
+            }
+        };
+        left = left.saturating_sub(found.len());
+        if left == 0 {
+            notes.refuse(item.place, "the service has too many ports", "");
+            break;
+        }
+        for (port, has_choice) in found {
+            if has_choice {
+                choice(item.place, &port, notes);
+            }
+            if known.insert(port.clone()) {
+                ports.push(port);
+            }
+        }
+    }
+    ports
+}
+
+fn choice(place: Place, port: &PublishedPort, notes: &mut Notes) {
+    let first = port.published.unwrap_or_default();
+    let reason = format!("the first port of the range is used: {first}");
+    notes.warn(place, reason, "All replicas share one published port");
+}
+
+/// `[ADDRESS:][PUBLISHED[-LAST]:]PORT[-LAST][/PROTOCOL]`. The flag says that any port of a range would do.
+fn short(text: &str) -> Result<Vec<(PublishedPort, bool)>, &'static str> {
+    let (rest, protocol) = match text.rsplit_once('/') {
+        Some((rest, protocol)) => (rest, parse_protocol(protocol)?),
+        None => (text, PortProtocol::Tcp),
+    };
+    let (rest, target) = rest.rsplit_once(':').unwrap_or(("", rest));
+    let (address, published) = rest.rsplit_once(':').unwrap_or(("", rest));
+    let host_ip = parse_address(address)?;
+    let (first_target, last_target) = range(target)?;
+    if ["", "0"].contains(&published) {
+        let ports = (first_target..=last_target).map(|target| {
+            (PublishedPort { host_ip, published: None, target, protocol, http: None }, false)
+        });
+        return Ok(ports.collect());
+    }
+    let (first, last) = range(published)?;
+    if first_target == last_target {
+        let port = PublishedPort {
+            host_ip,
+            published: Some(first),
+            target: first_target,
+            protocol,
+            http: None,
+        };
+        return Ok(vec![(port, last > first)]);
+    }
+    if last - first != last_target - first_target {
+        return Err("both ranges must have the same length");
+    }
+    let ports = (first..=last).zip(first_target..=last_target).map(|(published, target)| {
+        (PublishedPort { host_ip, published: Some(published), target, protocol, http: None }, false)
+    });
+    Ok(ports.collect())
+}
+
+fn parse_protocol(text: &str) -> Result<PortProtocol, &'static str> {
+    match text.to_ascii_lowercase().as_str() {
+        "" | "tcp" => Ok(PortProtocol::Tcp),
+        "udp" => Ok(PortProtocol::Udp),
+        _ => Err("only tcp and udp can be published"),
+    }
+}
+
+/// An address, IPv6 with or without brackets. All addresses are none.
+fn parse_address(text: &str) -> Result<Option<IpAddr>, &'static str> {
+    let plain = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    if plain.is_empty() {
+        return Ok(None);
+    }
+    let address: IpAddr = plain.parse().map_err(|_| "the part before the ports is no address")?;
+    Ok(Some(address).filter(|address| !address.is_unspecified()))
+}
+
+fn parse_port(text: &str) -> Result<u16, &'static str> {
+    match text.parse() {
+        Ok(port) if port > 0 => Ok(port),
+        _ => Err("a port is a number from 1 to 65535"),
+    }
+}
+
+fn range(text: &str) -> Result<(u16, u16), &'static str> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (parse_port(first)?, parse_port(last)?);
+    if last < first { Err("the range ends before it begins") } else { Ok((first, last)) }
+}
+
+/// `{target: 80, published: "8080", host_ip: 127.0.0.1, protocol: tcp}`.
+fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
+    let known = ["name", "mode", "host_ip", "target", "published", "protocol", "app_protocol"];
+    let map = notes.section(item, &known)?;
+    let field = |key: &str| map.get(key).and_then(Node::text);
+    let parse = || {
+        let target = parse_port(field("target").ok_or("a port needs a `target`")?)?;
+        let published =
+            field("published").filter(|text| !["", "0"].contains(text)).map(range).transpose()?;
+        let host_ip = parse_address(field("host_ip").unwrap_or_default())?;
+        let protocol = parse_protocol(field("protocol").unwrap_or("tcp"))?;
+        let has_choice = published.is_some_and(|(first, last)| last > first);
+        let published = published.map(|(first, _)| first);
+        Ok((PublishedPort { host_ip, published, target, protocol, http: None }, has_choice))
+    };
+    match parse() {
+        Ok(port) => Some(port),
+        Err(reason) => {
+            let reason: &str = reason;
+            notes.refuse(item.place, reason, GRAMMAR);
+            None
+        }
+    }
+}
+
+/// `x-ports`: `[HOST[/PATH]:][PUBLISHED:]PORT[/http, /https, /tcp or /udp]`, or Compose's short form with
+/// `@host` at its end.
+pub(super) fn read_routes(node: &Node, notes: &mut Notes) -> Vec<PublishedPort> {
+    let mut ports = Vec::new();
+    for item in node.items() {
+        let Some(text) = notes.text(item) else { continue };
+        let found = match text.strip_suffix("@host") {
+            Some(text) => {
+                short(text).map(|ports| ports.into_iter().map(|(port, _)| port).collect())
+            }
+            None => route(&text).map(|port| vec![port]),
+        };
+        match found {
+            Ok(found) => ports.extend(found),
+            Err(reason) => {
+                notes.refuse(item.place, format!("port {text:?}: {reason}"), HTTP_GRAMMAR);
+            }
+        }
+    }
+    ports
+}
+
+fn route(text: &str) -> Result<PublishedPort, &'static str> {
+    let (place, target) = text.rsplit_once(':').unwrap_or(("", text));
+    let (target, scheme) = target.split_once('/').unwrap_or((target, ""));
+    let target = parse_port(target)?;
+    let (host, published) = match place.rsplit_once(':') {
+        Some((host, published)) => (host, Some(parse_port(published)?)),
+        None if place.is_empty() => ("", None),
+        None => match parse_port(place) {
+            Ok(port) => ("", Some(port)),
+            Err(_) => (place, None),
+        },
+    };
+    let protocol = if scheme == "udp" { PortProtocol::Udp } else { PortProtocol::Tcp };
+    let https = match scheme {
+        "" | "tcp" | "udp" if host.is_empty() => None,
+        "" | "https" => Some(true),
+        "http" => Some(false),
+        "tcp" | "udp" => return Err("only http and https have host names"),
+        _ => return Err("the protocol is none of http, https, tcp and udp"),
+    };
+    let (host, path) = match host.find('/') {
+        Some(slash) => host.split_at(slash),
+        None => (host, ""),
+    };
+    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte);
+    if !host.bytes().all(is_name) {
+        return Err("the part before the port is no host name");
+    }
+    if https == Some(true) && (host.is_empty() || host.parse::<IpAddr>().is_ok()) {
+        return Err("https needs a host name, for which the certificate is");
+    }
+    let http = https.map(|https| HttpRoute {
+        host: host.to_ascii_lowercase(),
+        path: path.to_owned(),
+        https,
+    });
+    Ok(PublishedPort { host_ip: None, published, target, protocol, http })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn print(port: &PublishedPort) -> String {
+        let PublishedPort { host_ip, published, target, protocol, .. } = port;
+        let address = host_ip.map(|address| format!("{address} ")).unwrap_or_default();
+        format!("{address}{}:{target}/{protocol}", published.unwrap_or_default())
+    }
+
+    /// Recorded from `docker-compose config`.
+    #[test]
+    fn short_ports_are_those_of_compose() {
+        for (text, expected) in [
+            ("22:22", "22:22/tcp"),
+            ("5353:53/udp", "5353:53/udp"),
+            ("[::1]:80:80", "::1 80:80/tcp"),
+            ("::1:80:80", "::1 80:80/tcp"),
+            ("8000-8002:9000-9002", "8000:9000/tcp 8001:9001/tcp 8002:9002/tcp"),
+            ("7000-7010:70", "7000:70/tcp"),
+            ("3000", "0:3000/tcp"),
+            ("0:80", "0:80/tcp"),
+            ("127.0.0.1::99", "127.0.0.1 0:99/tcp"),
+            ("0.0.0.0:80:80", "80:80/tcp"),
+        ] {
+            let ports: Vec<String> =
+                short(text).unwrap().iter().map(|(port, _)| print(port)).collect();
+            assert_eq!(ports.join(" "), expected, "{text}");
+        }
+        for text in ["", "a", "1:2:3:4", "80:80/sctp", "70000", "8000-8001:1-5", "5-4"] {
+            assert!(short(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn routes_follow_the_grammar_of_uncloud() {
+        for (text, host, path, published, target, https) in [
+            ("app.example.com:8000/https", "app.example.com", "", None, 8000, Some(true)),
+            ("App.example.com:8000", "app.example.com", "", None, 8000, Some(true)),
+            ("8000/http", "", "", None, 8000, Some(false)),
+            ("a.org/api:8080:80/http", "a.org", "/api", Some(8080), 80, Some(false)),
+            ("8080:80/tcp", "", "", Some(8080), 80, None),
+        ] {
+            let port = route(text).unwrap();
+            assert_eq!((port.published, port.target), (published, target), "{text}");
+            let http = https.map(|https| HttpRoute { host: host.into(), path: path.into(), https });
+            assert_eq!(port.http, http, "{text}");
+        }
+        for text in ["a.org:80/tcp", "a b:80", "a.org", "80/ftp", "80/https", "10.0.0.1:80/https"] {
+            assert!(route(text).is_err(), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_ports_never_panic(text in "[0-9a:/.@\\[\\]-]{0,20}") {
+            let _ = (short(&text), route(&text));
+        }
+    }
+}

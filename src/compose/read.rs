@@ -1,0 +1,234 @@
+//! From the tree of all files to the app.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use raptor_model::ServiceSpec;
+use raptor_model::service::Replicas;
+
+use crate::fields::Notes;
+use crate::load::Loader;
+use crate::locate::locate;
+use crate::node::{Map, Node, Place};
+use crate::{
+    ProjectFiles, Reading, Request, keys, resources, seed, service, shared_network, volumes_from,
+};
+
+/// How to start services that have a profile.
+const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
+/// Longest name of an app or service: it becomes a part of file names.
+const NAME_LENGTH_MAX: usize = 100;
+
+/// What all parts of the reader use.
+pub(super) struct Reader<'r> {
+    pub files: &'r dyn ProjectFiles,
+    pub request: &'r Request,
+    pub notes: Notes,
+    /// The whole tree, for what services refer to.
+    pub root: &'r Map,
+    pub reading: Reading,
+    /// Names that `links` give to other services.
+    pub link_aliases: Vec<(String, String)>,
+}
+
+/// Reads the files of a request.
+pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
+    let request = &locate(request, files);
+    let mut loader = Loader::new(files, request);
+    let mut variables = loader.variables();
+    let folder = request.folder.rsplit('/').next().unwrap_or_default();
+    let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
+    let named = named.filter(|name| !name.is_empty()).or_else(|| loader.name(&variables));
+    let name = app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(folder));
+    variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
+    let mut profiles = request.profiles.clone();
+    let more = variables.get("COMPOSE_PROFILES").map_or("", String::as_str).split(',');
+    profiles.extend(more.filter(|name| !name.is_empty()).map(str::to_owned));
+
+    let root = loader.load(&Rc::new(variables));
+    let mut notes = std::mem::take(&mut loader.notes);
+    let mut reading = Reading::default();
+    reading.app.name.clone_from(&name);
+    if name.is_empty() {
+        let reason = "the app has no name, and the folder's has no letter that a name may have";
+        notes.refuse(Place::default(), reason, "Add `name: NAME`, or: raptor deploy --app NAME");
+    }
+    if let Some(root) = root.as_ref().and_then(Node::map) {
+        let link_aliases = Vec::new();
+        let mut reader = Reader { files, request, notes, root, reading, link_aliases };
+        if seed::is_seed(root) {
+            seed::read(&mut reader);
+        } else {
+            reader.read(&profiles);
+        }
+        (notes, reading) = (reader.notes, reader.reading);
+    }
+    reading.warnings = notes.warnings.into_iter().collect();
+    reading.refusals = notes.refusals.into_iter().collect();
+    reading
+}
+
+/// The name that Compose would give a project: lower-case letters, digits, `-` and `_`.
+fn app_name(text: &str) -> String {
+    let allowed = |letter: &char| {
+        letter.is_ascii_lowercase() || letter.is_ascii_digit() || ['-', '_'].contains(letter)
+    };
+    let name: String = text.to_lowercase().chars().filter(allowed).collect();
+    name.trim_start_matches(['-', '_']).chars().take(NAME_LENGTH_MAX).collect()
+}
+
+impl Reader<'_> {
+    fn read(&mut self, profiles: &BTreeSet<String>) {
+        let root = self.root;
+        self.notes.check_keys(root, keys::TOP);
+        if let Some(models) = root.get("models") {
+            self.notes.refuse(models.place, "`models` is not supported", "Run it as a service");
+        }
+        resources::read_volumes(self);
+        resources::read_networks(self);
+        let node = root.get("services").filter(|node| node.map().is_none_or(|map| !map.is_empty()));
+        let Some(node) = node.filter(|node| !node.is_null()) else {
+            let reason = "there are no services in the file";
+            self.notes.refuse(Place::default(), reason, "Add them below `services:`");
+            return;
+        };
+        let Some(services) = self.notes.section(node, &all(node)) else { return };
+        let mut inactive = BTreeSet::new();
+        for (name, node) in services {
+            let wanted = node.get("profiles").map(|node| self.notes.strings(node));
+            let wanted = wanted.unwrap_or_default();
+            let is_active = wanted.is_empty()
+                || profiles.contains("*")
+                || wanted.iter().any(|profile| profiles.contains(profile));
+            if is_active {
+                check_name(&mut self.notes, name, node.place);
+                let service = service::read(self, name, node);
+                self.reading.app.services.insert(name.clone(), service);
+            } else {
+                inactive.insert(name.as_str());
+            }
+        }
+        if self.reading.app.services.is_empty() {
+            let reason = "all services have a profile that is not active";
+            self.notes.refuse(node.place, reason, CHOOSE_PROFILE);
+        }
+        volumes_from::read(self, services);
+        shared_network::read(self, services);
+        self.check_container_names(services);
+        for (service, alias) in std::mem::take(&mut self.link_aliases) {
+            if let Some(service) = self.reading.app.services.get_mut(&service) {
+                service.aliases.insert(alias);
+            }
+        }
+        self.check_dependencies(services, &inactive);
+        self.check_replicas(services);
+        self.drop_unused();
+    }
+
+    /// Dependencies must exist, and must not form a circle.
+    fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
+        let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
+        let place = |name: &str| {
+            let node = nodes.get(name);
+            let node = node.and_then(|node| node.get("depends_on").or(Some(node)));
+            node.map(|node| node.place).unwrap_or_default()
+        };
+        for (name, service) in &mut self.reading.app.services {
+            service.depends_on.retain(|other, dependency| {
+                if !names.contains(other) && dependency.required {
+                    let (reason, advice) = if inactive.contains(other.as_str()) {
+                        let reason = format!("{name} needs {other}, whose profile is not active");
+                        (reason, CHOOSE_PROFILE)
+                    } else {
+                        (format!("{name} needs {other}, which does not exist"), "")
+                    };
+                    self.notes.refuse(place(name), reason, advice);
+                }
+                names.contains(other)
+            });
+        }
+        if let Some(name) = find_circle(&self.reading.app.services) {
+            let reason = format!("{name} depends on itself through `depends_on`");
+            self.notes.refuse(place(&name), reason, "Remove one of the dependencies");
+        }
+    }
+
+    /// A name must lead to one service only.
+    fn check_container_names(&mut self, nodes: &Map) {
+        let mut known = BTreeMap::new();
+        for name in self.reading.app.services.keys() {
+            let node = nodes.get(name).and_then(|node| node.get("container_name"));
+            let Some((node, text)) = node.and_then(|node| Some((node, node.text()?))) else {
+                continue;
+            };
+            if let Some(other) = known.insert(text, name) {
+                let reason = format!("{other} and {name} have the same `container_name`");
+                self.notes.refuse(node.place, reason, "Change one of them");
+            }
+        }
+    }
+
+    fn check_replicas(&mut self, nodes: &Map) {
+        for (name, service) in &self.reading.app.services {
+            let node = nodes.get(name).and_then(|node| node.get("container_name"));
+            if let (Some(node), Replicas::Count(2..) | Replicas::Global) = (node, service.replicas)
+            {
+                let reason = "all replicas share the name in `container_name`";
+                self.notes.warn(node.place, reason, "");
+            }
+        }
+    }
+
+    /// Removes volumes and networks that no service uses.
+    fn drop_unused(&mut self) {
+        let app = &mut self.reading.app;
+        let services = app.services.values();
+        let networks: BTreeSet<&String> =
+            services.clone().flat_map(|service| &service.networks).collect();
+        let volumes: BTreeSet<&str> = services
+            .flat_map(|service| &service.mounts)
+            .filter_map(|mount| mount.volume())
+            .collect();
+        app.networks.retain(|name, _| networks.contains(name));
+        for name in networks {
+            app.networks.entry(name.clone()).or_default();
+        }
+        app.volumes.retain(|name, _| volumes.contains(name.as_str()));
+    }
+}
+
+/// The names in a map: all are known.
+fn all(node: &Node) -> Vec<&str> {
+    node.map().map_or(Vec::new(), |map| map.keys().map(String::as_str).collect())
+}
+
+fn check_name(notes: &mut Notes, name: &str, place: Place) {
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let has_start = name.starts_with(|first: char| first.is_ascii_alphanumeric());
+    if !has_start || name.len() > NAME_LENGTH_MAX || !name.bytes().all(is_letter) {
+        let reason = format!("{name:?} is not a name for a service");
+        let advice = "Use letters, digits, `.`, `_` and `-`, and begin with a letter or digit";
+        notes.refuse(place, reason, advice);
+    }
+}
+
+/// A service that depends on itself, if there is one.
+fn find_circle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
+    let mut left: BTreeMap<&String, BTreeSet<&String>> = services
+        .iter()
+        .map(|(name, service)| (name, service.depends_on.keys().collect()))
+        .collect();
+    loop {
+        let ready: Vec<&String> =
+            left.iter().filter(|(_, needs)| needs.is_empty()).map(|(name, _)| *name).collect();
+        if ready.is_empty() {
+            return left.keys().next().map(|name| (*name).clone());
+        }
+        for name in ready {
+            left.remove(name);
+            for needs in left.values_mut() {
+                needs.remove(name);
+            }
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! What services share: volumes, networks, configs and secrets.
+
+use raptor_model::service::{
+    CarriedFile, Mount, MountSource, NetworkSpec, SecretMount, VolumeSpec,
+};
+use raptor_model::{Name, ServiceSpec};
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use crate::local_files::join;
+use crate::node::{Map, Node, Place};
+use crate::read::Reader;
+use crate::{Content, LocalPath, NewSecret, mounts, x_raptor};
+
+/// Permissions of configs that name none.
+const CONFIG_MODE: u32 = 0o444;
+/// Permissions of secrets that name none.
+const SECRET_MODE: u32 = 0o400;
+
+/// `external: true`, or the old `external: {name: NAME}`.
+fn external(reader: &mut Reader<'_>, map: &Map) -> (bool, Option<String>) {
+    let name = map.get("name").and_then(|node| reader.notes.text(node));
+    match map.get("external") {
+        None => (false, name),
+        Some(node) if node.map().is_some() => {
+            (true, node.get("name").and_then(Node::text).map(str::to_owned).or(name))
+        }
+        Some(node) => (reader.notes.flag(node).unwrap_or(false), name),
+    }
+}
+
+pub(super) fn read_volumes(reader: &mut Reader<'_>) {
+    let known = ["driver", "driver_opts", "external", "labels", "name"];
+    let Some(volumes) = reader.root.get("volumes").and_then(Node::map) else { return };
+    for (key, node) in volumes {
+        let mut volume = VolumeSpec::default();
+        if let Some(map) = reader.notes.section(node, &known) {
+            (volume.external, volume.name) = external(reader, map);
+            if volume.external && volume.name.is_none() {
+                volume.name = Some(key.clone());
+            }
+            let notes = &mut reader.notes;
+            let driver = map.get("driver").and_then(|node| notes.text(node));
+            volume.driver = driver.filter(|driver| driver != "local");
+            if let Some(node) = map.get("driver_opts") {
+                volume.driver_options = notes.plain_pairs(node);
+            }
+            x_raptor::read_volume(map, &mut volume, notes);
+        }
+        reader.reading.app.volumes.insert(key.clone(), volume);
+    }
+}
+
+pub(super) fn read_networks(reader: &mut Reader<'_>) {
+    let known = [
+        "attachable",
+        "driver",
+        "driver_opts",
+        "enable_ipv4",
+        "enable_ipv6",
+        "external",
+        "internal",
+        "ipam",
+        "labels",
+        "name",
+    ];
+    let Some(networks) = reader.root.get("networks").and_then(Node::map) else { return };
+    for (key, node) in networks {
+        let mut network = NetworkSpec::default();
+        if let Some(map) = reader.notes.section(node, &known) {
+            let is_external;
+            (is_external, network.name) = external(reader, map);
+            if is_external && network.name.is_none() {
+                network.name = Some(key.clone());
+            }
+            let notes = &mut reader.notes;
+            let internal = map.get("internal").and_then(|node| notes.flag(node));
+            network.internal = internal.unwrap_or(false);
+            if let Some(node) = map.get("ipam").filter(|node| node.get("config").is_some()) {
+                let advice = "Use the services' names, which never change";
+                notes.warn(node.place, "`ipam` is ignored: raptor chooses the addresses", advice);
+            }
+        }
+        reader.reading.app.networks.insert(key.clone(), network);
+    }
+}
+
+/// One entry of a service's `configs` or `secrets`.
+struct Grant<'r> {
+    place: Place,
+    key: String,
+    target: Option<String>,
+    uid: Option<u32>,
+    gid: Option<u32>,
+    mode: Option<u32>,
+    /// What it refers to at the top level.
+    declared: &'r Map,
+}
+
+fn grants<'r>(reader: &mut Reader<'r>, service: &Map, section: &str) -> Vec<Grant<'r>> {
+    let mut grants = Vec::new();
+    let Some(list) = service.get(section) else { return grants };
+    let declared = reader.root.get(section).and_then(Node::map);
+    let notes = &mut reader.notes;
+    for item in list.items() {
+        let known = ["gid", "mode", "source", "target", "uid"];
+        let long = if item.text().is_some() { None } else { notes.section(item, &known) };
+        let key = long.and_then(|map| map.get("source")).or(Some(item)).and_then(Node::text);
+        let key = key.unwrap_or_default().to_owned();
+        let Some(node) = declared.and_then(|declared| declared.get(&key)) else {
+            let reason = format!("{key:?} is not declared");
+            notes.refuse(
+                item.place,
+                reason,
+                &format!("Add it below `{section}:` at the top level"),
+            );
+            continue;
+        };
+        let known = [
+            "content",
+            "driver",
+            "environment",
+            "external",
+            "file",
+            "labels",
+            "name",
+            "template_driver",
+        ];
+        let Some(declared) = notes.section(node, &known) else {
+            notes.refuse(node.place, format!("{key} has no value"), "Add `file: PATH`");
+            continue;
+        };
+        let field = |name: &str| long.and_then(|map| map.get(name));
+        grants.push(Grant {
+            place: item.place,
+            target: field("target").and_then(|node| notes.text(node)),
+            uid: field("uid").and_then(|node| notes.number(node)),
+            gid: field("gid").and_then(|node| notes.number(node)),
+            mode: field("mode").and_then(|node| notes.mode(node)),
+            key,
+            declared,
+        });
+    }
+    grants
+}
+
+/// A value that the Compose file contains, or a variable of the person.
+fn inline_value(reader: &mut Reader<'_>, declared: &Map) -> Option<String> {
+    if let Some(node) = declared.get("content") {
+        return reader.notes.text(node);
+    }
+    let node = declared.get("environment")?;
+    let name = reader.notes.text(node)?;
+    let value = reader.notes.variable(node.place, &name);
+    if value.is_none() {
+        let reason = format!("the variable {name} is not set");
+        reader.notes.refuse(node.place, reason, "Set it in `.env`");
+    }
+    value
+}
+
+pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
+    for grant in grants(reader, service, "configs") {
+        let mode = grant.mode.unwrap_or(CONFIG_MODE);
+        let file = if let Some(node) = grant.declared.get("file") {
+            let Some(path) = reader.notes.text(node) else { continue };
+            let path = join(reader.notes.folder(node.place), &path);
+            let Ok(LocalPath::File(file)) = reader.files.inspect(&path) else {
+                reader.notes.refuse(node.place, format!("the file {path} is not there"), "");
+                continue;
+            };
+            reader.reading.contents.insert(file.sha256.clone(), Content::File(path));
+            CarriedFile { path: String::new(), mode, ..file }
+        } else if let Some(text) = inline_value(reader, grant.declared) {
+            let sha256 = data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes()));
+            let size_bytes = text.len() as u64;
+            let content = Content::Inline(text.into_bytes());
+            reader.reading.contents.insert(sha256.clone(), content);
+            CarriedFile { path: String::new(), sha256, size_bytes, mode }
+        } else {
+            if !grant.declared.contains_key("environment") {
+                let reason = format!("the config {} has no value here", grant.key);
+                reader.notes.refuse(
+                    grant.place,
+                    reason,
+                    "Add `file: PATH` or `content: TEXT` to it",
+                );
+            }
+            continue;
+        };
+        let target = join("/", grant.target.as_ref().unwrap_or(&grant.key));
+        let source = MountSource::File { file };
+        let mount = Mount { target, source, read_only: true, options: Vec::new() };
+        mounts::add(&mut spec.mounts, mount);
+    }
+}
+
+pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
+    for grant in grants(reader, service, "secrets") {
+        let (is_external, name) = external(reader, grant.declared);
+        let secret = if is_external {
+            secret_name(&name.unwrap_or_else(|| grant.key.clone()))
+        } else {
+            let name = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
+            let Some(value) = secret_value(reader, &grant) else { continue };
+            seal(reader, grant.place, &name, value);
+            name
+        };
+        let target = join("/run/secrets", grant.target.as_ref().unwrap_or(&grant.key));
+        // A later file replaces what an earlier one put at the same place.
+        spec.secrets.retain(|other| other.target != target);
+        spec.secrets.push(SecretMount {
+            secret,
+            target,
+            uid: grant.uid,
+            gid: grant.gid,
+            mode: grant.mode.unwrap_or(SECRET_MODE),
+        });
+    }
+}
+
+fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<Zeroizing<String>> {
+    let Some(node) = grant.declared.get("file") else {
+        let value = inline_value(reader, grant.declared);
+        if value.is_none() && !grant.declared.contains_key("environment") {
+            let advice = "Add `file: PATH`, or `external: true` for one of `raptor secret`";
+            let reason = format!("the secret {} has no value", grant.key);
+            reader.notes.refuse(grant.place, reason, advice);
+        }
+        return value.map(Zeroizing::new);
+    };
+    let written = reader.notes.text(node)?;
+    let path = join(reader.notes.folder(node.place), &written);
+    let reason = match reader.files.read(&path) {
+        Ok(Some(value)) => return Some(Zeroizing::new(value)),
+        Ok(None) => format!("the file {written} is not there"),
+        Err(reason) => format!("{written}: {reason}"),
+    };
+    reader.notes.refuse(node.place, reason, "");
+    None
+}
+
+/// Notes a secret to store. Two different ones must not meet under one name.
+fn seal(reader: &mut Reader<'_>, place: Place, name: &str, value: Zeroizing<String>) {
+    let secrets = &mut reader.reading.secrets;
+    match secrets.iter().find(|secret| secret.name == name) {
+        Some(other) if other.value != value => {
+            let reason = format!("two secrets of this app would both be called {name}");
+            reader.notes.refuse(place, reason, "Rename one of them");
+        }
+        Some(_) => {}
+        None => secrets.push(NewSecret { name: name.to_owned(), value }),
+    }
+}
+
+/// The name of a secret in the cluster, which allows no `_` and no `.`.
+fn secret_name(text: &str) -> String {
+    Name::from_hostname(&text.replace('.', "-")).to_string()
+}

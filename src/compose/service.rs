@@ -1,0 +1,397 @@
+//! One service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::ServiceSpec;
+use raptor_model::service::{
+    Dependency, DependencyCondition, LifecycleCommand, NetworkMode, PullPolicy, Runtime,
+    SECRET_REFERENCE, UpdateOrder,
+};
+
+use crate::fields::Notes;
+use crate::local_files::join;
+use crate::node::{Map, Node, Value};
+use crate::read::Reader;
+use crate::{
+    deploy, dotenv, engine_options, health, image_build, keys, mounts, ports, proxy_labels,
+    shared_network, x_raptor,
+};
+
+/// Keys that cannot work here, and what to do instead.
+const REFUSED: [(&str, &str); 4] = [
+    ("credential_spec", "It is for Windows"),
+    ("external_links", "Put both into one app, or into one `external` network"),
+    ("models", "Run the model as a service"),
+    ("use_api_socket", "Mount /var/run/docker.sock"),
+];
+
+pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceSpec {
+    let known: Vec<&str> = keys::SERVICE.iter().copied().chain(engine_options::keys()).collect();
+    let mut spec = ServiceSpec::default();
+    let Some(map) = reader.notes.section(node, &known) else {
+        reader.notes.refuse(node.place, format!("the service {name} is empty"), "Add an `image`");
+        return spec;
+    };
+    for (key, advice) in REFUSED {
+        if let Some(node) = map.get(key).filter(|node| !node.is_null()) {
+            reader.notes.refuse(node.place, format!("`{key}` is not supported"), advice);
+        }
+    }
+    spec.environment = environment(reader, map);
+    spec.engine_options = engine_options::read(map, &mut reader.notes);
+    if let Some(node) = map.get("command") {
+        spec.command = reader.notes.command(node);
+    }
+    if let Some(node) = map.get("entrypoint") {
+        spec.entrypoint = reader.notes.command(node);
+    }
+    runtime(reader, name, node, map, &mut spec);
+    labels(reader, map, &mut spec);
+    networks(reader, map, &mut spec);
+    if let Some(node) = map.get("ports") {
+        spec.ports = ports::read(node, &mut reader.notes);
+    }
+    if let Some(node) = map.get("x-ports") {
+        spec.ports.extend(ports::read_routes(node, &mut reader.notes));
+    }
+    if let Some(node) = map.get("expose") {
+        spec.expose = expose(node, &mut reader.notes);
+    }
+    mounts::read(reader, map, &mut spec);
+    dependencies(reader, map, &mut spec);
+    for (key, commands) in [
+        ("pre_start", &mut spec.pre_start),
+        ("post_start", &mut spec.post_start),
+        ("pre_stop", &mut spec.pre_stop),
+    ] {
+        if let Some(node) = map.get(key) {
+            *commands = lifecycle(reader, node);
+        }
+    }
+    if let Some(node) = map.get("healthcheck") {
+        spec.healthcheck = health::read(node, &mut reader.notes);
+    }
+    if let Some(node) = map.get("stop_signal") {
+        spec.stop_signal = reader.notes.text(node);
+    }
+    if let Some(node) = map.get("stop_grace_period") {
+        spec.stop_grace_ms = reader.notes.duration_ms(node);
+    }
+    deploy::read(map, &mut spec, &mut reader.notes);
+    x_raptor::read_service(map, &mut spec, &mut reader.notes);
+    if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
+        let reason = format!("two tasks of {name} write the same data during an update");
+        reader.notes.warn(node.place, reason, "Remove `order: start-first` if it is a database");
+    }
+    spec
+}
+
+/// `image`, `build` or `provider`: exactly one kind of runtime.
+fn runtime(reader: &mut Reader<'_>, name: &str, node: &Node, map: &Map, spec: &mut ServiceSpec) {
+    if let Some(provider) = map.get("provider") {
+        process(reader, provider, spec);
+        if !spec.engine_options.is_empty() {
+            let reason = format!("a process ignores {}", spec.engine_options.join(" "));
+            reader.notes.warn(node.place, reason, "");
+            spec.engine_options.clear();
+        }
+        return;
+    }
+    let image = map.get("image").and_then(|node| reader.notes.text(node));
+    let pull = map.get("pull_policy").and_then(|node| pull_policy(node, &mut reader.notes));
+    let built = map.get("build").and_then(|node| image_build::read(reader, node));
+    if image.is_none() && built.is_none() {
+        let reason = format!("the service {name} has no `image`");
+        reader.notes.refuse(node.place, reason, "Add `image: NAME` or `build: FOLDER`");
+    }
+    let image = image.unwrap_or_else(|| format!("{}-{name}", reader.reading.app.name));
+    if let Some(built) = built {
+        reader.reading.builds.insert(name.to_owned(), built);
+    }
+    spec.runtime = Runtime::Docker { image, pull: pull.unwrap_or_default() };
+}
+
+fn pull_policy(node: &Node, notes: &mut Notes) -> Option<PullPolicy> {
+    let text = notes.text(node)?;
+    match text.as_str() {
+        "missing" | "if_not_present" | "build" => Some(PullPolicy::Missing),
+        "never" => Some(PullPolicy::Never),
+        // Every deploy is a good time for what is fetched now and then.
+        "always" | "daily" | "weekly" | "refresh" => Some(PullPolicy::Always),
+        text if text.starts_with("every_") => Some(PullPolicy::Always),
+        _ => {
+            let advice = "Use `always`, `missing` or `never`";
+            notes.refuse(node.place, format!("unknown `pull_policy: {text}`"), advice);
+            None
+        }
+    }
+}
+
+/// `provider: {type: process, options: {command, env, files}}`.
+fn process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
+    spec.runtime = Runtime::Process;
+    let kind = node.get("type").and_then(Node::text).unwrap_or_default();
+    if kind != "process" {
+        let advice = "The only provider is `type: process`; containers need `image`";
+        reader.notes.refuse(node.place, format!("unknown provider {kind:?}"), advice);
+        return;
+    }
+    let Some(map) = reader.notes.section(node, &["type", "options"]) else { return };
+    let known = ["command", "env", "files"];
+    let options = map.get("options").and_then(|node| reader.notes.section(node, &known));
+    let option = |key: &str| options.and_then(|options| options.get(key));
+    if let Some(node) = option("command") {
+        spec.command = reader.notes.command(node);
+    }
+    if let Some(node) = option("env") {
+        spec.environment.extend(reader.notes.plain_pairs(node));
+    }
+    if let Some(node) = option("files") {
+        spec.mounts.extend(mounts::process_files(reader, node));
+    }
+    if spec.command.as_ref().is_none_or(Vec::is_empty) {
+        let advice = "Add `options: {command: ...}` to `provider`";
+        reader.notes.refuse(node.place, "the process has no command", advice);
+    }
+}
+
+/// `env_file`, and over it `environment`.
+fn environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
+    let own = map.get("environment").map(|node| reader.notes.pairs(node)).unwrap_or_default();
+    let mut result = match map.get("env_file") {
+        Some(node) => read_files(reader, node, &own_values(&own)),
+        None => BTreeMap::new(),
+    };
+    for (key, (value, place)) in own {
+        if value.as_ref().is_some_and(|value| value.starts_with(SECRET_REFERENCE)) {
+            let reason = format!("the secret in {key} is visible in `docker inspect`");
+            reader.notes.warn(place, reason, "Use `secrets:` if the program can read files");
+        }
+        // `KEY` alone takes the person's variable. Without one it removes what `env_file` said.
+        match value.or_else(|| reader.notes.variable(place, &key)) {
+            Some(value) => result.insert(key, value),
+            None => result.remove(&key),
+        };
+    }
+    result
+}
+
+fn own_values<P>(pairs: &BTreeMap<String, (Option<String>, P)>) -> BTreeMap<String, String> {
+    let values = pairs.iter().filter_map(|(key, (value, _))| Some((key.clone(), value.clone()?)));
+    values.collect()
+}
+
+/// Files of `KEY=VALUE` lines: paths, or `{path, required, format}`.
+fn read_files(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    own: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for item in node.items() {
+        let path_node = item.get("path").unwrap_or(item);
+        let Some(path) = reader.notes.text(path_node) else { continue };
+        let required = item.get("required").and_then(|node| reader.notes.flag(node));
+        let full = join(reader.notes.folder(item.place), &path);
+        let text = match reader.files.read(&full) {
+            Ok(Some(text)) => text,
+            Ok(None) if required == Some(false) => continue,
+            Ok(None) => {
+                let advice = "Create it, or write `{path: ..., required: false}`";
+                reader.notes.refuse(item.place, format!("the file {path} is not there"), advice);
+                continue;
+            }
+            Err(reason) => {
+                reader.notes.refuse(item.place, format!("{path}: {reason}"), "");
+                continue;
+            }
+        };
+        if item.get("format").and_then(Node::text) == Some("raw") {
+            let lines =
+                text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#'));
+            let pairs = lines.filter_map(|line| line.split_once('='));
+            found.extend(pairs.map(|(key, value)| (key.trim().to_owned(), value.to_owned())));
+            continue;
+        }
+        let lookup =
+            |name: &str| reader.notes.variable(item.place, name).or_else(|| own.get(name).cloned());
+        match dotenv::parse(&text, &lookup) {
+            Ok(more) => found.extend(more),
+            Err(error) => {
+                let reason = format!("{path}, line {}: {}", error.line, error.reason);
+                reader.notes.refuse(item.place, reason, "");
+            }
+        }
+    }
+    found
+}
+
+fn labels(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+    if let Some(node) = map.get("label_file") {
+        spec.labels = read_files(reader, node, &BTreeMap::new());
+    }
+    let Some(node) = map.get("labels") else { return };
+    spec.labels.extend(reader.notes.plain_pairs(node));
+    proxy_labels::warn(&spec.labels, node.place, reader);
+}
+
+/// The keys of a service in one network.
+const NETWORK_KEYS: &[&str] = &[
+    "aliases",
+    "driver_opts",
+    "gw_priority",
+    "interface_name",
+    "ipv4_address",
+    "ipv6_address",
+    "link_local_ips",
+    "mac_address",
+    "priority",
+];
+
+fn networks(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+    let notes = &mut reader.notes;
+    if let Some(node) = map.get("container_name") {
+        spec.aliases.extend(notes.text(node));
+    }
+    if let Some(node) = map.get("network_mode") {
+        spec.network_mode = network_mode(node, notes);
+        let is_shared = node.text().is_some_and(shared_network::is_shared);
+        if spec.network_mode != NetworkMode::App || is_shared {
+            return;
+        }
+    }
+    match map.get("networks").map(|node| (&node.value, node)) {
+        Some((Value::Map(networks), _)) => {
+            for (name, node) in networks {
+                spec.networks.insert(name.clone());
+                let Some(settings) = notes.section(node, NETWORK_KEYS) else { continue };
+                if let Some(aliases) = settings.get("aliases") {
+                    spec.aliases.extend(notes.strings(aliases));
+                }
+                for key in ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address"] {
+                    if let Some(node) = settings.get(key) {
+                        let advice = "Use the service's name, which never changes";
+                        notes.warn(node.place, format!("`{key}` is ignored"), advice);
+                    }
+                }
+            }
+        }
+        Some((_, node)) => spec.networks.extend(notes.strings(node)),
+        None => {}
+    }
+    if spec.networks.is_empty() {
+        spec.networks.insert("default".to_owned());
+    }
+    let declared = &reader.reading.app.networks;
+    for name in &spec.networks {
+        if name != "default" && !declared.contains_key(name) {
+            let place = map.get("networks").map(|node| node.place).unwrap_or_default();
+            let reason = format!("the network {name} is not declared");
+            notes.refuse(place, reason, "Add it below `networks:` at the top level");
+        }
+    }
+}
+
+fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
+    let mode = notes.text(node).unwrap_or_default();
+    match mode.as_str() {
+        "host" => {
+            notes.warn(node.place, "`network_mode: host`: its ports are the machine's", "");
+            NetworkMode::Host
+        }
+        "none" => NetworkMode::None,
+        "bridge" | "default" | "" => NetworkMode::App,
+        mode if shared_network::is_shared(mode) => NetworkMode::App,
+        _ => {
+            let advice = "Without this line, the service has a network of its own";
+            notes.refuse(node.place, format!("`network_mode: {mode}` is not supported"), advice);
+            NetworkMode::App
+        }
+    }
+}
+
+fn expose(node: &Node, notes: &mut Notes) -> BTreeSet<u16> {
+    let mut ports = BTreeSet::new();
+    let mut left = ports::PORTS_MAX;
+    for item in node.items() {
+        let text = notes.text(item).unwrap_or_default();
+        let range = text.split('/').next().unwrap_or_default();
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        match (first.parse::<u16>(), last.parse::<u16>()) {
+            (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
+            (Ok(first), Ok(last)) => {
+                left = left.saturating_sub((first..=last).len());
+                if left == 0 {
+                    notes.refuse(item.place, "the service has too many ports", "");
+                    break;
+                }
+                ports.extend(first..=last);
+            }
+            _ => notes.refuse(item.place, format!("{text:?} is not a port"), ""),
+        }
+    }
+    ports
+}
+
+fn dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+    const CONDITIONS: [(&str, DependencyCondition); 3] = [
+        ("service_started", DependencyCondition::Started),
+        ("service_healthy", DependencyCondition::Healthy),
+        ("service_completed_successfully", DependencyCondition::CompletedSuccessfully),
+    ];
+    let notes = &mut reader.notes;
+    match map.get("depends_on").map(|node| (&node.value, node)) {
+        Some((Value::Map(others), _)) => {
+            for (name, node) in others {
+                let mut dependency = Dependency::default();
+                if let Some(map) = notes.section(node, &["condition", "restart", "required"]) {
+                    let condition = map.get("condition").and_then(|n| notes.word(n, &CONDITIONS));
+                    dependency.condition = condition.unwrap_or_default();
+                    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node));
+                    dependency.restart = flag("restart").unwrap_or(false);
+                    dependency.required = flag("required").unwrap_or(true);
+                }
+                spec.depends_on.insert(name.clone(), dependency);
+            }
+        }
+        Some((_, node)) => {
+            let names = notes.strings(node).into_iter();
+            spec.depends_on.extend(names.map(|name| (name, Dependency::default())));
+        }
+        None => {}
+    }
+    let links = map.get("links").map(|node| notes.strings(node)).unwrap_or_default();
+    for link in links {
+        let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
+        let dependency = Dependency { restart: true, ..Dependency::default() };
+        spec.depends_on.entry(name.to_owned()).or_insert(dependency);
+        if alias != name {
+            reader.link_aliases.push((name.to_owned(), alias.to_owned()));
+        }
+    }
+}
+
+fn lifecycle(reader: &mut Reader<'_>, node: &Node) -> Vec<LifecycleCommand> {
+    let known =
+        ["command", "environment", "image", "per_replica", "privileged", "user", "working_dir"];
+    let notes = &mut reader.notes;
+    let mut commands = Vec::new();
+    for item in node.items() {
+        let Some(map) = notes.section(item, &known) else { continue };
+        if let Some(node) = map.get("per_replica")
+            && notes.flag(node) == Some(true)
+        {
+            notes.warn(node.place, "`per_replica` is ignored: the command runs once", "");
+        }
+        let command = map.get("command").and_then(|node| notes.command(node)).unwrap_or_default();
+        let image = map.get("image").and_then(|node| notes.text(node));
+        if command.is_empty() && image.is_none() {
+            notes.refuse(item.place, "this needs a `command`", "");
+        }
+        let pairs = map.get("environment").map(|node| notes.plain_pairs(node));
+        let environment = pairs.unwrap_or_default();
+        let engine_options = engine_options::read(map, notes);
+        commands.push(LifecycleCommand { command, image, environment, engine_options });
+    }
+    commands
+}

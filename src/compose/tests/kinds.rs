@@ -1,0 +1,192 @@
+//! How keys become fields of the app.
+
+use raptor_model::ServiceSpec;
+use raptor_model::service::{
+    ConstraintSubject, HealthTest, MountSource, PortProtocol, Replicas, RestartCondition, Runtime,
+    UpdateOrder,
+};
+
+use crate::Content;
+use crate::tests::project::{Project, accept};
+
+fn service(text: &str) -> ServiceSpec {
+    let text = format!("services: {{web: {text}}}\nvolumes: {{data: }}");
+    accept(&text).app.services.remove("web").unwrap()
+}
+
+#[test]
+fn keys_that_are_passed_on_become_flags_in_a_fixed_order() {
+    let web = service(
+        "{image: x, user: 1000, shm_size: 128m, cap_add: [NET_ADMIN], init: true, tty: false,
+          ulimits: {nofile: {soft: 1, hard: 2}, nproc: 5}, extra_hosts: ['a=::1', 'b:1.2.3.4'],
+          logging: {driver: local, options: {max-size: 10m}}, sysctls: {net.core.somaxconn: 1024},
+          devices: ['/dev/dri:/dev/dri'], working_dir: /app, mem_limit: 1g,
+          deploy: {resources: {limits: {memory: 512M}, reservations: {memory: 256M, cpus: '0.5'}}}}",
+    );
+    assert_eq!(
+        web.engine_options,
+        [
+            "--cap-add=NET_ADMIN",
+            "--device=/dev/dri:/dev/dri",
+            "--add-host=a:::1",
+            "--add-host=b:1.2.3.4",
+            "--init",
+            "--shm-size=134217728",
+            "--sysctl=net.core.somaxconn=1024",
+            "--ulimit=nofile=1:2",
+            "--ulimit=nproc=5",
+            "--user=1000",
+            "--workdir=/app",
+            "--log-driver=local",
+            "--log-opt=max-size=10m",
+            "--memory=536870912",
+        ]
+    );
+    assert_eq!((web.reserved_memory_bytes, web.reserved_cpu_millis), (256 << 20, 500));
+}
+
+#[test]
+fn files_beside_the_compose_file_travel_and_data_becomes_a_volume() {
+    let text = "\
+services:
+  web:
+    image: x
+    volumes: ['./nginx.conf:/etc/nginx.conf:ro', './site:/site:ro', './data:/data', './old:/old']
+    configs: [{source: inline, target: /etc/inline, mode: 0440}]
+    secrets: [token, {source: db_password, target: db}]
+configs:
+  inline: {content: hello}
+secrets:
+  token: {file: token.txt}
+  db_password: {external: true}
+";
+    let project = Project::new(&[
+        ("compose.yaml", text),
+        ("nginx.conf", "a"),
+        ("site/index.html", "b"),
+        ("site/img/logo.svg", "c"),
+        ("old/photo", "d"),
+        ("token.txt", "geheim"),
+    ]);
+    let reading = project.read();
+    assert_eq!(reading.refusals, []);
+    let web = &reading.app.services["web"];
+    let source =
+        |target: &str| &web.mounts.iter().find(|mount| mount.target == target).unwrap().source;
+    assert!(matches!(source("/etc/nginx.conf"), MountSource::File { .. }));
+    let MountSource::Folder { files } = source("/site") else { panic!() };
+    let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
+    assert_eq!(paths, ["img/logo.svg", "index.html"]);
+    assert_eq!(reading.app.volumes["dir-data"].initial_files, []);
+    assert_eq!(reading.app.volumes["dir-old"].initial_files.len(), 1);
+    let MountSource::File { file } = source("/etc/inline") else { panic!() };
+    assert_eq!((file.mode, file.size_bytes), (0o440, 5));
+    assert_eq!(reading.contents[&file.sha256], Content::Inline(b"hello".to_vec()));
+    for sha256 in reading.app.carried_files() {
+        assert!(reading.contents.contains_key(sha256), "{sha256}");
+    }
+
+    assert_eq!(reading.secrets.len(), 1);
+    assert_eq!(reading.secrets[0].name, "project-token");
+    assert_eq!(*reading.secrets[0].value, "geheim");
+    assert!(!format!("{reading:?}").contains("geheim"));
+    assert_eq!(web.secrets[0].target, "/run/secrets/token");
+    assert_eq!((web.secrets[1].secret.as_str(), web.secrets[1].mode), ("db-password", 0o400));
+    assert_eq!(web.secrets[1].target, "/run/secrets/db");
+    assert_eq!(web.update_order(), UpdateOrder::StopFirst);
+}
+
+#[test]
+fn processes_carry_their_files_and_take_any_port() {
+    let text = "\
+services:
+  web:
+    provider:
+      type: process
+      options:
+        command: python3 server.py --port $$PORT
+        env: [MODE=fast]
+        files: [server.py, './public:www']
+    ports: ['8080:8000']
+    deploy: {replicas: 3}
+";
+    let files = [("compose.yaml", text), ("server.py", "x"), ("public/a", "y")];
+    let reading = Project::new(&files).read();
+    assert_eq!((&reading.refusals[..], &reading.warnings[..]), (&[][..], &[][..]));
+    let web = &reading.app.services["web"];
+    assert_eq!(web.runtime, Runtime::Process);
+    assert_eq!(web.command.as_ref().unwrap()[3], "$PORT");
+    assert_eq!(web.environment["MODE"], "fast");
+    let targets: Vec<&str> = web.mounts.iter().map(|mount| mount.target.as_str()).collect();
+    assert_eq!(targets, ["server.py", "www"]);
+    assert_eq!((web.replicas, web.update_order()), (Replicas::Count(3), UpdateOrder::StartFirst));
+}
+
+#[test]
+fn placement_restart_routes_and_schedules_are_read() {
+    let web = service(
+        "{image: x, restart: 'on-failure:3', x-machines: a, x-ports: ['a.org:80/https', '53:53/udp@host'],
+          x-raptor: {schedule: '0 3 * * *', exclusive: true, health: 'http:/up'},
+          deploy: {mode: global, update_config: {order: start-first, parallelism: 2},
+            placement: {constraints: [node.labels.zone == home, node.arch != x86_64]}}}",
+    );
+    assert_eq!(web.restart.condition, RestartCondition::OnFailure);
+    assert_eq!(web.restart.max_attempts, Some(3));
+    assert_eq!(web.replicas, Replicas::Global);
+    assert_eq!(web.update.order, Some(UpdateOrder::StartFirst));
+    assert_eq!(web.update_order(), UpdateOrder::StopFirst, "it is exclusive");
+    let [zone, architecture] = &web.placement.constraints[..] else { panic!() };
+    assert_eq!(zone.subject, ConstraintSubject::Label("zone".to_owned()));
+    assert_eq!((architecture.negated, architecture.value.as_str()), (true, "amd64"));
+    assert!(web.placement.members.contains("a"));
+    assert!(web.ports[0].http.as_ref().is_some_and(|http| http.https && http.host == "a.org"));
+    assert_eq!((web.ports[1].published, web.ports[1].protocol), (Some(53), PortProtocol::Udp));
+    assert_eq!(web.healthcheck.test, HealthTest::Http("/up".to_owned()));
+    assert_eq!(web.schedule.unwrap().cron, "0 3 * * *");
+}
+
+#[test]
+fn plain_json_of_one_service_is_an_app() {
+    let reading = accept(
+        r#"{"name": "echoes", "provider": "docker", "restart": "on_error", "params": {
+            "image": "alpine:edge", "args": "/bin/sh -c \"while true; do echo ciao; sleep 5; done\""}}"#,
+    );
+    let echoes = &reading.app.services["echoes"];
+    let words = ["/bin/sh", "-c", "while true; do echo ciao; sleep 5; done"];
+    assert_eq!(echoes.command.as_ref().unwrap(), &words);
+    assert_eq!(reading.app.name, "echoes");
+    let reading = accept("{'name': 'a', 'provider': 'bash', 'params': {'command': 'sleep 5; ls'}}");
+    let command = reading.app.services["a"].command.as_ref().unwrap();
+    assert_eq!(command, &["/bin/sh", "-c", "sleep 5; ls"]);
+}
+
+#[test]
+fn brackets_may_close_at_the_column_of_their_key() {
+    let text = "\
+services:
+  web:
+    image: x
+    command: [
+    a,
+      \"b\",
+    ]
+    environment: {
+  A: 1
+}
+    user: root
+";
+    let web = &accept(text).app.services["web"];
+    assert_eq!(web.command.as_ref().unwrap(), &["a", "b"]);
+    assert_eq!(web.environment["A"], "1");
+    assert_eq!(web.engine_options, ["--user=root"]);
+}
+
+#[test]
+fn settings_that_endanger_data_get_a_warning() {
+    let text = "services:
+  db: {image: x, volumes: [/srv/db:/db, /cache], deploy: {update_config: {order: start-first}}}";
+    let warnings = format!("{:?}", Project::new(&[("compose.yaml", text)]).read().warnings);
+    for part in ["/cache has no name", "two tasks of db write"] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
+}

@@ -1,0 +1,135 @@
+//! What is refused or warned about, and that no file can do harm.
+
+use std::fmt::Write as _;
+
+use proptest::prelude::*;
+
+use crate::tests::project::{Project, accept, read_text};
+
+fn refusals(text: &str) -> Vec<String> {
+    read_text(text).refusals.iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn all_reasons_are_named_at_once_with_their_lines() {
+    let text = "\
+services:
+  web:
+    imagee: web
+    image: web:${VERSION:?which one}
+    env_file: gone.env
+  db:
+    image: db
+    restart: sometimes
+    depends_on: [web, cache]
+    volumes: [data:/data]
+    volumes_from: ['container:x']
+";
+    assert_eq!(
+        refusals(text),
+        [
+            "compose.yaml:3: unknown key `imagee`. Did you mean `image`?",
+            "compose.yaml:4: the variable VERSION needs a value: which one. Set it in `.env`, or: \
+             raptor deploy --set VERSION=...",
+            "compose.yaml:5: the file gone.env is not there. Create it, or write \
+             `{path: ..., required: false}`",
+            "compose.yaml:8: unknown `restart: sometimes`. Use `no`, `on-failure`, `always` or \
+             `unless-stopped`",
+            "compose.yaml:9: db needs cache, which does not exist",
+            "compose.yaml:10: the volume data is not declared. Add it below `volumes:` at the top level",
+            "compose.yaml:11: `volumes_from: container:x` is no service of this app. Name the same \
+             volumes in both services",
+        ]
+    );
+}
+
+#[test]
+fn files_that_are_no_compose_files_are_refused() {
+    for (text, reason) in [
+        ("", "no services"),
+        ("hello", "not a Compose file"),
+        ("- a\n- b", "not a Compose file"),
+        ("a: [", "not valid YAML"),
+        ("services:\n\tweb:\n", "not valid YAML"),
+        ("services: {a: {image: x}, a: {image: y}}", "already on line 1"),
+        ("services: {a: &a {image: x, x-b: *a}}", "contains it"),
+        ("services: {a: {<<: text}}", "can only merge maps"),
+        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "itself"),
+        ("services: {a: {extends: a}}", "extends itself"),
+        ("include: [compose.yaml]", "includes itself"),
+        ("services: {a: {image: x, network_mode: 'container:b'}}", "network_mode"),
+        ("services: {a: {provider: {type: cloud}}}", "unknown provider"),
+    ] {
+        let found = refusals(text);
+        assert!(found.iter().any(|found| found.contains(reason)), "{text:?}: {found:?}");
+    }
+    let missing = Project::new(&[]).read().refusals;
+    let expected = "compose.yaml: there is no such file. Name the file: raptor deploy FILE";
+    assert_eq!(missing[0].to_string(), expected);
+}
+
+#[test]
+fn deep_nesting_and_repeated_aliases_are_refused() {
+    assert!(refusals(&"[".repeat(100))[0].contains("deeper"));
+    assert!(refusals(&"[".repeat(100_000))[0].contains("limit"));
+    let mut bomb = "x-0: &a0 [a, a, a, a, a, a, a, a, a, a]\n".to_owned();
+    for level in 1..20 {
+        let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
+        writeln!(bomb, "x-{level}: &a{level} [{aliases}]").unwrap();
+    }
+    assert!(refusals(&bomb)[0].contains("100,000 values"), "{:?}", refusals(&bomb));
+    let text = "a".repeat(100_000);
+    let bomb = format!("x-a: &a {text}\nx-b: [{}]", vec!["*a"; 1000].join(", "));
+    assert!(refusals(&bomb)[0].contains("aliases"), "{:?}", refusals(&bomb));
+    // Each service copies a large one.
+    let mut chain = format!("services:\n  a:\n    image: x\n    x-a: [{}]\n", "1, ".repeat(50_000));
+    for number in 0..100 {
+        writeln!(chain, "  s{number}: {{extends: a}}").unwrap();
+    }
+    assert!(refusals(&chain)[0].contains("1,000,000 values"), "{:?}", refusals(&chain));
+}
+
+#[test]
+fn what_works_differently_is_said() {
+    let reading = accept(
+        "\
+services:
+  web:
+    image: web:${VERSION}
+    labels:
+      traefik.http.routers.web.rule: Host(`a.org`)
+    network_mode: host
+    volumes: [/var/run/docker.sock:/var/run/docker.sock]
+    deploy: {placement: {constraints: [node.role == manager]}}
+",
+    );
+    let warnings: Vec<String> = reading.warnings.iter().map(ToString::to_string).collect();
+    assert_eq!(
+        warnings,
+        [
+            "compose.yaml:3: the variable VERSION is not set, so it is empty. Set it in `.env`",
+            "compose.yaml:4: no proxy reads the labels `traefik.*` here. The same: x-ports: \
+             [\"a.org:PORT/https\"]",
+            "compose.yaml:6: `network_mode: host`: its ports are the machine's",
+            "compose.yaml:7: the Docker socket shows only the containers of its own machine",
+            "compose.yaml:8: `node.role` is ignored: all members have the same role",
+        ]
+    );
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_files_never_panic(
+        lines in prop::collection::vec(
+            (
+                "( ){0,6}(- ){0,1}",
+                "services|a|image|ports|volumes|environment|extends|<<|x-a",
+                "(: ){0,1}[&*!$a{}\\[\\]:,\"'|>0-9 -]{0,8}",
+            ),
+            0..12,
+        )
+    ) {
+        let lines = lines.into_iter().map(|(indent, key, value)| format!("{indent}{key}{value}\n"));
+        let _ = read_text(&lines.collect::<String>());
+    }
+}

@@ -1,0 +1,345 @@
+//! From YAML text to nodes: anchors, merge keys and the tags of Compose. Bounded, whatever the text is.
+
+use std::collections::BTreeMap;
+
+use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
+
+use crate::node::{Map, MergeTag, Node, Place, Value};
+use crate::number;
+
+/// Deepest nesting.
+const DEPTH_MAX: usize = 64;
+/// Most values in one file, with those that aliases repeat.
+pub(super) const NODES_MAX: usize = 100_000;
+/// Largest file, and most text that aliases may repeat.
+const TEXT_SIZE_MAX: usize = 4 * 1024 * 1024;
+
+/// Compose lets a line between brackets or quotes begin anywhere, and many files close them at the column of
+/// the key. The parser is strict: where it gives one of these errors, the line is indented. That changes no
+/// value.
+const FLOW_INDENTATION: [&str; 2] =
+    [": invalid indentation", ": invalid indentation in flow construct"];
+/// This error names the place of the first quote.
+const QUOTE_INDENTATION: &str = ": invalid indentation in quoted scalar";
+/// Deeper than any sensible line.
+const INDENTATION: &str = "                                                                ";
+/// Most lines of a file to indent. Each costs another pass.
+const INDENTED_LINES_MAX: usize = 200;
+
+/// Why a text is not usable, and where.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct YamlError {
+    pub line: u32,
+    /// In letters, from 0.
+    column: usize,
+    pub reason: String,
+}
+
+/// All documents of a text.
+pub(super) fn parse(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
+    if text.len() > TEXT_SIZE_MAX {
+        let reason = "the file is larger than 4 MiB".to_owned();
+        return Err(YamlError { line: 0, column: 0, reason });
+    }
+    let mut result = parse_strictly(text, source);
+    let mut indented = text.to_owned();
+    for _ in 0..INDENTED_LINES_MAX {
+        let Err(error) = &result else { break };
+        let Some(more) = indent(&indented, error) else { break };
+        indented = more;
+        result = parse_strictly(&indented, source);
+    }
+    result
+}
+
+/// The text with more indentation where the parser found too little; none if that is not the error.
+fn indent(text: &str, error: &YamlError) -> Option<String> {
+    let start = line_start(text, error.line)?;
+    if error.reason.ends_with(QUOTE_INDENTATION) {
+        let (quote, _) = text[start..].char_indices().nth(error.column)?;
+        let (before, rest) = text.split_at(start + quote);
+        let (quoted, after) = rest.split_at(quoted_length(rest)?);
+        let quoted = quoted.replace('\n', &format!("\n{INDENTATION}"));
+        return Some([before, &quoted, after].concat());
+    }
+    let is_flow = FLOW_INDENTATION.iter().any(|reason| error.reason.ends_with(reason));
+    is_flow.then(|| [&text[..start], INDENTATION, &text[start..]].concat())
+}
+
+/// The length of a quoted text, with its quotes. None if it does not end.
+fn quoted_length(text: &str) -> Option<usize> {
+    let quote = text.chars().next().filter(|quote| ['"', '\''].contains(quote))?;
+    let mut letters = text.char_indices().skip(1).peekable();
+    while let Some((place, letter)) = letters.next() {
+        let is_next = |next: Option<&(usize, char)>| next.is_some_and(|(_, next)| *next == quote);
+        match letter {
+            '\\' if quote == '"' => {
+                letters.next();
+            }
+            '\'' if quote == letter && is_next(letters.peek()) => {
+                letters.next();
+            }
+            _ if quote == letter => return Some(place + 1),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Where a line begins, counted from 1.
+fn line_start(text: &str, line: u32) -> Option<usize> {
+    let before = usize::try_from(line).ok()?.checked_sub(1)?;
+    let ends = text.match_indices('\n').map(|(place, _)| place + 1);
+    std::iter::once(0).chain(ends).nth(before)
+}
+
+fn parse_strictly(text: &str, source: usize) -> Result<Vec<Node>, YamlError> {
+    let mut builder = Builder { source, ..Builder::default() };
+    let mut parser = Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text));
+    while let Some(event) = parser.next_event() {
+        let (event, span) = event.map_err(|error| YamlError {
+            line: line(error.marker().line()),
+            column: error.marker().col(),
+            reason: format!("not valid YAML: {}", error.info()),
+        })?;
+        builder.add(event, span)?;
+    }
+    Ok(builder.documents)
+}
+
+fn line(line: usize) -> u32 {
+    u32::try_from(line).unwrap_or(u32::MAX)
+}
+
+#[derive(Default)]
+struct Builder {
+    source: usize,
+    documents: Vec<Node>,
+    open: Vec<Frame>,
+    anchors: BTreeMap<usize, Anchor>,
+    nodes: usize,
+    repeated_text: usize,
+}
+
+/// A value that aliases can repeat, and what each repetition costs.
+struct Anchor {
+    node: Node,
+    nodes: usize,
+    text: usize,
+    depth: usize,
+}
+
+/// A list or map that is not complete.
+struct Frame {
+    anchor: usize,
+    tag: Option<MergeTag>,
+    place: Place,
+    content: Content,
+}
+
+enum Content {
+    List(Vec<Node>),
+    Map {
+        map: Map,
+        /// The key whose value comes next.
+        key: Option<(String, Place)>,
+        /// Values of `<<`.
+        merged: Vec<Node>,
+    },
+}
+
+impl Builder {
+    fn add(&mut self, event: Event<'_>, span: Span) -> Result<(), YamlError> {
+        let place = Place { source: self.source, line: line(span.start.line()) };
+        match event {
+            Event::Nothing
+            | Event::StreamStart
+            | Event::StreamEnd
+            | Event::DocumentStart(_)
+            | Event::DocumentEnd => Ok(()),
+            Event::Alias(anchor) => {
+                let Some(known) = self.anchors.get(&anchor) else {
+                    return fail(place, "an alias refers to the value that contains it");
+                };
+                let too_deep = self.open.len() + known.depth > DEPTH_MAX;
+                let node = Node { place, ..known.node.clone() };
+                self.count(place, known.nodes, known.text, too_deep)?;
+                self.put(node, place)
+            }
+            Event::Scalar(text, style, anchor, tag) => {
+                let tag = tag.as_deref();
+                let is_text = style != ScalarStyle::Plain
+                    || tag.is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
+                // Only a plain `<<` merges.
+                if style == ScalarStyle::Plain && text == "<<" && self.expects_key() {
+                    return self.put_key("<<".to_owned(), place);
+                }
+                if self.expects_key() {
+                    if text == "<<" {
+                        return fail(place, "the key \"<<\" is reserved");
+                    }
+                    return self.put_key(text.into_owned(), place);
+                }
+                let value =
+                    if is_text { Value::Text(text.into_owned()) } else { number::resolve(&text) };
+                self.finish(Node { value, place, tag: merge_tag(tag) }, anchor)
+            }
+            Event::SequenceStart(anchor, tag) => {
+                self.open(anchor, tag.as_deref(), place, Content::List(Vec::new()))
+            }
+            Event::MappingStart(anchor, tag) => {
+                let content = Content::Map { map: Map::new(), key: None, merged: Vec::new() };
+                self.open(anchor, tag.as_deref(), place, content)
+            }
+            Event::SequenceEnd | Event::MappingEnd => self.close(),
+        }
+    }
+
+    fn count(
+        &mut self,
+        place: Place,
+        nodes: usize,
+        text: usize,
+        too_deep: bool,
+    ) -> Result<(), YamlError> {
+        self.nodes += nodes;
+        self.repeated_text += text;
+        if too_deep {
+            return fail(place, "nested deeper than 64 levels");
+        }
+        if self.nodes > NODES_MAX || self.repeated_text > TEXT_SIZE_MAX {
+            return fail(place, "the file has more than 100,000 values, counting those of aliases");
+        }
+        Ok(())
+    }
+
+    fn expects_key(&self) -> bool {
+        matches!(self.open.last(), Some(Frame { content: Content::Map { key: None, .. }, .. }))
+    }
+
+    fn open(
+        &mut self,
+        anchor: usize,
+        tag: Option<&Tag>,
+        place: Place,
+        content: Content,
+    ) -> Result<(), YamlError> {
+        if self.expects_key() {
+            return fail(place, "a key must be plain text");
+        }
+        self.count(place, 0, 0, self.open.len() >= DEPTH_MAX)?;
+        self.open.push(Frame { anchor, tag: merge_tag(tag), place, content });
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), YamlError> {
+        let Some(frame) = self.open.pop() else { return Ok(()) };
+        let value = match frame.content {
+            Content::List(items) => Value::List(items),
+            Content::Map { mut map, merged, .. } => {
+                for node in merged {
+                    merge_keys(&mut map, node)?;
+                }
+                Value::Map(map)
+            }
+        };
+        self.finish(Node { value, place: frame.place, tag: frame.tag }, frame.anchor)
+    }
+
+    /// Stores a complete value, and remembers it if it has an anchor.
+    fn finish(&mut self, node: Node, anchor: usize) -> Result<(), YamlError> {
+        let place = node.place;
+        self.count(place, 1, 0, false)?;
+        if anchor > 0 {
+            let (text, depth) = weigh(&node);
+            let nodes = node.size();
+            // The copy that is kept costs as much as one that is used.
+            self.count(place, nodes, text, false)?;
+            self.anchors.insert(anchor, Anchor { node: node.clone(), nodes, text, depth });
+        }
+        self.put(node, place)
+    }
+
+    fn put_key(&mut self, text: String, place: Place) -> Result<(), YamlError> {
+        if let Some(Frame { content: Content::Map { map, key, .. }, .. }) = self.open.last_mut() {
+            if let Some(first) = map.get(&text) {
+                let line = first.place.line;
+                return fail(place, &format!("the key {text:?} is already on line {line}"));
+            }
+            *key = Some((text, place));
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, node: Node, place: Place) -> Result<(), YamlError> {
+        match self.open.last_mut().map(|frame| &mut frame.content) {
+            None => self.documents.push(node),
+            Some(Content::List(items)) => items.push(node),
+            Some(Content::Map { map, key, merged }) => match key.take() {
+                Some((name, _)) if name == "<<" => merged.push(node),
+                Some((name, place)) => {
+                    map.insert(name, Node { place, ..node });
+                }
+                None => match node.text() {
+                    Some(text) => return self.put_key(text.to_owned(), place),
+                    None => return fail(place, "a key must be plain text"),
+                },
+            },
+        }
+        Ok(())
+    }
+}
+
+/// Adds what `<<` names to a map. Its own keys win, and those of earlier maps.
+fn merge_keys(map: &mut Map, node: Node) -> Result<(), YamlError> {
+    match node.value {
+        Value::Map(other) => {
+            for (key, value) in other {
+                map.entry(key).or_insert(value);
+            }
+        }
+        Value::List(items) => {
+            for item in items {
+                if !matches!(item.value, Value::Map(_)) {
+                    return fail(item.place, "`<<` can only merge maps");
+                }
+                merge_keys(map, item)?;
+            }
+        }
+        _ => return fail(node.place, "`<<` can only merge maps"),
+    }
+    Ok(())
+}
+
+/// The bytes of text in a node, and its depth.
+fn weigh(node: &Node) -> (usize, usize) {
+    let below = |nodes: &mut dyn Iterator<Item = (usize, &Node)>| {
+        nodes.fold((0, 0), |(text, depth), (key, node)| {
+            let (more, deeper) = weigh(node);
+            (text + key + more, depth.max(deeper))
+        })
+    };
+    match &node.value {
+        Value::List(items) => {
+            let (text, depth) = below(&mut items.iter().map(|item| (0, item)));
+            (text, depth + 1)
+        }
+        Value::Map(map) => {
+            let (text, depth) = below(&mut map.iter().map(|(key, node)| (key.len(), node)));
+            (text, depth + 1)
+        }
+        _ => (node.text().map_or(0, str::len), 0),
+    }
+}
+
+fn merge_tag(tag: Option<&Tag>) -> Option<MergeTag> {
+    match tag?.suffix.as_str() {
+        "reset" => Some(MergeTag::Reset),
+        "override" => Some(MergeTag::Override),
+        _ => None,
+    }
+}
+
+fn fail<T>(place: Place, reason: &str) -> Result<T, YamlError> {
+    Err(YamlError { line: place.line, column: 0, reason: reason.to_owned() })
+}

@@ -1,0 +1,127 @@
+//! The gateway: one process a computer that passes requests and connections on to ready tasks.
+//!
+//! Members hand in what they publish through the control socket (`control.rs`), and `table.rs` merges it. A
+//! backend that drains gets nothing new and finishes what is open. The process outlives the agents; a newer
+//! program takes over its listening sockets (`takeover.rs`).
+
+pub mod client;
+mod container_network;
+mod control;
+mod datagram_stream;
+mod http;
+mod latency;
+mod listener;
+mod port_owner;
+mod route;
+mod running;
+mod stream;
+mod takeover;
+mod target;
+mod tcp;
+mod tls;
+mod udp;
+mod upstream;
+
+pub(crate) mod table;
+
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_sys::files::{self, FileError};
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::{Instant, sleep};
+
+use crate::client::SOCKET_NAME;
+use crate::running::{Gateway, TABLE_NAME};
+use crate::takeover::{Inherited, TakeoverError};
+
+/// The gateway ends when its table has been empty for this long.
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often it looks whether it can end, and whether a taken port has become free.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The same after a newer gateway has taken over.
+const LEAVING_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Why the gateway does not run.
+#[derive(Debug, thiserror::Error)]
+pub enum GatewayError {
+    /// Its folder or a file in it is unusable.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The one that runs does not hand over.
+    #[error("the running gateway does not hand over")]
+    TakeOver(#[from] TakeoverError),
+}
+
+/// Runs the gateway of a folder until nobody needs it any more. If one runs already, takes over from it if
+/// it is older or `replace` is set, and ends otherwise.
+pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
+    files::create_folder(folder)?;
+    raise_descriptor_limit();
+    let start_lock = lock_start(folder).await?;
+    let socket = folder.join(SOCKET_NAME);
+    let Some(inherited) = Inherited::take(&socket, replace).await? else {
+        tracing::info!("a gateway runs already");
+        return Ok(());
+    };
+    let gateway = Gateway::load(folder.join(TABLE_NAME), inherited.sockets, inherited.tls)?;
+    let control = control::listen(&socket)?;
+    if let Some(predecessor) = inherited.predecessor {
+        gateway.follow(predecessor).await;
+    }
+    drop(start_lock);
+    tracing::info!(folder = %folder.display(), "the gateway is running");
+    let has_successor = tokio::select! {
+        has_successor = wait_until_unneeded(&gateway, folder) => has_successor,
+        () = control::serve(control, Arc::clone(&gateway)) => true,
+    };
+    if !has_successor {
+        // It may be gone already.
+        let _ = std::fs::remove_file(&socket);
+    }
+    Ok(())
+}
+
+/// Whether a newer gateway has taken over.
+async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
+    let mut needed_at = Instant::now();
+    loop {
+        sleep(if gateway.has_left() { LEAVING_INTERVAL } else { CHECK_INTERVAL }).await;
+        if gateway.has_left() {
+            if gateway.open_connections() == 0 {
+                return true;
+            }
+        } else if !folder.exists() {
+            // raptor was removed from this computer.
+            return false;
+        } else if gateway.retry().await || gateway.open_connections() > 0 {
+            needed_at = Instant::now();
+        } else if needed_at.elapsed() >= EMPTY_TIMEOUT {
+            return false;
+        }
+    }
+}
+
+/// Two gateways that start at the same moment take turns.
+async fn lock_start(folder: &Path) -> Result<std::fs::File, FileError> {
+    let path: PathBuf = folder.join("start.lock");
+    let file = files::open_or_create(&path).map_err(FileError::new("open", &path))?;
+    while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+        sleep(Duration::from_millis(20)).await;
+    }
+    Ok(file)
+}
+
+/// Each connection takes two descriptors.
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    // Without it fewer connections fit.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+}

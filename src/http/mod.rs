@@ -1,8 +1,0 @@
-//! Layer 5: serves the agent's API over HTTP.
-
-mod app_logs;
-mod apps;
-mod artefacts;
-mod images;
-pub mod server;
-mod volumes;

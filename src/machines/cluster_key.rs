@@ -1,0 +1,207 @@
+//! The cluster's own SSH key. Its public half may log in to every machine that raptor created. The secret
+//! half is a cluster secret, encrypted for the full members and the recovery key, so any full member can
+//! reach those machines. See `docs/decisions/0013-cluster-ssh-key.md`.
+
+use std::time::Duration;
+
+use raptor_api::DocumentChange;
+use raptor_model::{EncryptedValue, NodeId, Role, SecretRecord, SshKey, Timestamp};
+use raptor_store::document::{MEMBERS, SECRETS};
+use raptor_store::secrets::envelope_encryption::seal;
+use raptor_store::secrets::{AgeRecipient, SealError};
+use raptor_sys::clock::{self, RandomError};
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::recovery_key;
+
+/// Name of the secret.
+pub const CLUSTER_KEY: &str = "cluster-ssh";
+
+/// The description in `raptor secret ls`.
+const NOTE: &str = "logs in to all machines that raptor created; managed by the members";
+
+/// Minimum age of a key that is replaced because an evicted member knows it. Otherwise a fleet that often
+/// loses machines would create keys all the time.
+const REPLACE_AFTER: Duration = Duration::from_secs(3600);
+
+/// Why a new key could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterKeyError {
+    /// It could not be encrypted.
+    #[error(transparent)]
+    Seal(#[from] SealError),
+    /// The system has no randomness.
+    #[error(transparent)]
+    Random(#[from] RandomError),
+}
+
+/// Creates a key pair, encrypted for `holders` and the `recovery` keys. Returns the value and its id.
+pub fn draw(
+    holders: impl IntoIterator<Item = NodeId>,
+    recovery: &[AgeRecipient],
+    now: Timestamp,
+) -> Result<(String, EncryptedValue), ClusterKeyError> {
+    let key = SshKey::from_seed(&Zeroizing::new(clock::random()?));
+    let seed = Zeroizing::new(clock::random()?);
+    let mut value = seal(&key.secret_file, holders, recovery, now, &seed)?;
+    value.public = Some(format!("{} {CLUSTER_KEY}", key.public_line()));
+    Ok((clock::value_id()?, value))
+}
+
+/// A new secret with this value.
+pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
+    let values = [(id, value)].into();
+    SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() }
+}
+
+/// True if the cluster needs a new key: there is none, or an evicted member knows a key that is old enough.
+pub fn is_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
+    let Some((_, value)) = record.and_then(SecretRecord::current) else { return true };
+    let is_exposed = record.is_some_and(|record| !record.to_rotate().is_empty());
+    is_exposed && now.since(value.set_at) >= REPLACE_AFTER
+}
+
+/// The public half of the current key, as a line of `authorized_keys`.
+pub fn public(record: &SecretRecord) -> Option<&str> {
+    let (_, value) = record.current()?;
+    value.public.as_deref().filter(|line| is_key(line))
+}
+
+/// The public half of the current key in `document`.
+pub fn public_of(document: &Value) -> Option<String> {
+    let record = document.get(SECRETS)?.get(CLUSTER_KEY)?;
+    let record: SecretRecord = serde_json::from_value(record.clone()).ok()?;
+    public(&record).map(str::to_owned)
+}
+
+/// The change to `document` if a new key is due. It is encrypted for all full members and the recovery keys.
+/// If two members do this at once, one key wins.
+pub fn renewal(
+    document: &Value,
+    now: Timestamp,
+) -> Result<Option<DocumentChange>, ClusterKeyError> {
+    let known = document.get(SECRETS).and_then(|secrets| secrets.get(CLUSTER_KEY));
+    let known = known.map(|record| serde_json::from_value::<SecretRecord>(record.clone()));
+    // An unknown format comes from a newer version, whose members will handle it.
+    let Ok(known) = known.transpose() else { return Ok(None) };
+    if is_due(known.as_ref(), now) { new_one(document, now).map(Some) } else { Ok(None) }
+}
+
+/// The change to `document` for a new key, even if none is due.
+pub fn new_one(document: &Value, now: Timestamp) -> Result<DocumentChange, ClusterKeyError> {
+    let path = format!("{SECRETS}.{CLUSTER_KEY}");
+    let is_known = document.pointer(&format!("/{SECRETS}/{CLUSTER_KEY}/values")).is_some();
+    let recovery = recovery_key::recipients(document).unwrap_or_default();
+    let (id, value) = draw(full_members(document), &recovery, now)?;
+    Ok(if is_known {
+        DocumentChange::Set { path: format!("{path}.values.{id}"), value: json!(value) }
+    } else {
+        DocumentChange::Set { path, value: json!(record((id, value))) }
+    })
+}
+
+/// The full members in `document`.
+pub fn full_members(document: &Value) -> Vec<NodeId> {
+    let members = document.get(MEMBERS).and_then(Value::as_object);
+    let is_full = |member: &Value| {
+        let role = member.get("role").cloned().unwrap_or_default();
+        let role = serde_json::from_value::<Role>(role).unwrap_or_default();
+        role == Role::Full && member.get("evicted") != Some(&Value::Bool(true))
+    };
+    let full = members.into_iter().flatten().filter(|(_, member)| is_full(member));
+    full.filter_map(|(node, _)| node.parse().ok()).collect()
+}
+
+/// Longest accepted key, in bytes.
+const KEY_LENGTH_MAX: usize = 512;
+
+/// True if `line` is a key as `ssh-keygen -t ed25519` writes it, without options. Anything else must not get
+/// into `authorized_keys`.
+pub fn is_key(line: &str) -> bool {
+    let mut words = line.split(' ');
+    let is_base64 = |word: &str| {
+        word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
+    };
+    line.len() <= KEY_LENGTH_MAX
+        && !line.chars().any(char::is_control)
+        && words.next() == Some("ssh-ed25519")
+        && words.next().is_some_and(|word| word.len() >= 64 && is_base64(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::SecretExposure;
+    use raptor_model::identity::testing::key;
+    use raptor_store::secrets::Decryptor;
+
+    use super::*;
+
+    #[test]
+    fn member_decrypts_the_cluster_ssh_key_and_finds_its_public_key() {
+        let member = key(1);
+        let now = Timestamp::from_millis(1);
+        let made = record(draw([member.node_id()], &[], now).unwrap());
+        let (_, value) = made.current().unwrap();
+        let secret = Decryptor::member(&member).open(value).unwrap();
+        assert!(secret.starts_with("-----BEGIN OPENSSH PRIVATE KEY-----\n"));
+        let line = public(&made).unwrap();
+        assert!(line.starts_with("ssh-ed25519 ") && line.ends_with(" cluster-ssh"), "{line}");
+        assert!(!line.contains(secret.lines().nth(1).unwrap()));
+        let document = json!({"secrets": {"cluster-ssh": made}});
+        assert_eq!(public_of(&document).as_deref(), Some(line));
+        // An invalid key of a member must not be used.
+        let mut wrong = made.clone();
+        let value = wrong.values.values_mut().next().unwrap();
+        value.public = Some(format!("command=\"true\" {line}"));
+        assert_eq!(public(&wrong), None);
+    }
+
+    #[test]
+    fn cluster_ssh_key_is_created_for_full_members_and_replaced_when_exposed() {
+        let (full, worker, gone) = (key(1).node_id(), key(2).node_id(), key(3).node_id());
+        let members = json!({
+            full.to_string(): {"role": "full"}, worker.to_string(): {"role": "worker"},
+            gone.to_string(): {"role": "full", "evicted": true},
+        });
+        let mut document = json!({"members": members});
+        let now = Timestamp::from_millis(10_000_000);
+        let made = renewal(&document, now).unwrap();
+        let Some(DocumentChange::Set { path, value }) = made else { panic!("none is made") };
+        assert_eq!(path, "secrets.cluster-ssh");
+        let first: SecretRecord = serde_json::from_value(value.clone()).unwrap();
+        let (id, holders) = first.current().map(|(id, it)| (id.to_owned(), &it.keys)).unwrap();
+        assert_eq!(holders.keys().collect::<Vec<_>>(), [&full]);
+        document["secrets"] = json!({ "cluster-ssh": value });
+        let later = now.after(REPLACE_AFTER);
+        assert!(renewal(&document, later).unwrap().is_none());
+        document["secrets"]["cluster-ssh"]["exposed"] =
+            json!({gone.to_string(): {"name": "m", "value": id, "reason": "r", "at": now}});
+        let made = renewal(&document, later).unwrap();
+        let Some(DocumentChange::Set { path, .. }) = made else { panic!("none is made") };
+        assert!(path.starts_with("secrets.cluster-ssh.values.") && !path.ends_with(&id), "{path}");
+        document["secrets"]["cluster-ssh"] = json!({"values": 7});
+        assert!(renewal(&document, later).unwrap().is_none(), "it is a later build's");
+    }
+
+    #[test]
+    fn exposed_cluster_ssh_key_is_replaced_after_a_minimum_interval() {
+        let now = Timestamp::from_millis(10_000_000);
+        assert!(is_due(None, now));
+        let (id, value) = draw([key(1).node_id()], &[], now).unwrap();
+        let mut known = record((id.clone(), value));
+        let later = now.after(REPLACE_AFTER);
+        assert!(!is_due(Some(&known), later), "nobody knows it");
+        let reason = "evicted".to_owned();
+        let exposure = SecretExposure { name: "m".parse().unwrap(), value: id, reason, at: now };
+        let mut known_by_an_earlier_build = known.clone();
+        known_by_an_earlier_build.exposed.insert(key(2).node_id(), exposure.clone());
+        let value = known.values.values_mut().next().unwrap();
+        value.exposed.insert(key(2).node_id(), exposure);
+        for known in [&known, &known_by_an_earlier_build] {
+            assert!(!is_due(Some(known), now) && is_due(Some(known), later));
+        }
+        known.values.clear();
+        assert!(is_due(Some(&known), now), "there is none");
+    }
+}

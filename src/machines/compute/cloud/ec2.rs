@@ -1,0 +1,376 @@
+//! Driver `ec2`: instances of Amazon EC2. <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>
+//!
+//! A client token prevents two instances for one request.
+
+mod xml;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex};
+
+use data_encoding::BASE64;
+use raptor_model::RequestId;
+use raptor_sys::http;
+use raptor_sys::secret_string::SecretString;
+use raptor_sys::sigv4::{Credentials, SignableRequest};
+use raptor_sys::sync::lock;
+
+use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize};
+use crate::compute::cloud::api::{ApiCall, CloudApi, CreateRequest, Server, ServerState, lacks};
+use crate::compute::cloud::api_token::{self, TokenSources};
+use crate::compute::cloud::client::{Client, TokenSource};
+use crate::compute::cloud::error::CloudCause;
+use crate::compute::cloud::retry::RetryPolicy;
+use crate::compute::cloud::settings::CloudSettings;
+use crate::compute::cloud::tags::{self, TagFilter};
+
+const VERSION: &str = "2016-11-15";
+const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
+const NAMED: &str = "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY";
+
+/// Debian's account, whose images are searched by name. <https://wiki.debian.org/Cloud/AmazonEC2Image>
+const DEBIAN: &str = "136693071363";
+
+/// Most pages of one list.
+const PAGES_MAX: u32 = 200;
+
+/// Most client tokens for one machine request: each names a machine that was created and destroyed.
+const TOKENS_MAX: u32 = 50;
+
+pub(super) struct Ec2 {
+    client: Client,
+    settings: CloudSettings,
+    environment: Arc<TokenSources>,
+    /// Number of the next client token of a request. The token of a destroyed machine creates nothing.
+    tokens: Mutex<BTreeMap<RequestId, u32>>,
+}
+
+type QueryParameters = Vec<(String, String)>;
+
+impl Ec2 {
+    pub(super) fn new(
+        settings: CloudSettings,
+        environment: Arc<TokenSources>,
+        pace: RetryPolicy,
+    ) -> Self {
+        let api = format!("https://ec2.{}.amazonaws.com", settings.region);
+        let source = TokenSource { variables: &[], named: NAMED };
+        let client = Client::new(&api, source, settings.clone(), Arc::clone(&environment), pace);
+        Self { client, settings, environment, tokens: Mutex::default() }
+    }
+
+    /// Reads the credentials from the environment, or from a secret or a file with the id, the secret and
+    /// possibly a session token, separated by blanks.
+    fn credentials(&self) -> Result<Credentials, CloudCause> {
+        let set = |name: &str| api_token::variable(name, &self.environment);
+        if let (Some(id), Some(secret)) = (set("AWS_ACCESS_KEY_ID")?, set("AWS_SECRET_ACCESS_KEY")?)
+        {
+            let session_token = set("AWS_SESSION_TOKEN")?;
+            return Ok(Credentials {
+                access_key_id: id.reveal().to_owned(),
+                secret,
+                session_token,
+            });
+        }
+        let text = api_token::stored(NAMED, &self.settings, &self.environment, 3)?;
+        let mut words = text.reveal().split_ascii_whitespace();
+        let (Some(id), Some(secret)) = (words.next(), words.next()) else {
+            return Err(CloudCause::NoPair);
+        };
+        let session_token = words.next().map(SecretString::new);
+        Ok(Credentials {
+            access_key_id: id.to_owned(),
+            secret: SecretString::new(secret),
+            session_token,
+        })
+    }
+
+    /// Calls an action and returns the text of its answer.
+    async fn act(
+        &self,
+        action: &str,
+        mut parameters: QueryParameters,
+        is_repeatable: bool,
+    ) -> Result<String, CloudCause> {
+        let credentials = self.credentials()?;
+        parameters.insert(0, ("Action".to_owned(), action.to_owned()));
+        parameters.push(("Version".to_owned(), VERSION.to_owned()));
+        let body = form(&parameters);
+        let url = format!("{}/", self.client.base());
+        let host = reqwest::Url::parse(&url).map(|url| http::host_of(&url)).unwrap_or_default();
+        let build = |http: &reqwest::Client| {
+            let date = raptor_sys::sigv4::date(http::unix_seconds());
+            let mut headers = vec![("content-type", FORM), ("host", &host), ("x-amz-date", &date)];
+            if let Some(token) = &credentials.session_token {
+                headers.push(("x-amz-security-token", token.reveal()));
+            }
+            let authorization = raptor_sys::sigv4::authorization(
+                &credentials,
+                &SignableRequest {
+                    method: "POST",
+                    path: "/",
+                    query: "",
+                    headers: &headers,
+                    body: body.as_bytes(),
+                    region: &self.settings.region,
+                    service: "ec2",
+                    date: &date,
+                },
+            );
+            let mut builder = http.post(&url).body(body.clone());
+            for (name, value) in headers.iter().filter(|(name, _)| *name != "host") {
+                builder = builder.header(*name, *value);
+            }
+            builder.header("authorization", authorization)
+        };
+        let answer = self.client.send(is_repeatable, action, &build).await?;
+        String::from_utf8(answer).map_err(|error| CloudCause::Answer {
+            request: action.to_owned(),
+            why: error.to_string(),
+        })
+    }
+
+    /// Every page of a list; `read` returns the items of one page.
+    async fn pages<T>(
+        &self,
+        action: &str,
+        parameters: QueryParameters,
+        read: fn(&roxmltree::Document<'_>) -> Vec<T>,
+    ) -> Result<Vec<T>, CloudCause> {
+        let mut items = Vec::new();
+        let mut next = String::new();
+        for _ in 0..PAGES_MAX {
+            let mut asked = parameters.clone();
+            if !next.is_empty() {
+                asked.push(("NextToken".to_owned(), std::mem::take(&mut next)));
+            }
+            let answer = self.act(action, asked, true).await?;
+            let document = xml::document(action, &answer)?;
+            items.extend(read(&document));
+            xml::text(document.root(), "nextToken").clone_into(&mut next);
+            if next.is_empty() {
+                break;
+            }
+        }
+        Ok(items)
+    }
+
+    /// The image's id; for a configured name, the newest of Debian's images.
+    async fn image(&self) -> Result<String, CloudCause> {
+        let name = &self.settings.image;
+        if name.starts_with("ami-") {
+            return Ok(name.clone());
+        }
+        let parameters =
+            pairs(&[("Owner.1", DEBIAN), ("Filter.1.Name", "name"), ("Filter.1.Value.1", name)]);
+        let images = self.pages("DescribeImages", parameters, |document| {
+            let items = xml::list(document.root(), "imagesSet");
+            let part = |item, key| xml::text(item, key).to_owned();
+            items
+                .into_iter()
+                .map(|item| (part(item, "creationDate"), part(item, "imageId")))
+                .collect()
+        });
+        let newest = images.await?.into_iter().max();
+        newest.map(|(_, id)| id).ok_or_else(|| CloudCause::Absent {
+            request: "DescribeImages".to_owned(),
+            said: format!("Debian has no image {name:?}"),
+        })
+    }
+
+    fn parameters(&self, order: &CreateRequest<'_>, image: &str, token: &str) -> QueryParameters {
+        let user_data = BASE64.encode(order.user_data.as_bytes());
+        let mut parameters = pairs(&[
+            ("ImageId", image),
+            ("InstanceType", &self.settings.size),
+            ("MinCount", "1"),
+            ("MaxCount", "1"),
+            ("ClientToken", token),
+            ("UserData", &user_data),
+            // Containers on the machine cannot read the user data.
+            ("MetadataOptions.HttpTokens", "required"),
+            ("MetadataOptions.HttpPutResponseHopLimit", "1"),
+            ("TagSpecification.1.ResourceType", "instance"),
+        ]);
+        if let Some(subnet) = &self.settings.network {
+            parameters.extend(pairs(&[("SubnetId", subnet)]));
+            if self.settings.ipv6 {
+                parameters.extend(pairs(&[("Ipv6AddressCount", "1")]));
+            }
+        }
+        if let Some(group) = &self.settings.firewall {
+            parameters.extend(pairs(&[("SecurityGroupId.1", group)]));
+        }
+        let mut tags = order.marks.pairs();
+        tags.insert("Name".to_owned(), order.name.clone());
+        tags.extend(tags::label_pairs(&order.spec.labels, |_, _| true));
+        tags.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
+        for (number, (key, value)) in tags.into_iter().enumerate() {
+            let name = format!("TagSpecification.1.Tag.{}", number + 1);
+            parameters.push((format!("{name}.Key"), key));
+            parameters.push((format!("{name}.Value"), value));
+        }
+        parameters
+    }
+
+    fn token(&self, request_id: RequestId) -> u32 {
+        let tokens = lock(&self.tokens);
+        tokens.get(&request_id).copied().unwrap_or_default()
+    }
+
+    fn spend(&self, request_id: RequestId) {
+        let mut tokens = lock(&self.tokens);
+        *tokens.entry(request_id).or_default() += 1;
+    }
+}
+
+impl CloudApi for Ec2 {
+    fn account(&self) -> ApiCall<'_, String> {
+        Box::pin(async move {
+            let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
+            Ok(format!("EC2 in {}, one of {} regions", self.settings.region, regions.len()))
+        })
+    }
+
+    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
+        Box::pin(async move {
+            let image = self.image().await?;
+            let request_id = order.spec.request_id;
+            while self.token(request_id) < TOKENS_MAX {
+                let token = format!("raptor-{request_id}-{}", self.token(request_id));
+                let parameters = self.parameters(order, &image, &token);
+                let answer = match self.act("RunInstances", parameters, false).await {
+                    Ok(answer) => answer,
+                    Err(cause) => {
+                        // The token was used for another request: its machine appears soon, or was destroyed.
+                        if matches!(cause, CloudCause::Taken { .. }) {
+                            self.spend(request_id);
+                        }
+                        return Err(cause);
+                    }
+                };
+                let document = xml::document("RunInstances", &answer)?;
+                match xml::instances(&document).pop() {
+                    Some(gone) if gone.state == ServerState::Gone => self.spend(request_id),
+                    Some(made) => return Ok(made.id),
+                    None => return Err(lacks("RunInstances", "instance")),
+                }
+            }
+            Err(CloudCause::Lost { what: "was created and destroyed too often" })
+        })
+    }
+
+    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
+        Box::pin(async move {
+            let asked =
+                self.pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), xml::instances);
+            match asked.await {
+                Ok(mut found) => Ok(found.pop()),
+                Err(CloudCause::Absent { .. }) => Ok(None),
+                Err(cause) => Err(cause),
+            }
+        })
+    }
+
+    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
+        Box::pin(async move {
+            let key = format!("tag:{}", mark.key());
+            let parameters = pairs(&[
+                ("Filter.1.Name", &key),
+                ("Filter.1.Value.1", &mark.value()),
+                ("MaxResults", "1000"),
+            ]);
+            self.pages("DescribeInstances", parameters, xml::instances).await
+        })
+    }
+
+    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
+        Box::pin(async move {
+            match self.act("TerminateInstances", pairs(&[("InstanceId.1", id)]), true).await {
+                Ok(_) => Ok(true),
+                Err(CloudCause::Absent { .. }) => Ok(false),
+                Err(cause) => Err(cause),
+            }
+        })
+    }
+
+    /// Without prices: another AWS service has them, in files of gigabytes.
+    fn catalog(&self) -> ApiCall<'_, Catalog> {
+        Box::pin(async move {
+            let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
+            let current = [("Filter.1.Name", "current-generation"), ("Filter.1.Value.1", "true")];
+            let mut parameters = pairs(&current);
+            parameters.push(("MaxResults".to_owned(), "100".to_owned()));
+            let sizes = self.pages("DescribeInstanceTypes", parameters, sizes).await?;
+            let debian = pairs(&[
+                ("Owner.1", DEBIAN),
+                ("Filter.1.Name", "name"),
+                ("Filter.1.Value.1", "debian-1*"),
+            ]);
+            let images = self.pages("DescribeImages", debian, images).await?;
+            Ok(Catalog { regions, sizes, images })
+        })
+    }
+}
+
+fn regions(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
+    let items = xml::list(document.root(), "regionInfo").into_iter();
+    let part = |item, key| xml::text(item, key).to_owned();
+    items
+        .map(|item| CatalogEntry {
+            name: part(item, "regionName"),
+            description: part(item, "regionEndpoint"),
+        })
+        .collect()
+}
+
+fn images(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
+    let items = xml::list(document.root(), "imagesSet").into_iter();
+    let part = |item, key| xml::text(item, key).to_owned();
+    items
+        .map(|item| CatalogEntry { name: part(item, "imageId"), description: part(item, "name") })
+        .collect()
+}
+
+fn sizes(document: &roxmltree::Document<'_>) -> Vec<MachineSize> {
+    let number = |item, list, key| {
+        let found = xml::first(item, list).map(|found| xml::text(found, key));
+        found.and_then(|text| text.parse().ok()).unwrap_or_default()
+    };
+    let items = xml::list(document.root(), "instanceTypeSet").into_iter();
+    items
+        .map(|item| MachineSize {
+            name: xml::text(item, "instanceType").to_owned(),
+            processors: number(item, "vCpuInfo", "defaultVCpus"),
+            memory_mb: number(item, "memoryInfo", "sizeInMiB"),
+            disk_gb: number(item, "instanceStorageInfo", "totalSizeInGB"),
+            price: None,
+        })
+        .collect()
+}
+
+fn pairs(pairs: &[(&str, &str)]) -> QueryParameters {
+    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Encodes parameters as a form: all but unreserved characters are escaped (RFC 3986, section 2.3).
+fn form(parameters: &QueryParameters) -> String {
+    let mut text = String::new();
+    for (key, value) in parameters {
+        if !text.is_empty() {
+            text.push('&');
+        }
+        for (part, after) in [(key, "="), (value, "")] {
+            for byte in part.bytes() {
+                if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+                    text.push(char::from(byte));
+                } else {
+                    // Writing to a string cannot fail.
+                    let _ = write!(text, "%{byte:02X}");
+                }
+            }
+            text.push_str(after);
+        }
+    }
+    text
+}

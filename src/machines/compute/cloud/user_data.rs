@@ -1,0 +1,111 @@
+//! Configures a cloud machine at its first boot: authorized keys, its host key, and a marker file. Everything
+//! else happens through SSH. Pure.
+//!
+//! The format is cloud-init's `#cloud-config`: YAML, of which JSON is a subset.
+
+use raptor_model::{MachineSpec, SshKey};
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use crate::compute::error::ComputeCause;
+
+/// A file on the machine with the id of its request.
+const MARKER_FILE: &str = "/etc/raptor-machine.json";
+
+/// Limit of the strictest provider (EC2: 16 KiB before base64).
+const SIZE_MAX: usize = 16 * 1024;
+
+/// The user data of the machine for `spec`.
+pub(super) fn cloud_config(
+    spec: &MachineSpec,
+    key: &SshKey,
+) -> Result<Zeroizing<String>, ComputeCause> {
+    let what = "the list of authorized keys";
+    if spec.authorized_keys.iter().any(|key| key.chars().any(char::is_control)) {
+        return Err(ComputeCause::Request { what, why: "contains a key that is not one line" });
+    }
+    let marker = json!({"version": 1, "request_id": spec.request_id, "cluster": spec.cluster});
+    let config = json!({
+        "hostname": spec.name,
+        // Root may log in with these keys, too, and nobody with a password.
+        "disable_root": false,
+        "ssh_pwauth": false,
+        "ssh_authorized_keys": spec.authorized_keys,
+        // Keys in the image would be the same on every machine. No others are generated besides the given
+        // one.
+        "ssh_deletekeys": true,
+        "ssh_keys": {
+            "ed25519_private": key.secret_file.as_str(),
+            "ed25519_public": format!("{} raptor", key.public_line()),
+        },
+        "write_files": [{
+            "path": MARKER_FILE,
+            "permissions": "0644",
+            "content": format!("{marker}\n"),
+        }],
+    });
+    let text = Zeroizing::new(format!("#cloud-config\n{config:#}\n"));
+    if text.len() > SIZE_MAX {
+        return Err(ComputeCause::Request { what, why: "is too long for user data (16 KiB)" });
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use serde_json::Value;
+
+    use super::*;
+    use crate::compute::conformance::spec;
+
+    const KEY: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA x";
+
+    fn with_keys(keys: &[&str]) -> Result<Zeroizing<String>, ComputeCause> {
+        let keys = keys.iter().map(|&key| key.to_owned()).collect();
+        let spec = MachineSpec { authorized_keys: keys, ..spec("web-1", 1, 2) };
+        cloud_config(&spec, &SshKey::from_seed(&Zeroizing::new([7; 32])))
+    }
+
+    #[test]
+    fn user_data_contains_login_keys_host_key_and_request_id() {
+        let text = with_keys(&[KEY, "ssh-rsa AAAA \"quoted\" : {yaml}"]).unwrap();
+        let body = text.strip_prefix("#cloud-config\n").unwrap();
+        let config: Value = serde_json::from_str(body).unwrap();
+        assert_eq!(config["ssh_authorized_keys"][1], "ssh-rsa AAAA \"quoted\" : {yaml}");
+        assert_eq!(config["hostname"], "web-1");
+        let private = config["ssh_keys"]["ed25519_private"].as_str().unwrap();
+        assert!(private.starts_with("-----BEGIN OPENSSH PRIVATE KEY-----\n"));
+        let marker: Value =
+            serde_json::from_str(config["write_files"][0]["content"].as_str().unwrap()).unwrap();
+        assert_eq!(marker["request_id"], spec("web-1", 1, 2).request_id.to_string());
+    }
+
+    #[test]
+    fn multi_line_or_too_many_login_keys_are_refused() {
+        assert!(matches!(with_keys(&["a\nb"]), Err(ComputeCause::Request { .. })));
+        let many = [KEY; 300];
+        let error = with_keys(&many).unwrap_err().to_string();
+        assert!(error.contains("too long for user data"), "{error}");
+    }
+
+    /// cloud-init itself checks the result: `./runtests.sh` installs it.
+    #[test]
+    #[ignore = "needs cloud-init: run by ./runtests.sh"]
+    fn cloud_init_accepts_the_user_data() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("user-data");
+        std::fs::write(&file, with_keys(&[KEY]).unwrap().as_bytes()).unwrap();
+        let judge = |file: &std::path::Path| {
+            let mut schema = Command::new("cloud-init");
+            let output = schema.args(["schema", "--config-file"]).arg(file).output();
+            output.expect("cloud-init is not installed: ./runtests.sh installs it")
+        };
+        let output = judge(&file);
+        assert!(output.status.success(), "{output:?}");
+        std::fs::write(&file, "#cloud-config\n{\"ssh_genkeytypes\": []}\n").unwrap();
+        assert!(!judge(&file).status.success(), "cloud-init accepts everything");
+    }
+}

@@ -1,0 +1,198 @@
+//! Driver `vultr`: instances of Vultr. <https://www.vultr.com/api/>
+//!
+//! Nothing prevents two instances for one request. Their tags tell them apart.
+
+use std::sync::Arc;
+
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+
+use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
+use crate::compute::cloud::api::{
+    ApiCall, CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, text,
+};
+use crate::compute::cloud::api_token::TokenSources;
+use crate::compute::cloud::client::{Client, Paging, Request, TokenSource};
+use crate::compute::cloud::error::CloudCause;
+use crate::compute::cloud::provider_ssh_keys::{SshKeyApi, SshKeyCache};
+use crate::compute::cloud::retry::RetryPolicy;
+use crate::compute::cloud::settings::CloudSettings;
+use crate::compute::cloud::tags::{self, TagFilter, Tags};
+
+const API: &str = "https://api.vultr.com/v2";
+
+const TOKEN: TokenSource = TokenSource { variables: &["VULTR_API_KEY"], named: "VULTR_API_KEY" };
+
+pub(super) struct Vultr {
+    client: Client,
+    settings: CloudSettings,
+    keys: SshKeyCache,
+}
+
+impl Vultr {
+    pub(super) fn new(
+        settings: CloudSettings,
+        environment: Arc<TokenSources>,
+        pace: RetryPolicy,
+    ) -> Self {
+        let client = Client::new(API, TOKEN, settings.clone(), environment, pace);
+        Self { client, settings, keys: SshKeyCache::default() }
+    }
+
+    async fn list(&self, path: &str, items: &'static str) -> Result<Vec<Value>, CloudCause> {
+        self.client.all(Request::get(path), &paging(items)).await
+    }
+}
+
+impl SshKeyApi for Vultr {
+    fn register<'a>(&'a self, name: &'a str, key: &'a str) -> ApiCall<'a, String> {
+        Box::pin(async move {
+            // The provider stores the same key several times, so look for it first.
+            let known = self.registered().await?;
+            if let Some((id, _)) = known.into_iter().find(|(_, other)| other.trim() == key.trim()) {
+                return Ok(id);
+            }
+            let body = json!({"name": name, "ssh_key": key});
+            let answer = self.client.json(Request::post("/ssh-keys", body)).await?;
+            Ok(text(&answer["ssh_key"]["id"]))
+        })
+    }
+
+    fn registered(&self) -> ApiCall<'_, Vec<(String, String)>> {
+        Box::pin(async move {
+            let keys = self.list("/ssh-keys", "ssh_keys").await?;
+            Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["ssh_key"]))).collect())
+        })
+    }
+}
+
+fn paging(items: &'static str) -> Paging {
+    Paging {
+        items,
+        page: "cursor",
+        size: Some(("per_page", "500")),
+        next: |answer, _| {
+            let cursor = answer["meta"]["links"]["next"].as_str()?;
+            (!cursor.is_empty()).then(|| cursor.to_owned())
+        },
+    }
+}
+
+/// Reads an instance; none if raptor did not create it. It ignores `server_status`, which may never become
+/// `ok`.
+pub(super) fn server(instance: &Value) -> Option<Server> {
+    let tags = items(&instance["tags"]).filter_map(Value::as_str);
+    let (status, power) = (instance["status"].as_str()?, &instance["power_status"]);
+    let found = ["main_ip", "v6_main_ip"].map(|key| instance[key].as_str().unwrap_or_default());
+    Some(Server {
+        id: text(&instance["id"]),
+        marks: Tags::from_tags(tags)?,
+        state: match status {
+            "active" if power == "running" => ServerState::Running,
+            "active" | "suspended" => ServerState::Stopped,
+            _ => ServerState::Starting,
+        },
+        created: text(&instance["date_created"]),
+        addresses: addresses(found),
+    })
+}
+
+impl CloudApi for Vultr {
+    fn account(&self) -> ApiCall<'_, String> {
+        Box::pin(async move {
+            let answer = self.client.json(Request::get("/account")).await?;
+            Ok(format!("Vultr account {}", text(&answer["account"]["email"])))
+        })
+    }
+
+    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
+        Box::pin(async move {
+            let mut tags = order.marks.tags();
+            tags.extend(tags::label_tags(&order.spec.labels, |_| true));
+            tags.extend(self.settings.tags.iter().cloned());
+            let mut body = json!({
+                "label": order.name,
+                "hostname": order.spec.name,
+                "region": self.settings.region,
+                "plan": self.settings.size,
+                "sshkey_id": self.keys.ids(&order.spec.authorized_keys, self).await?,
+                "tags": tags,
+                "user_data": BASE64.encode(order.user_data.as_bytes()),
+                "enable_ipv6": self.settings.ipv6,
+                "activation_email": false,
+                "backups": "disabled",
+            });
+            // Operating systems have numbers; snapshots and applications have other ids.
+            match self.settings.image.parse::<u64>() {
+                Ok(number) => body["os_id"] = json!(number),
+                Err(_) => body["image_id"] = json!(self.settings.image),
+            }
+            if let Some(network) = &self.settings.network {
+                body["attach_vpc"] = json!([network]);
+            }
+            if let Some(firewall) = &self.settings.firewall {
+                body["firewall_group_id"] = json!(firewall);
+            }
+            let answer = self.client.json(Request::post("/instances", body)).await?;
+            match text(&answer["instance"]["id"]) {
+                id if id.is_empty() => Err(lacks("POST /instances", "instance")),
+                id => Ok(id),
+            }
+        })
+    }
+
+    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
+        Box::pin(async move {
+            let answer = self.client.if_there(Request::get(format!("/instances/{id}"))).await?;
+            Ok(answer.and_then(|answer| server(&answer["instance"])))
+        })
+    }
+
+    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
+        Box::pin(async move {
+            let request = Request::get("/instances").query("tag", mark.tag());
+            let listed = self.client.all(request, &paging("instances")).await?;
+            Ok(listed.iter().filter_map(server).collect())
+        })
+    }
+
+    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
+        Box::pin(async move {
+            let request = Request::delete(format!("/instances/{id}"));
+            Ok(self.client.if_there(request).await?.is_some())
+        })
+    }
+
+    fn catalog(&self) -> ApiCall<'_, Catalog> {
+        Box::pin(async move {
+            let regions = self.list("/regions", "regions").await?;
+            let sizes = self.list("/plans", "plans").await?;
+            let images = self.list("/os", "os").await?;
+            let place = |value: &Value| CatalogEntry {
+                name: text(&value["id"]),
+                description: format!("{}, {}", text(&value["city"]), text(&value["country"])),
+            };
+            let image = |value: &Value| CatalogEntry {
+                name: text(&value["id"]),
+                description: text(&value["name"]),
+            };
+            Ok(Catalog {
+                regions: regions.iter().map(place).collect(),
+                sizes: sizes.iter().map(size).collect(),
+                images: images.iter().map(image).collect(),
+            })
+        })
+    }
+}
+
+pub(super) fn size(value: &Value) -> MachineSize {
+    let number = |key: &str| value[key].as_u64().unwrap_or_default();
+    let monthly = value["monthly_cost"].as_f64();
+    MachineSize {
+        name: text(&value["id"]),
+        processors: number("vcpu_count"),
+        memory_mb: number("ram"),
+        disk_gb: number("disk"),
+        price: monthly.map(|monthly| Price { monthly, currency: "USD".to_owned() }),
+    }
+}

@@ -1,0 +1,452 @@
+//! Driver `docker`: a machine is a container with an sshd, reached at the container's address.
+//!
+//! raptor runs the Docker command-line client (`docs/decisions/0002-docker-through-its-cli.md`). A
+//! container's name is `raptor-<request id>`, so the engine itself prevents two for one request.
+
+mod container;
+mod image;
+mod reachability;
+mod service_containers;
+pub mod settings;
+
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_sys::docker::{Client, DockerCommand};
+use raptor_sys::error::SystemError;
+
+use crate::compute::docker::container::Container;
+use crate::compute::docker::image::DockerImage;
+use crate::compute::docker::settings::DockerSettings;
+use crate::compute::error::{ComputeCause, ComputeError};
+use crate::compute::{Availability, Driver, DriverFuture, host_key_parser};
+
+pub use service_containers::remove_service_containers;
+
+/// The first process of a container.
+const BOOT_SCRIPT: &str = include_str!("../../../compute_types/docker/boot.sh");
+
+/// Waits until sshd answers, at most `$1` times 20 ms, and prints the host keys.
+const HOST_KEYS_SCRIPT: &str = "\
+tries=0
+until [ -s /run/sshd.pid ]; do
+    tries=$((tries + 1))
+    [ $tries -lt \"$1\" ] || exit 75
+    sleep 0.02
+done
+cat /etc/ssh/ssh_host_*_key.pub";
+
+/// The last line that [`BOOT_SCRIPT`] prints, after the host keys: sshd answers.
+const ANSWERS: &str = "raptor: sshd answers";
+
+/// 30 s for a new machine: its sshd answers in under one second on an idle computer.
+const BOOT_TRIES: &str = "1500";
+const SAID_TIMEOUT: Duration = Duration::from_secs(30);
+/// An older machine booted long ago, or is not ready at all.
+const LOOK_TRIES: &str = "50";
+
+/// How long a container that another process is creating for the same request may take to appear.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Containers to read host keys from at the same time.
+const LOOKS_AT_ONCE: usize = 8;
+
+/// All keys together; a line of `authorized_keys` has some hundred bytes.
+const AUTHORIZED_KEYS_SIZE_MAX: usize = 64 * 1024;
+
+/// A compute type with the driver `docker`.
+#[derive(Debug)]
+pub struct DockerDriver {
+    compute_type: String,
+    client: Client,
+    image: DockerImage,
+    settings: DockerSettings,
+}
+
+impl DockerDriver {
+    /// Opens `compute_type` with `settings`.
+    pub fn new(compute_type: &str, settings: DockerSettings) -> Self {
+        let client = Client::new(&settings.program);
+        let image = DockerImage::new(&settings);
+        Self { compute_type: compute_type.to_owned(), client, image, settings }
+    }
+
+    fn error(
+        &self,
+        machine: Option<&Name>,
+        step: &'static str,
+        cause: ComputeCause,
+    ) -> ComputeError {
+        ComputeError::new(&self.compute_type, machine, step, cause)
+    }
+
+    /// Checks the image only if the engine lacks it: this saves one call for each machine.
+    async fn start(
+        &self,
+        spec: &MachineSpec,
+    ) -> Result<StartedContainer, (&'static str, ComputeCause)> {
+        let keys = joined_keys(&spec.authorized_keys).map_err(|cause| ("start it", cause))?;
+        let name = self.image.name().await.map_err(|cause| ("read its Dockerfile", cause))?;
+        let mut made = self.run(spec, &name, &keys).await;
+        if matches!(made, Err(ComputeCause::ImageUnavailable { .. })) {
+            self.image.ensure(&self.client).await.map_err(|cause| ("get its image", cause))?;
+            made = self.run(spec, &name, &keys).await;
+        }
+        match made {
+            Ok(id) => Ok(StartedContainer::New(id)),
+            Err(ComputeCause::NameTaken { .. }) => Ok(StartedContainer::Before),
+            Err(cause) => {
+                // The container was created and not started. Without force, so that a running one is never
+                // removed.
+                let name = container_name(spec.request_id);
+                let _ = self.client.run(DockerCommand::new(&["rm", "--volumes", &name])).await;
+                Err(("start its container", cause))
+            }
+        }
+    }
+
+    /// `docker run`; returns the container's id.
+    async fn run(
+        &self,
+        spec: &MachineSpec,
+        image: &str,
+        keys: &str,
+    ) -> Result<String, ComputeCause> {
+        let name = container_name(spec.request_id);
+        let labels = container::labels_for(spec);
+        let mut arguments = vec!["run", "--detach", "--init", "--pull=never"];
+        arguments.extend(["--restart=unless-stopped", "--name", &name]);
+        arguments.extend(["--hostname", spec.name.as_str()]);
+        arguments.extend(labels.iter().flat_map(|label| ["--label", label.as_str()]));
+        // Without a value, the client takes it from its own environment. So it does not appear on a command
+        // line.
+        arguments.extend(["--env", AUTHORIZED_KEYS_VARIABLE]);
+        if let Some(network) = &self.settings.network {
+            arguments.extend(["--network", network]);
+        }
+        arguments.extend(self.settings.run_arguments.iter().map(String::as_str));
+        arguments.extend(["--entrypoint", "/bin/sh", image, "-c", BOOT_SCRIPT]);
+        let variables = [(AUTHORIZED_KEYS_VARIABLE.to_owned(), keys.to_owned())];
+        let call = DockerCommand::new(&arguments).environment(&variables);
+        let answer = self.client.run(call).await.map_err(|cause| match cause {
+            SystemError::NameTaken { .. } => {
+                ComputeCause::NameTaken { holder: format!("container {name}") }
+            }
+            other => other.into(),
+        })?;
+        let text = String::from_utf8_lossy(&answer);
+        Ok(text.lines().last().unwrap_or_default().trim().to_owned())
+    }
+
+    /// Waits until the sshd of a new container answers. If `is_new`, it follows the container's log, which
+    /// costs the engine a third of running a command inside.
+    async fn booted(
+        &self,
+        spec: &MachineSpec,
+        id: &str,
+        is_new: bool,
+    ) -> Result<Machine, (&'static str, ComputeCause)> {
+        let subject = [id];
+        let keys = async {
+            let said = if is_new { self.said_host_keys(id).await } else { None };
+            match said {
+                Some(keys) => Ok(keys),
+                None => self.host_keys(id, BOOT_TRIES).await,
+            }
+        };
+        let (looked, keys) = tokio::join!(self.inspect(&subject), keys);
+        let keys = match keys {
+            Ok(keys) => keys,
+            Err(cause) => return Err(("boot it", self.give_up(id, cause).await)),
+        };
+        let container = looked.map_err(|cause| ("inspect its container", cause))?.pop();
+        let machine = container.and_then(|container| container.machine(keys));
+        machine.ok_or_else(|| {
+            let holder = format!("container {}", container_name(spec.request_id));
+            ("inspect its container", ComputeCause::NameTaken { holder })
+        })
+    }
+
+    /// Like [`Self::booted`], and removes a new container that cannot be reached.
+    async fn booted_in_reach(
+        &self,
+        spec: &MachineSpec,
+        id: &str,
+    ) -> Result<Machine, (&'static str, ComputeCause)> {
+        let machine = self.booted(spec, id, true).await?;
+        if let Err(cause) = self.reach(&machine).await {
+            let _ = self.client.run(DockerCommand::new(&["rm", "--force", "--volumes", id])).await;
+            return Err(("reach its container", cause));
+        }
+        Ok(machine)
+    }
+
+    /// Removes a container that does not boot. Returns the end of its log, or else `seen`.
+    async fn give_up(&self, id: &str, seen: ComputeCause) -> ComputeCause {
+        let ended = self.has_ended(id).await;
+        let said = self.client.run_merged(DockerCommand::new(&["logs", "--tail", "12", id])).await;
+        let _ = self.client.run(DockerCommand::new(&["rm", "--force", "--volumes", id])).await;
+        match said {
+            Ok(said) if ended => ComputeCause::DidNotBoot { said },
+            _ => seen,
+        }
+    }
+
+    /// Whether it ended at least once: the engine may have restarted it.
+    async fn has_ended(&self, id: &str) -> bool {
+        let found = self.inspect(&[id]).await.unwrap_or_default();
+        found.iter().any(|found| found.state.status != "running" || found.restart_count > 0)
+    }
+
+    /// Uses the container that an earlier call, or another process, created for the same request.
+    async fn adopt(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
+        let step = "use the container that exists already";
+        let holder = || format!("container {}", container_name(spec.request_id));
+        let deadline = Instant::now() + ADOPT_TIMEOUT;
+        loop {
+            let found =
+                self.containers(container::REQUEST_LABEL, &spec.request_id.to_string()).await;
+            if let Some(container) = found.map_err(|cause| (step, cause))?.pop() {
+                if container.cluster() != Some(spec.cluster) {
+                    return Err((step, ComputeCause::NameTaken { holder: holder() }));
+                }
+                self.switch_on(&container).await.map_err(|cause| (step, cause))?;
+                return self.booted(spec, &container.id, false).await;
+            }
+            if Instant::now() >= deadline {
+                return Err((step, ComputeCause::NameTaken { holder: holder() }));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts a container that is stopped or paused.
+    async fn switch_on(&self, container: &Container) -> Result<(), ComputeCause> {
+        let verb = match (container.state.status.as_str(), container.state.running) {
+            ("paused", _) => "unpause",
+            (_, false) => "start",
+            (_, true) => return Ok(()),
+        };
+        self.client.run(DockerCommand::new(&[verb, &container.id])).await?;
+        Ok(())
+    }
+
+    /// Reads the host keys from the container's log; none if the log cannot be read or ends before.
+    async fn said_host_keys(&self, id: &str) -> Option<Vec<String>> {
+        let arguments = ["logs", "--follow", id];
+        let call = DockerCommand::new(&arguments).timeout(SAID_TIMEOUT);
+        let said = self.client.lines_until(call, ANSWERS).await.ok()??;
+        Some(host_key_parser::parse(&said)).filter(|keys| !keys.is_empty())
+    }
+
+    async fn host_keys(&self, id: &str, tries: &str) -> Result<Vec<String>, ComputeCause> {
+        let arguments = ["exec", id, "/bin/sh", "-c", HOST_KEYS_SCRIPT, "sh", tries];
+        let answer = self.client.run(DockerCommand::new(&arguments)).await?;
+        Ok(host_key_parser::parse(&String::from_utf8_lossy(&answer)))
+    }
+
+    /// Raptor's containers, in any state, whose label `key` is `value`.
+    async fn containers(&self, key: &str, value: &str) -> Result<Vec<Container>, ComputeCause> {
+        let filter = format!("label={key}={value}");
+        let arguments = ["ps", "--all", "--quiet", "--no-trunc", "--filter", &filter];
+        let answer = self.client.run(DockerCommand::new(&arguments)).await?;
+        let text = String::from_utf8_lossy(&answer);
+        let ids: Vec<&str> = text.split_ascii_whitespace().collect();
+        self.inspect(&ids).await
+    }
+
+    /// Inspects these containers; those that are gone meanwhile are left out.
+    async fn inspect(&self, ids: &[&str]) -> Result<Vec<Container>, ComputeCause> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut arguments = vec!["inspect", "--type", "container"];
+        arguments.extend(ids);
+        Ok(self.client.json_of_those_there(DockerCommand::new(&arguments)).await?)
+    }
+
+    /// The machine in a container; without access while its sshd does not answer.
+    async fn look_at(&self, container: Container) -> Option<Machine> {
+        let keys = if container.state.running {
+            self.host_keys(&container.id, LOOK_TRIES).await.ok()
+        } else {
+            None
+        };
+        let known = keys.is_some();
+        let machine = container.machine(keys.unwrap_or_default())?;
+        Some(Machine { access: machine.access.filter(|_| known), ..machine })
+    }
+
+    async fn machines(&self, key: &str, value: &str) -> Result<Vec<Machine>, ComputeCause> {
+        let containers = self.containers(key, value).await?;
+        let looks = stream::iter(containers).map(|container| self.look_at(container));
+        let looked: Vec<Option<Machine>> = looks.buffer_unordered(LOOKS_AT_ONCE).collect().await;
+        let mut machines: Vec<Machine> = looked.into_iter().flatten().collect();
+        machines.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(machines)
+    }
+
+    /// Removes the containers with both the request id and the cluster of `machine`, whatever their id.
+    async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
+        let found =
+            self.containers(container::REQUEST_LABEL, &machine.request_id.to_string()).await?;
+        let ours = found.into_iter().filter(|found| found.cluster() == Some(machine.cluster));
+        stream::iter(ours.map(Ok))
+            .try_for_each(|container| async move { self.remove_container(&container.id).await })
+            .await
+    }
+
+    async fn remove_container(&self, id: &str) -> Result<(), ComputeCause> {
+        let deadline = Instant::now() + ADOPT_TIMEOUT;
+        loop {
+            let removed =
+                self.client.run(DockerCommand::new(&["rm", "--force", "--volumes", id])).await;
+            let Err(cause) = removed else { return Ok(()) };
+            if self.inspect(&[id]).await?.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(cause.into());
+            }
+            // Another process is removing it already.
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The environment variable with the authorized keys for [`BOOT_SCRIPT`].
+const AUTHORIZED_KEYS_VARIABLE: &str = "RAPTOR_AUTHORIZED_KEYS";
+
+enum StartedContainer {
+    /// The id of a new container.
+    New(String),
+    /// It existed before.
+    Before,
+}
+
+/// A machine's disk may be large.
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(900);
+
+impl Driver for DockerDriver {
+    fn name(&self) -> &str {
+        &self.compute_type
+    }
+
+    fn check(&self) -> DriverFuture<'_, Availability> {
+        Box::pin(async move {
+            let fail = |cause| self.error(None, "connect to the Docker engine", cause);
+            let (engine, image) =
+                tokio::join!(self.client.engine_version(), self.image.describe(&self.client));
+            let (engine, image) =
+                (engine.map_err(|cause| fail(cause.into()))?, image.map_err(fail)?);
+            let obstacles = self.obstacles().await;
+            let but = if obstacles.is_empty() { "" } else { "; but " };
+            let summary = format!("Docker {engine}, {image}{but}{}", obstacles.join("; "));
+            Ok(Availability { summary })
+        })
+    }
+
+    fn obstacles(&self) -> DriverFuture<'_, Vec<String>> {
+        Box::pin(async move { Ok(self.obstacles().await) })
+    }
+
+    fn scope(&self) -> DriverFuture<'_, String> {
+        Box::pin(async move {
+            let id = self.client.engine_id().await;
+            id.map_err(|cause| self.error(None, "read the id of the Docker engine", cause.into()))
+        })
+    }
+
+    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
+        Box::pin(async move {
+            let made = match self.start(spec).await {
+                Ok(StartedContainer::New(id)) => self.booted_in_reach(spec, &id).await,
+                Ok(StartedContainer::Before) => self.adopt(spec).await,
+                Err(failure) => Err(failure),
+            };
+            made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
+        })
+    }
+
+    fn has_images(&self) -> bool {
+        true
+    }
+
+    /// The image must not contain the labels and variables that identify a machine of raptor.
+    fn create_image<'a>(&'a self, machine: &'a Machine, image: &'a str) -> DriverFuture<'a, bool> {
+        Box::pin(async move {
+            let labels =
+                [container::REQUEST_LABEL, container::CLUSTER_LABEL, container::NAME_LABEL];
+            let mut changes: Vec<String> =
+                labels.iter().map(|label| format!("LABEL {label}=")).collect();
+            changes.push(format!("ENV {AUTHORIZED_KEYS_VARIABLE}="));
+            // An entrypoint cannot be removed. This one runs any command.
+            changes.push("ENTRYPOINT [\"/usr/bin/env\"]".to_owned());
+            changes.push("CMD [\"/bin/sh\"]".to_owned());
+            let mut arguments = vec!["commit", "--message", "created by raptor"];
+            arguments.extend(changes.iter().flat_map(|change| ["--change", change.as_str()]));
+            arguments.extend([machine.id.as_str(), image]);
+            let call = DockerCommand::new(&arguments).timeout(IMAGE_TIMEOUT);
+            let made = self.client.run(call).await;
+            made.map(|_| true).map_err(|cause| {
+                self.error(Some(&machine.name), "create an image of it", cause.into())
+            })
+        })
+    }
+
+    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
+        Box::pin(async move {
+            let found = self.machines(container::REQUEST_LABEL, &request_id.to_string()).await;
+            let found = found.map_err(|cause| self.error(None, "find a container", cause))?;
+            Ok(found.into_iter().next())
+        })
+    }
+
+    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
+        Box::pin(async move {
+            let found = self.machines(container::CLUSTER_LABEL, &cluster.to_string()).await;
+            found.map_err(|cause| self.error(None, "list the containers", cause))
+        })
+    }
+
+    fn power_on<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, bool> {
+        Box::pin(async move {
+            let started = async {
+                for container in self.inspect(&[&machine.id]).await? {
+                    self.switch_on(&container).await?;
+                }
+                Ok(true)
+            };
+            started.await.map_err(|cause| self.error(Some(&machine.name), "start it", cause))
+        })
+    }
+
+    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
+        Box::pin(async move {
+            let done = self.remove(machine).await;
+            done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
+        })
+    }
+}
+
+fn container_name(request_id: RequestId) -> String {
+    format!("raptor-{request_id}")
+}
+
+/// The text of `authorized_keys`; each key must be one line.
+fn joined_keys(keys: &[String]) -> Result<String, ComputeCause> {
+    let what = "the list of authorized keys";
+    if keys.iter().any(|key| key.chars().any(char::is_control)) {
+        return Err(ComputeCause::Request { what, why: "contains a key that is not one line" });
+    }
+    let text = keys.join("\n");
+    if text.len() > AUTHORIZED_KEYS_SIZE_MAX {
+        return Err(ComputeCause::Request { what, why: "is longer than 64 KiB" });
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,169 @@
+//! Containers as `docker inspect` shows them, and the labels that identify a machine.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId, SshDestination};
+use serde::Deserialize;
+
+pub(super) const REQUEST_LABEL: &str = "raptor.request_id";
+pub(super) const CLUSTER_LABEL: &str = "raptor.cluster";
+pub(super) const NAME_LABEL: &str = "raptor.name";
+/// Prefix of the user's label keys.
+const USER_LABEL_PREFIX: &str = "raptor.label.";
+
+/// The needed parts of an answer.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Container {
+    pub(super) id: String,
+    pub(super) state: State,
+    /// How often the engine restarted it after it had ended.
+    #[serde(default)]
+    pub(super) restart_count: u64,
+    config: Config,
+    #[serde(default)]
+    network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct State {
+    /// `created`, `running`, `paused`, `restarting`, `exited`, `dead`.
+    #[serde(default)]
+    pub(super) status: String,
+    #[serde(default)]
+    pub(super) running: bool,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Config {
+    #[serde(default)]
+    labels: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    #[serde(default)]
+    networks: Option<BTreeMap<String, Network>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Network {
+    #[serde(rename = "IPAddress", default)]
+    ipv4: String,
+    #[serde(rename = "GlobalIPv6Address", default)]
+    ipv6: String,
+}
+
+impl Container {
+    fn label(&self, key: &str) -> Option<&str> {
+        self.config.labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    /// The cluster in its label.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.label(CLUSTER_LABEL)?.parse().ok()
+    }
+
+    fn request_id(&self) -> Option<RequestId> {
+        self.label(REQUEST_LABEL)?.parse().ok()
+    }
+
+    /// Its first address, IPv4 before IPv6.
+    fn address(&self) -> Option<IpAddr> {
+        let networks = self.network_settings.networks.as_ref()?;
+        let addresses = |pick: fn(&Network) -> &String| {
+            networks.values().find_map(|network| pick(network).parse().ok())
+        };
+        addresses(|network| &network.ipv4).or_else(|| addresses(|network| &network.ipv6))
+    }
+
+    /// The machine in it; none if it lacks one of raptor's labels.
+    pub(super) fn machine(&self, host_keys: Vec<String>) -> Option<Machine> {
+        let access = self.address().map(|address| MachineAccess::Ssh {
+            destination: SshDestination {
+                user: Some("root".to_owned()),
+                host: address.to_string(),
+                port: Some(22),
+            },
+            via: None,
+            identity_file: None,
+            host_keys,
+        });
+        Some(Machine {
+            id: self.id.clone(),
+            request_id: self.request_id()?,
+            cluster: self.cluster()?,
+            name: self.label(NAME_LABEL)?.parse().ok()?,
+            running: self.state.running && self.state.status == "running",
+            access,
+        })
+    }
+}
+
+/// The labels of the machine for `spec`, as `KEY=VALUE`.
+pub(super) fn labels_for(spec: &MachineSpec) -> Vec<String> {
+    let mut labels = vec![
+        format!("{REQUEST_LABEL}={}", spec.request_id),
+        format!("{CLUSTER_LABEL}={}", spec.cluster),
+        format!("{NAME_LABEL}={}", spec.name),
+    ];
+    let given = spec.labels.iter();
+    labels.extend(given.map(|(key, value)| format!("{USER_LABEL_PREFIX}{key}={value}")));
+    labels
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::compute::conformance::spec;
+
+    const KEY: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ1v0ZZ0S5K3cV0q5yHc0m2Yp0q3V7i3v9V1l2s3t4u5";
+
+    fn answer(networks: &serde_json::Value, status: &str) -> Container {
+        let spec = spec("web-1", 1, 2);
+        let labels: BTreeMap<String, String> = labels_for(&spec)
+            .iter()
+            .filter_map(|label| label.split_once('='))
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect();
+        serde_json::from_value(json!({
+            "Id": "0123", "Name": "/raptor-x", "Unknown": [1],
+            "State": {"Status": status, "Running": status != "exited", "Pid": 7},
+            "Config": {"Labels": labels, "Image": "x"},
+            "NetworkSettings": {"Networks": networks, "Ports": {}},
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn docker_container_is_converted_to_a_machine() {
+        let networks = json!({"a": {"IPAddress": ""}, "b": {"IPAddress": "10.1.2.3"}});
+        let machine = answer(&networks, "running").machine(vec![KEY.to_owned()]).unwrap();
+        let spec = spec("web-1", 1, 2);
+        assert_eq!((machine.request_id, machine.cluster), (spec.request_id, spec.cluster));
+        assert!(machine.running);
+        let Some(MachineAccess::Ssh { destination, host_keys, .. }) = machine.access else {
+            panic!()
+        };
+        assert_eq!(destination.to_string(), "root@10.1.2.3:22");
+        assert_eq!(host_keys, [KEY]);
+    }
+
+    #[test]
+    fn stopped_container_has_no_endpoint_and_unlabelled_one_is_ignored() {
+        for status in ["exited", "paused", "restarting"] {
+            let machine = answer(&json!({}), status).machine(Vec::new()).unwrap();
+            assert!(!machine.running && machine.access.is_none(), "{status}");
+        }
+        let bare = json!({"Id": "1", "State": {}, "Config": {"Labels": null}});
+        let bare: Container = serde_json::from_value(bare).unwrap();
+        assert_eq!(bare.machine(Vec::new()), None);
+    }
+}

@@ -1,0 +1,46 @@
+//! Removes the containers of services whose agent has gone for good.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use raptor_sys::docker::{Client, DockerCommand, HOME_LABEL};
+
+use crate::compute::error::ComputeCause;
+
+/// Longest time to stop all containers. Each gets ten seconds to end by itself.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Ends and removes the service containers of the agent in `home`, and the cluster's networks that nobody
+/// uses then. Named volumes stay. Does nothing without a Docker engine.
+///
+/// # Errors
+/// The engine does not remove a container.
+pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> {
+    let client = Client::new("docker");
+    let run = async |words: &[&str]| {
+        let output = client.run(DockerCommand::new(words).timeout(TIMEOUT)).await?;
+        let text = String::from_utf8_lossy(&output).into_owned();
+        Ok::<_, ComputeCause>(text.lines().map(str::to_owned).collect::<Vec<String>>())
+    };
+    let of_home = format!("label={HOME_LABEL}={}", home.display());
+    let format = "{{.ID}} {{.Label \"raptor.cluster\"}}";
+    let listed = run(&["ps", "--all", "--filter", &of_home, "--format", format]).await;
+    let listed = listed.unwrap_or_default();
+    let listed = listed.iter().filter_map(|line| line.split_once(' '));
+    let (containers, clusters): (Vec<&str>, BTreeSet<&str>) = listed.unzip();
+    if containers.is_empty() {
+        return Ok(());
+    }
+    run(&[&["stop"], &containers[..]].concat()).await?;
+    run(&[&["rm", "--force", "--volumes"], &containers[..]].concat()).await?;
+    for cluster in clusters {
+        let of_cluster = format!("label=raptor.cluster={cluster}");
+        let networks = run(&["network", "ls", "--quiet", "--filter", &of_cluster]).await;
+        for network in networks.unwrap_or_default() {
+            // The engine refuses it while containers use the network.
+            let _used = run(&["network", "rm", &network]).await;
+        }
+    }
+    Ok(())
+}

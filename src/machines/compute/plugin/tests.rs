@@ -1,0 +1,296 @@
+//! Tests with small shell programs as plug-ins: some follow the protocol, and some violate it.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+
+use zeroize::Zeroizing;
+
+use super::*;
+use crate::compute::conformance::{self, ConformanceOptions, fresh_cluster, fresh_spec};
+use crate::compute::open_with;
+use crate::compute::plugin::wire::PluginErrorCode;
+
+/// A plug-in with one file for each machine: the example in the documentation.
+fn files_program() -> &'static str {
+    let page = include_str!("../../../../docs/drivers.md");
+    let program = page.split("```sh\n").nth(1).and_then(|rest| rest.split("```").next());
+    program.expect("docs/drivers.md shows a program")
+}
+
+struct Bench {
+    folder: tempfile::TempDir,
+}
+
+impl Bench {
+    fn new() -> Self {
+        Self { folder: tempfile::tempdir().unwrap() }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Creates a plug-in with the program `text`.
+    fn plugin(&self, text: &str, settings: Value) -> PluginDriver {
+        let path = self.path("raptor-driver-it");
+        // Write it under another name and rename it: a file that is open for writing cannot be executed.
+        let new = self.path("new");
+        fs::write(&new, text).unwrap();
+        fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).unwrap();
+        fs::rename(&new, &path).unwrap();
+        PluginDriver::at("mine", serde_json::from_value(settings).unwrap(), &path)
+    }
+
+    fn files(&self, change: impl Fn(&str) -> String) -> PluginDriver {
+        let store = self.path("store");
+        let _there_already = fs::create_dir(&store);
+        self.plugin(&change(files_program()), json!({"settings": {"store": store}}))
+    }
+
+    /// Creates a plug-in that runs `script` for `describe`.
+    fn says(&self, script: &str, settings: Value) -> PluginDriver {
+        self.plugin(&format!("#!/bin/sh\ncat >/dev/null\n{script}\n"), settings)
+    }
+
+    /// The process ids that a plug-in wrote, as soon as there are `count`.
+    async fn pids(&self, count: usize) -> Vec<i32> {
+        for _ in 0..1000 {
+            let text = fs::read_to_string(self.path("pids")).unwrap_or_default();
+            let pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
+            if pids.len() == count {
+                return pids;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        panic!("it did not write {count} process ids");
+    }
+}
+
+async fn wait_until_gone(pids: &[i32]) {
+    for _ in 0..1000 {
+        let lives = |pid: &&i32| {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+            !stat.is_empty() && !stat.contains(") Z ")
+        };
+        if pids.iter().all(|pid| !lives(&pid)) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("some of {pids:?} still run");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn correct_plugin_passes_the_conformance_tests() {
+    let bench = Bench::new();
+    let plugin = bench.files(str::to_owned);
+    conformance::assert_conforms(&plugin, Duration::from_millis(20)).await;
+    let available = plugin.check().await.unwrap();
+    assert_eq!(available.summary, "files 7, a folder");
+    assert_eq!(plugin.scope().await.unwrap(), "mine");
+    let catalog = plugin.catalog().await.unwrap().unwrap();
+    assert_eq!(catalog.sizes.iter().map(|size| size.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conformance_tests_detect_faulty_plugins() {
+    for (from, to) in [
+        (
+            "ln \"$new\" \"$store/$request_id\" 2>/dev/null || : somebody was faster",
+            "cp \"$new\" \"$store/$request_id\"",
+        ),
+        ("grep -q \"$(field cluster)\"", "grep -q cluster"),
+        ("rm -f \"$store/$request_id\"", ":"),
+        ("get) printf", "get) echo '{\"result\": null}' ;;\nnever) printf"),
+        ("\"$(field name)\" >", "other >"),
+        ("\"protocols\": [1]", "\"protocols\": [2, 3]"),
+    ] {
+        let bench = Bench::new();
+        let plugin = bench.files(|text| {
+            assert!(text.contains(from), "{from}");
+            text.replace(from, to)
+        });
+        let options = ConformanceOptions {
+            create_time: Some(Duration::from_millis(20)),
+            ..ConformanceOptions::default()
+        };
+        let results = conformance::run(&plugin, options, |_| {}).await;
+        assert!(results.iter().any(|result| result.fault.is_some()), "{to} goes unnoticed");
+    }
+}
+
+#[tokio::test]
+async fn plugin_of_a_compute_type_receives_cluster_secrets() {
+    let bench = Bench::new();
+    let heard = bench.path("heard");
+    let program = format!("#!/bin/sh\ncat >{}\necho '{{\"result\": null}}'\n", heard.display());
+    // Only its file matters: the plug-in is opened again through the configuration.
+    drop(bench.plugin(&program, json!({})));
+    let settings = json!({
+        "driver": "plugin", "plugin": "it", "folder": bench.folder.path(),
+        "secrets": {"token": "secret:lab"},
+    });
+    let secrets: SecretLookup = Arc::new(|name| match name {
+        "lab" => Ok(Zeroizing::new("hunter2".to_owned())),
+        _ => Err("there is no such secret".to_owned()),
+    });
+    let open = |secrets| open_with("mine", &settings, &bench.path("machines"), secrets).unwrap();
+    let found = open(secrets).find(RequestId::from_bytes([7; 10])).await.unwrap();
+    assert_eq!(found, None);
+    let line: Value = serde_json::from_str(&fs::read_to_string(heard).unwrap()).unwrap();
+    assert_eq!(line["secrets"], json!({"token": "hunter2"}));
+    let error = open(no_secrets()).find(RequestId::from_bytes([7; 10])).await.unwrap_err();
+    assert!(error.cause.to_string().contains("secret:lab"), "{}", error.cause);
+}
+
+#[tokio::test]
+async fn plugin_protocol_errors_are_reported_without_hanging() {
+    let bench = Bench::new();
+    for (script, why) in [
+        ("echo hello; sleep 100", "not a JSON object"),
+        ("echo '{\"result\": {}}'; echo '{\"result\": {}}'", "more after its answer"),
+        ("yes '{\"progress\": \"on\"}'", "more than 10000 steps"),
+        ("yes 1 | tr -d '\\n'", "it printed more than"),
+        ("echo '{\"result\": 3}'", "invalid type"),
+    ] {
+        let plugin = bench.says(script, json!({}));
+        let error = plugin.describe().await.unwrap_err();
+        let is_reported = matches!(error, ComputeCause::Plugin(PluginCause::Malformed { .. }));
+        assert!(is_reported && error.to_string().contains(why), "{script}: {error}");
+    }
+    let script = "echo 'no route to the moon' >&2; exit 3";
+    let error = bench.says(script, json!({})).describe().await.unwrap_err();
+    let message = "`raptor-driver-it describe` ended without an answer (exit status: 3): \
+                no route to the moon";
+    assert_eq!(error.to_string(), message);
+    let failing = bench.says("echo '{\"result\": {}}'; exit 1", json!({}));
+    assert!(matches!(
+        failing.describe().await.unwrap_err(),
+        ComputeCause::Plugin(PluginCause::Silent { .. })
+    ));
+}
+
+#[tokio::test]
+async fn background_process_of_a_plugin_does_not_delay_the_answer() {
+    let bench = Bench::new();
+    let script = "sleep 30 &\necho $! >\"${0%/*}/pids\"\necho '{\"result\": {\"protocols\": [1]}}'";
+    let start = Instant::now();
+    bench.says(script, json!({})).describe().await.unwrap();
+    assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
+    // Processes that a plug-in leaves running keep running: one may be the machine.
+    let pid = bench.pids(1).await[0];
+    let pid = rustix::process::Pid::from_raw(pid).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+}
+
+/// Writes the ids of itself and of a child, which both ignore `SIGTERM`, and keeps running.
+const STUBBORN: &str = "trap '' TERM\nsleep 100 &\nprintf '%s\\n' $$ $! >\"${0%/*}/pids\"\nwait";
+
+#[tokio::test]
+async fn plugin_is_killed_with_its_children_at_its_deadline() {
+    let bench = Bench::new();
+    let plugin = bench.says(STUBBORN, json!({"timeout_ms": 1000}));
+    let error = plugin.describe().await.unwrap_err();
+    assert!(matches!(error, ComputeCause::TimedOut { .. }), "{error}");
+    assert!(error.to_string().starts_with("`raptor-driver-it describe` took longer than"));
+    wait_until_gone(&bench.pids(2).await).await;
+}
+
+#[tokio::test]
+async fn plugin_is_killed_with_its_children_when_the_call_is_cancelled() {
+    let bench = Bench::new();
+    let plugin = bench.says(STUBBORN, json!({}));
+    let pids = tokio::select! {
+        _ = plugin.describe() => panic!("it ended by itself"),
+        pids = bench.pids(2) => pids,
+    };
+    wait_until_gone(&pids).await;
+}
+
+#[tokio::test]
+async fn plugin_receives_secrets_only_on_standard_input() {
+    let bench = Bench::new();
+    let file = bench.path("token");
+    fs::write(&file, "hunter2\n").unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    let script = "#!/bin/sh\nread -r line\n\
+        case $line in *hunter2*) ;; *) exit 4 ;; esac\n\
+        if tr '\\0' '\\n' </proc/$$/cmdline | grep hunter2; then exit 5; fi\n\
+        if tr '\\0' '\\n' </proc/$$/environ | grep hunter2; then exit 6; fi\n\
+        [ \"${CARGO_MANIFEST_DIR:-}\" ] || exit 7\n\
+        [ -z \"${CARGO_PKG_NAME:-}\" ] || exit 8\n\
+        echo \"the token hunter2 is wrong\" >&2\n\
+        echo '{\"error\": {\"code\": \"auth\", \"message\": \"hunter2 is not accepted\"}}'\n";
+    let settings = json!({"secrets": {"token": file}, "environment": ["CARGO_MANIFEST_DIR"]});
+    let error = bench.plugin(script, settings).check().await.unwrap_err();
+    let texts = format!("{error} {} {:?} {}", error.cause, error.cause, error.hint());
+    assert!(texts.contains("[secret] is not accepted") && !texts.contains("hunter2"), "{texts}");
+    assert!(texts.contains("check that its secrets are set"), "{texts}");
+}
+
+#[tokio::test]
+async fn plugin_call_is_retried_only_after_a_retryable_error() {
+    let bench = Bench::new();
+    let count = |bench: &Bench| fs::read_to_string(bench.path("calls")).unwrap().lines().count();
+    let script = "echo >>\"${0%/*}/calls\"\n\
+        if [ \"$(wc -l <\"${0%/*}/calls\")\" -lt 3 ]; then\n\
+        echo '{\"error\": {\"code\": \"rate_limited\", \"message\": \"slower\", \
+        \"retryable\": true, \"retry_after_ms\": 10}}'\nelse\n\
+        echo '{\"result\": {\"protocols\": [1]}}'\nfi";
+    bench.says(script, json!({})).describe().await.unwrap();
+    assert_eq!(count(&bench), 3);
+    let bench = Bench::new();
+    let script = "echo >>\"${0%/*}/calls\"\n\
+        echo '{\"error\": {\"code\": \"quota\", \"message\": \"ten machines are enough\"}}'";
+    let error = bench.says(script, json!({})).describe().await.unwrap_err();
+    let ComputeCause::Plugin(PluginCause::Refused { code: PluginErrorCode::Quota, .. }) = &error
+    else {
+        panic!("{error}")
+    };
+    assert_eq!(count(&bench), 1);
+    assert_eq!(error.to_string(), "`raptor-driver-it describe` failed: ten machines are enough");
+}
+
+#[test]
+fn plugin_protocol_matches_the_documented_example() {
+    let page = include_str!("../../../../docs/drivers.md");
+    let blocks = page.split("```json\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let mut lines = blocks.skip(1).flat_map(str::lines);
+    let asked: Value = serde_json::from_str(lines.next().unwrap()).unwrap();
+    let question = wire::CallInput {
+        parameters: &asked["parameters"],
+        settings: asked["settings"].as_object().unwrap(),
+        secrets: [("token", "hunter2")].into(),
+        deadline: Duration::from_secs(60),
+    };
+    let said = wire::request(Method::Get, question).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&said).unwrap(), asked);
+    let mut conversation = wire::PluginReplyReader::default();
+    let progress = conversation.line(lines.next().unwrap().as_bytes());
+    assert_eq!(progress, Ok(Some("copying the disk".to_owned())));
+    conversation.line(lines.next().unwrap().as_bytes()).unwrap();
+    let response: PluginMachine =
+        serde_json::from_value(conversation.end().unwrap().unwrap()).unwrap();
+    let machine = response.machine().unwrap();
+    assert!(machine.access.is_some() && machine.running);
+    let mut refused = wire::PluginReplyReader::default();
+    refused.line(lines.next().unwrap().as_bytes()).unwrap();
+    let refusal = refused.end().unwrap().unwrap_err();
+    assert_eq!((refusal.code, refusal.retry_after_ms), (PluginErrorCode::RateLimited, Some(2000)));
+    assert_eq!(lines.next(), None);
+}
+
+#[tokio::test]
+async fn plugin_never_destroys_a_machine_of_another_cluster() {
+    let bench = Bench::new();
+    let plugin = bench.files(str::to_owned);
+    let spec = fresh_spec("web-1", fresh_cluster());
+    let machine = plugin.create(&spec).await.unwrap();
+    // Its id is forged: raptor must destroy the machine that the plug-in finds.
+    let forged = Machine { id: "f-1".to_owned(), ..machine.clone() };
+    plugin.destroy(&Machine { cluster: fresh_cluster(), ..machine.clone() }).await.unwrap();
+    assert_eq!(plugin.find(spec.request_id).await.unwrap(), Some(machine));
+    plugin.destroy(&forged).await.unwrap();
+    assert_eq!(plugin.find(spec.request_id).await.unwrap(), None);
+}

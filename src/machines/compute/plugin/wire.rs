@@ -1,0 +1,293 @@
+//! Requests to plug-ins and their answers (`docs/drivers.md`). Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::{Machine, MachineAccess, SshDestination};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use zeroize::Zeroizing;
+
+use crate::compute::host_key_parser;
+
+/// Version of the protocol.
+pub const VERSION: u32 = 1;
+
+/// Most progress lines of one call.
+const PROGRESS_MAX: usize = 10_000;
+/// Longest id: a container's has 64 characters.
+const ID_LENGTH_MAX: usize = 512;
+
+/// What to ask a plug-in for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Method {
+    /// Describe itself.
+    Describe,
+    /// Check whether it can create machines with these settings.
+    Validate,
+    /// List regions, sizes and images.
+    Catalog,
+    /// Register a public key at the provider.
+    EnsureKey,
+    /// Create the machine of a request.
+    Create,
+    /// Find the machine of a request.
+    Get,
+    /// List all machines of a cluster.
+    List,
+    /// Destroy a machine.
+    Delete,
+}
+
+impl Method {
+    /// Its name: the only argument of the process, and `verb` in the request.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Describe => "describe",
+            Self::Validate => "validate",
+            Self::Catalog => "catalog",
+            Self::EnsureKey => "ensure_key",
+            Self::Create => "create",
+            Self::Get => "get",
+            Self::List => "list",
+            Self::Delete => "delete",
+        }
+    }
+}
+
+/// The one line that a plug-in reads.
+#[derive(Serialize)]
+struct Request<'a> {
+    version: u32,
+    verb: Method,
+    parameters: &'a Value,
+    settings: &'a Map<String, Value>,
+    secrets: BTreeMap<&'a str, &'a str>,
+    deadline_ms: u64,
+}
+
+/// The request without the verb.
+pub(super) struct CallInput<'a> {
+    pub(super) parameters: &'a Value,
+    pub(super) settings: &'a Map<String, Value>,
+    pub(super) secrets: BTreeMap<&'a str, &'a str>,
+    pub(super) deadline: Duration,
+}
+
+/// The request for `verb` as a line.
+pub(super) fn request(
+    verb: Method,
+    question: CallInput<'_>,
+) -> serde_json::Result<Zeroizing<Vec<u8>>> {
+    let CallInput { parameters, settings, secrets, deadline } = question;
+    let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
+    let request = Request { version: VERSION, verb, parameters, settings, secrets, deadline_ms };
+    // Large enough for most requests. A buffer that grows would leave a copy of the secrets in memory.
+    let mut line = Zeroizing::new(Vec::with_capacity(64 * 1024));
+    serde_json::to_writer(&mut *line, &request)?;
+    line.push(b'\n');
+    Ok(line)
+}
+
+/// Kinds of errors that plug-ins return.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PluginErrorCode {
+    /// A secret is missing or not accepted.
+    Auth,
+    /// The account's limit is reached.
+    Quota,
+    /// A named object does not exist.
+    NotFound,
+    /// Another object conflicts with it.
+    Conflict,
+    /// Too many requests.
+    RateLimited,
+    /// A setting or a parameter is wrong.
+    Invalid,
+    /// The provider cannot be reached, fails, or is sold out.
+    Unavailable,
+    /// The provider took too long.
+    Timeout,
+    /// The plug-in does not support that.
+    Unsupported,
+    /// The plug-in does not support this protocol version.
+    UnsupportedVersion,
+    /// An error of a newer version.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// An error that a plug-in returned.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct PluginRefusal {
+    /// The kind of error.
+    #[serde(default)]
+    pub code: PluginErrorCode,
+    pub message: String,
+    /// Whether a retry may work.
+    #[serde(default)]
+    pub retryable: bool,
+    /// When to retry.
+    #[serde(default)]
+    pub retry_after_ms: Option<u64>,
+}
+
+/// Collects a plug-in's answer line by line.
+#[derive(Debug, Default)]
+pub(super) struct PluginReplyReader {
+    answer: Option<Result<Value, PluginRefusal>>,
+    progress: usize,
+}
+
+impl PluginReplyReader {
+    /// Reads one line and returns the progress in it.
+    ///
+    /// # Errors
+    /// What is wrong with the line.
+    pub(super) fn line(&mut self, line: &[u8]) -> Result<Option<String>, String> {
+        let line = line.trim_ascii();
+        if line.is_empty() {
+            return Ok(None);
+        }
+        let mut message: Map<String, Value> = serde_json::from_slice(line)
+            .map_err(|error| format!("a line of its output is not a JSON object: {error}"))?;
+        if self.answer.is_some() {
+            return Err("it printed more after its answer".to_owned());
+        }
+        if let Some(progress) = message.remove("progress") {
+            self.progress += 1;
+            if self.progress > PROGRESS_MAX {
+                return Err(format!("it reported more than {PROGRESS_MAX} steps"));
+            }
+            return Ok(Some(progress.as_str().unwrap_or_default().to_owned()));
+        }
+        self.answer = match (message.remove("result"), message.remove("error")) {
+            (Some(result), None) => Some(Ok(result)),
+            (None, Some(error)) => {
+                let refusal = serde_json::from_value(error);
+                Some(Err(refusal.map_err(|why| format!("its error has a wrong format: {why}"))?))
+            }
+            _ => return Err("a line has no progress, result or error".to_owned()),
+        };
+        Ok(None)
+    }
+
+    /// The answer; none when it ended without one.
+    pub(super) fn end(self) -> Option<Result<Value, PluginRefusal>> {
+        self.answer
+    }
+}
+
+/// A plug-in's description of itself.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct PluginDescription {
+    #[serde(default)]
+    pub name: String,
+    #[serde(default)]
+    pub version: String,
+    /// A description for people.
+    #[serde(default)]
+    pub description: String,
+    /// The protocol versions that it supports.
+    #[serde(default)]
+    pub protocols: Vec<u32>,
+    /// The optional verbs that it supports.
+    #[serde(default)]
+    pub verbs: Vec<String>,
+    /// Identifies the account whose machines it sees; see [`crate::compute::Driver::scope`].
+    #[serde(default)]
+    pub scope: Option<String>,
+}
+
+impl PluginDescription {
+    /// Whether it supports `verb`.
+    pub fn knows(&self, verb: Method) -> bool {
+        self.verbs.iter().any(|known| known == verb.name())
+    }
+}
+
+/// A machine as plug-ins describe it.
+#[derive(Debug, Deserialize)]
+pub(super) struct PluginMachine {
+    id: String,
+    request_id: String,
+    cluster: String,
+    name: String,
+    #[serde(default = "yes")]
+    running: bool,
+    #[serde(default)]
+    ssh: Option<Ssh>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Ssh {
+    host: String,
+    #[serde(default = "ssh_port")]
+    port: u16,
+    #[serde(default = "root")]
+    user: String,
+    #[serde(default)]
+    host_keys: Vec<String>,
+}
+
+fn yes() -> bool {
+    true
+}
+
+fn ssh_port() -> u16 {
+    22
+}
+
+fn root() -> String {
+    "root".to_owned()
+}
+
+impl PluginMachine {
+    /// Checks and converts the machine. Parts of it are later used on command lines and in files.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub(super) fn machine(self) -> Result<Machine, String> {
+        let wrong = |what: &str, text: &str, why: &dyn std::fmt::Display| {
+            let text: String = text.chars().take(80).collect();
+            format!("the {what} of a machine, {text:?}: {why}")
+        };
+        if self.id.is_empty()
+            || self.id.len() > ID_LENGTH_MAX
+            || self.id.chars().any(char::is_control)
+        {
+            return Err(wrong("id", &self.id, &"empty, too long, or with control characters"));
+        }
+        let request_id =
+            self.request_id.parse().map_err(|why| wrong("request_id", &self.request_id, &why))?;
+        let cluster = self.cluster.parse().map_err(|why| wrong("cluster", &self.cluster, &why))?;
+        let name = self.name.parse().map_err(|why| wrong("name", &self.name, &why))?;
+        let access = self.ssh.map(Ssh::access).transpose()?;
+        Ok(Machine { id: self.id, request_id, cluster, name, running: self.running, access })
+    }
+}
+
+impl Ssh {
+    fn access(self) -> Result<MachineAccess, String> {
+        let Self { host, port, user, host_keys } = self;
+        let destination = SshDestination { user: Some(user), host, port: Some(port) };
+        // Parse it like a command-line argument: no blanks, and nothing that looks like an option.
+        let read: Result<SshDestination, _> = destination.to_string().parse();
+        if read.as_ref() != Ok(&destination) || port == 0 {
+            return Err(format!("{:?} is not a valid SSH destination", destination.to_string()));
+        }
+        let keys = host_key_parser::parse(&host_keys.join("\n"));
+        if keys.len() != host_keys.len() {
+            return Err(
+                "a host key does not have the form `TYPE BASE64`, or there are too many".to_owned()
+            );
+        }
+        Ok(MachineAccess::Ssh { destination, via: None, identity_file: None, host_keys: keys })
+    }
+}
+
+#[cfg(test)]
+mod tests;

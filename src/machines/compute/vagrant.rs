@@ -1,0 +1,360 @@
+//! Driver `vagrant`: Vagrant creates the machines, with any of its providers.
+//!
+//! Each machine has a folder named by its request id, in which Vagrant keeps its state. The machine is found
+//! and destroyed through that folder. `vagrant up` is never interrupted, since its result would then be
+//! unknown; the next caller waits for it.
+
+mod home;
+mod project;
+pub mod settings;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_sys::process::ProcessStat;
+use raptor_sys::stderr_tail::last_lines;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+
+use crate::compute::error::{ComputeCause, ComputeError};
+use crate::compute::local::lock::Lock;
+use crate::compute::vagrant::project::{Project, SshAddress};
+use crate::compute::vagrant::settings::VagrantSettings;
+use crate::compute::{Availability, Driver, DriverFuture};
+
+/// Time limit for calls that create nothing.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for the greeting of an sshd.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long Vagrant may clean up after Ctrl-C before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two attempts while another Vagrant works on the same machine.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+/// Machines to check at the same time.
+const LOOKS_AT_ONCE: usize = 16;
+/// Vagrant's message for a machine that another Vagrant works on (2.2 to 2.4).
+const BUSY: &str = "is already executing an action on the machine";
+/// Most bytes to read from the end of a log.
+const LOG_SIZE_MAX: usize = 64 * 1024;
+
+/// A compute type with the driver `vagrant`.
+#[derive(Debug)]
+pub struct VagrantDriver {
+    compute_type: String,
+    root: PathBuf,
+    settings: VagrantSettings,
+    /// Process group leaders that work on machines. Some may have ended.
+    working: Mutex<Vec<(RequestId, ProcessStat)>>,
+}
+
+impl VagrantDriver {
+    /// Opens `compute_type` with the folder `root`, which is created when first needed.
+    pub fn new(compute_type: &str, settings: VagrantSettings, root: &Path) -> Self {
+        let compute_type = compute_type.to_owned();
+        Self { compute_type, root: root.to_owned(), settings, working: Mutex::default() }
+    }
+
+    fn error(
+        &self,
+        machine: Option<&Name>,
+        step: &'static str,
+        cause: ComputeCause,
+    ) -> ComputeError {
+        ComputeError::new(&self.compute_type, machine, step, cause)
+    }
+
+    /// The folder for `VAGRANT_HOME`. None if it cannot be created: then Vagrant uses the user's own.
+    fn home(&self) -> Option<PathBuf> {
+        let prepared = home::prepare(&self.root, &home::users_folder()?);
+        prepared.inspect_err(|cause| tracing::warn!(%cause, "the user's VAGRANT_HOME is used")).ok()
+    }
+
+    /// A Vagrant command with plain output, in a process group of its own.
+    fn command(&self, folder: &Path, arguments: &[&str]) -> Command {
+        let mut command = Command::new(&self.settings.program);
+        command
+            .args(arguments)
+            .current_dir(folder)
+            .env("VAGRANT_CHECKPOINT_DISABLE", "1")
+            .envs(self.settings.provider.as_ref().map(|name| ("VAGRANT_DEFAULT_PROVIDER", name)))
+            .envs(self.home().map(|home| ("VAGRANT_HOME", home)))
+            .env_remove("VAGRANT_CWD")
+            .env_remove("VAGRANT_VAGRANTFILE")
+            .env_remove("VAGRANT_DOTFILE_PATH")
+            .stdin(Stdio::null())
+            .process_group(0);
+        command
+    }
+
+    fn cannot_run(&self, source: io::Error) -> ComputeCause {
+        match source.kind() {
+            io::ErrorKind::NotFound => {
+                ComputeCause::ClientMissing { program: self.settings.program.clone() }
+            }
+            _ => ComputeCause::io("run", &self.settings.program, source),
+        }
+    }
+
+    /// Runs a call that creates nothing and returns its standard output.
+    async fn ask(&self, folder: &Path, arguments: &[&str]) -> Result<String, ComputeCause> {
+        let command = format!("vagrant {}", arguments[0]);
+        let mut call = self.command(folder, arguments);
+        call.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let timed = tokio::time::timeout(TIMEOUT, call.output()).await;
+        let Ok(answered) = timed else {
+            return Err(ComputeCause::TimedOut { what: format!("`{command}`"), after: TIMEOUT });
+        };
+        let output = answered.map_err(|source| self.cannot_run(source))?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let said = last_lines(&[output.stdout, output.stderr].concat());
+        Err(ComputeCause::Command { command, status: output.status.code(), said })
+    }
+
+    /// Runs Vagrant on a machine until it ends, even if the caller is gone. If another Vagrant works on that
+    /// machine, it waits. Returns the output.
+    async fn act(&self, project: &Project, arguments: &[&str]) -> Result<String, ComputeCause> {
+        let command = format!("vagrant {}", arguments[0]);
+        let after = self.settings.create_timeout();
+        let deadline = Instant::now() + after;
+        loop {
+            let log = project.log_file(arguments[0])?;
+            let file =
+                File::create(&log).map_err(|source| ComputeCause::io("write", &log, source))?;
+            let copy =
+                file.try_clone().map_err(|source| ComputeCause::io("write", &log, source))?;
+            let mut call = self.command(&project.folder, arguments);
+            // Into a file, so that it can continue after this process ends.
+            let mut child =
+                call.stdout(file).stderr(copy).spawn().map_err(|source| self.cannot_run(source))?;
+            self.note(project.record.request_id, &child);
+            let left = deadline.saturating_duration_since(Instant::now());
+            let Ok(ended) = tokio::time::timeout(left, child.wait()).await else {
+                end(&mut child).await;
+                return Err(ComputeCause::TimedOut { what: format!("`{command}`"), after });
+            };
+            let status = ended.map_err(|source| self.cannot_run(source))?;
+            let said = end_of(&log);
+            let _ = fs::remove_file(&log);
+            if status.success() {
+                return Ok(said);
+            }
+            if !said.split_whitespace().collect::<Vec<_>>().join(" ").contains(BUSY) {
+                let said = last_lines(said.as_bytes());
+                return Err(ComputeCause::Command { command, status: status.code(), said });
+            }
+            tokio::time::sleep(BUSY_INTERVAL).await;
+        }
+    }
+
+    /// Remembers a process that works on a machine, in case nobody waits for it any more.
+    fn note(&self, request_id: RequestId, child: &Child) {
+        let id = child.id().and_then(|id| i32::try_from(id).ok());
+        if let Some(leader) = id.and_then(ProcessStat::read) {
+            let mut working = self.working.lock().unwrap_or_else(PoisonError::into_inner);
+            working.push((request_id, leader));
+        }
+    }
+
+    /// The processes that still work on a machine.
+    fn at_work(&self, request_id: RequestId) -> Vec<ProcessStat> {
+        let mut working = self.working.lock().unwrap_or_else(PoisonError::into_inner);
+        working.retain(|(_, leader)| {
+            let seen = ProcessStat::read(leader.pid).filter(|seen| !seen.ended);
+            seen.is_some_and(|seen| seen.start_ticks == leader.start_ticks)
+        });
+        let of_it = working.iter().filter(|(other, _)| *other == request_id);
+        of_it.map(|(_, leader)| *leader).collect()
+    }
+
+    /// Boots the machine in its folder, unless its sshd answers already.
+    async fn boot(&self, project: &Project) -> Result<Machine, (&'static str, ComputeCause)> {
+        if let Some(endpoint) = project.endpoint()
+            && greets(&endpoint).await
+        {
+            return Ok(project.machine(Some(endpoint), true));
+        }
+        // Always provision: an earlier run may have been killed, and provisioning prints the host key.
+        let mut arguments = vec!["up", "--no-tty", "--no-color", "--provision"];
+        if let Some(provider) = &self.settings.provider {
+            arguments.extend(["--provider", provider]);
+        }
+        let mut up = self.act(project, &arguments).await;
+        // The provider `docker` inspects every container that it listed, and one may disappear in between.
+        if let Err(ComputeCause::Command { said, .. }) = &up
+            && said.contains("No such object")
+        {
+            up = self.act(project, &arguments).await;
+        }
+        let up = up.map_err(|cause| ("boot it", cause))?;
+        let step = "read its SSH address";
+        let ssh_config = self.ask(&project.folder, &["ssh-config", "--no-tty"]).await;
+        let ssh_config = ssh_config.map_err(|cause| (step, cause))?;
+        let endpoint = SshAddress::read(&ssh_config, &up).ok_or_else(|| {
+            let command = "vagrant ssh-config".to_owned();
+            (
+                step,
+                ComputeCause::Command {
+                    command,
+                    status: Some(0),
+                    said: last_lines(ssh_config.as_bytes()),
+                },
+            )
+        })?;
+        project.keep(&endpoint).map_err(|cause| (step, cause))?;
+        Ok(project.machine(Some(endpoint), true))
+    }
+
+    async fn make(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
+        let step = "create its folder";
+        let project = {
+            let lock = Lock::take(&self.root).await.map_err(|cause| (step, cause))?;
+            let made = Project::make(&self.root, spec, &self.settings, &lock);
+            made.map_err(|cause| (step, cause))?
+        };
+        if project.record.cluster != spec.cluster {
+            let holder = project.folder.display().to_string();
+            return Err((step, ComputeCause::NameTaken { holder }));
+        }
+        self.boot(&project).await
+    }
+
+    async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
+        let Some(project) = Project::find(&self.root, machine.request_id)? else { return Ok(()) };
+        if project.record.cluster != machine.cluster {
+            return Ok(());
+        }
+        // A running `vagrant up` cleans up when it is asked to end. Then we can destroy the machine.
+        for leader in self.at_work(machine.request_id) {
+            if let Some(group) = Pid::from_raw(leader.pid) {
+                let _ = kill_process_group(group, Signal::INT);
+            }
+        }
+        let destroyed = self.act(&project, &["destroy", "--force", "--no-tty", "--no-color"]).await;
+        // If nothing was ever created, a missing provider does not matter.
+        if project.holds_machine() {
+            destroyed?;
+        }
+        let lock = Lock::take(&self.root).await?;
+        project.remove(&self.root, &lock)
+    }
+
+    async fn look_at(&self, project: Project) -> Machine {
+        let endpoint = project.endpoint();
+        let running = match &endpoint {
+            Some(endpoint) => greets(endpoint).await,
+            None => false,
+        };
+        project.machine(endpoint, running)
+    }
+}
+
+/// Ends Vagrant: it cleans up after Ctrl-C, and what is left then is killed.
+async fn end(child: &mut Child) {
+    let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    let Some(group) = group else { return };
+    let _ = kill_process_group(group, Signal::INT);
+    let _ = tokio::time::timeout(STOP_TIMEOUT, child.wait()).await;
+    let _ = kill_process_group(group, Signal::KILL);
+    let _ = child.wait().await;
+}
+
+/// Whether an sshd answers there. Asking Vagrant takes two seconds of processor time for each machine.
+async fn greets(endpoint: &SshAddress) -> bool {
+    let destination = &endpoint.destination;
+    let address = (destination.host.as_str(), destination.port.unwrap_or(22));
+    let greeting = async {
+        let mut stream = TcpStream::connect(address).await.ok()?;
+        let mut start = [0; 4];
+        stream.read_exact(&mut start).await.ok()?;
+        Some(start)
+    };
+    let greeting = tokio::time::timeout(GREETING_TIMEOUT, greeting).await;
+    greeting.ok().flatten().as_ref() == Some(b"SSH-")
+}
+
+fn end_of(log: &Path) -> String {
+    let bytes = fs::read(log).unwrap_or_default();
+    let start = bytes.len().saturating_sub(LOG_SIZE_MAX);
+    String::from_utf8_lossy(&bytes[start..]).into_owned()
+}
+
+impl Driver for VagrantDriver {
+    fn name(&self) -> &str {
+        &self.compute_type
+    }
+
+    fn check(&self) -> DriverFuture<'_, Availability> {
+        Box::pin(async move {
+            let output = self.ask(Path::new("/"), &["--version"]).await;
+            let version = output.map_err(|cause| self.error(None, "run Vagrant", cause))?;
+            let provider = self.settings.provider.as_deref().unwrap_or("chosen by Vagrant");
+            Ok(Availability { summary: format!("{}, provider {provider}", version.trim()) })
+        })
+    }
+
+    fn scope(&self) -> DriverFuture<'_, String> {
+        Box::pin(async {
+            let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+            Ok(format!("{host}:{}", self.root.display()))
+        })
+    }
+
+    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
+        Box::pin(async move {
+            let made = self.make(spec).await;
+            made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
+        })
+    }
+
+    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
+        Box::pin(async move {
+            let found = Project::find(&self.root, request_id);
+            let found = found.map_err(|cause| self.error(None, "find a machine", cause))?;
+            match found {
+                Some(project) => Ok(Some(self.look_at(project).await)),
+                None => Ok(None),
+            }
+        })
+    }
+
+    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
+        Box::pin(async move {
+            let found = Project::all(&self.root);
+            let found = found.map_err(|cause| self.error(None, "list the machines", cause))?;
+            let ours = found.into_iter().filter(|project| project.record.cluster == cluster);
+            let looks = stream::iter(ours).map(|project| self.look_at(project));
+            Ok(looks.buffered(LOOKS_AT_ONCE).collect().await)
+        })
+    }
+
+    fn power_on<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, bool> {
+        Box::pin(async move {
+            let to_error = |step, cause| self.error(Some(&machine.name), step, cause);
+            let found = Project::find(&self.root, machine.request_id);
+            if let Some(project) = found.map_err(|cause| to_error("look for it", cause))? {
+                self.boot(&project).await.map_err(|(step, cause)| to_error(step, cause))?;
+            }
+            Ok(true)
+        })
+    }
+
+    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
+        Box::pin(async move {
+            let done = self.remove(machine).await;
+            done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,206 @@
+//! Paths in a home folder.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use raptor_model::{ClusterId, Name, RequestId};
+
+/// A home folder of a user or a machine. Machines of the compute type `local` have homes of their own inside
+/// the user's: `machines/<cluster>/<name>/`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Home {
+    root: PathBuf,
+}
+
+impl Home {
+    /// The home at `root`; creates nothing.
+    pub fn new(root: impl Into<PathBuf>) -> Self {
+        Self { root: root.into() }
+    }
+
+    /// The default home: `/var/lib/raptor` for root's agent, otherwise `$XDG_STATE_HOME/raptor` or
+    /// `~/.local/state/raptor`. None when the user's home folder is unknown.
+    pub fn standard(
+        state_home: Option<OsString>,
+        user_home: Option<OsString>,
+        is_root_agent: bool,
+    ) -> Option<Self> {
+        if is_root_agent {
+            return Some(Self::new("/var/lib/raptor"));
+        }
+        // The XDG base directory specification ignores relative paths.
+        let state =
+            state_home.map(PathBuf::from).filter(|path| path.is_absolute()).or_else(|| {
+                let home = PathBuf::from(user_home?);
+                home.is_absolute().then(|| home.join(".local/state"))
+            })?;
+        Some(Self::new(state.join("raptor")))
+    }
+
+    /// The folder itself.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The user's layer of the configuration.
+    pub fn config_file(&self) -> PathBuf {
+        self.root.join("mutable_config.json")
+    }
+
+    /// Known clusters and the addresses of their members.
+    pub fn contexts_file(&self) -> PathBuf {
+        self.root.join("contexts.json")
+    }
+
+    /// Accepted SSH host keys.
+    pub fn known_hosts_file(&self) -> PathBuf {
+        self.root.join("known_hosts")
+    }
+
+    /// Installed modules.
+    pub fn modules_folder(&self) -> PathBuf {
+        self.root.join("modules")
+    }
+
+    /// Artefacts: files that all members keep.
+    pub fn artefacts_folder(&self) -> PathBuf {
+        self.root.join("artefacts")
+    }
+
+    /// Layers of images on their way between members.
+    pub fn images_folder(&self) -> PathBuf {
+        self.root.join("images")
+    }
+
+    /// Driver plug-ins (`raptor-driver-NAME`).
+    pub fn drivers_folder(&self) -> PathBuf {
+        self.root.join("drivers")
+    }
+
+    /// Homes of all `local` machines.
+    pub fn machines_folder(&self) -> PathBuf {
+        self.root.join("machines")
+    }
+
+    /// The home of one `local` machine.
+    pub fn machine(&self, cluster: &Name, name: &Name) -> Self {
+        Self::new(self.machines_folder().join(cluster.as_str()).join(name.as_str()))
+    }
+
+    /// Files of the computer's gateway, which `local` machines share with the home that contains them.
+    pub fn gateway_folder(&self) -> PathBuf {
+        let is_machines = |path: &&Path| path.file_name().is_some_and(|name| name == "machines");
+        let outer = self.root.ancestors().nth(2).filter(is_machines).and_then(Path::parent);
+        outer.unwrap_or(&self.root).join("gateway")
+    }
+
+    /// Files of the agent.
+    pub fn agent_folder(&self) -> PathBuf {
+        self.root.join("agent")
+    }
+
+    /// The machine's secret key.
+    pub fn identity_file(&self) -> PathBuf {
+        self.agent_folder().join("identity.key")
+    }
+
+    /// What the machine knows about itself between two runs of its agent.
+    pub fn machine_file(&self) -> PathBuf {
+        self.agent_folder().join("agent.json")
+    }
+
+    /// The machine's description from the next start of its agent on.
+    pub fn next_description_file(&self) -> PathBuf {
+        self.agent_folder().join("next_description.json")
+    }
+
+    /// Records of temporary machines.
+    pub fn temporary_machines_folder(&self) -> PathBuf {
+        self.root.join("temporary_machines")
+    }
+
+    /// The record of one temporary machine.
+    pub fn temporary_machine_file(&self, request_id: RequestId) -> PathBuf {
+        self.temporary_machines_folder().join(format!("{request_id}.json"))
+    }
+
+    /// The machine requests of a cluster that has no document yet.
+    pub fn founding_file(&self, cluster: &Name) -> PathBuf {
+        self.root.join("founding").join(format!("{cluster}.json"))
+    }
+
+    /// The recovery keys.
+    pub fn recovery_folder(&self) -> PathBuf {
+        self.root.join("recovery")
+    }
+
+    /// The recovery key of a cluster. It decrypts secrets and backups when no member is left.
+    pub fn recovery_file(&self, cluster: ClusterId) -> PathBuf {
+        self.recovery_folder().join(format!("{cluster}.key"))
+    }
+
+    /// Last known addresses of the other members.
+    pub fn peers_file(&self) -> PathBuf {
+        self.agent_folder().join("peers.json")
+    }
+
+    /// The replicated document.
+    pub fn document_folder(&self) -> PathBuf {
+        self.agent_folder().join("document")
+    }
+
+    /// The document as readable JSON.
+    pub fn export_file(&self) -> PathBuf {
+        self.agent_folder().join("mutable_config.json")
+    }
+
+    /// The socket of the agent's API.
+    pub fn socket_file(&self) -> PathBuf {
+        self.agent_folder().join("agent.sock")
+    }
+
+    /// Locked by the running agent, so that there is only one.
+    pub fn lock_file(&self) -> PathBuf {
+        self.agent_folder().join("agent.lock")
+    }
+
+    /// The tasks of services, with their files.
+    pub fn services_folder(&self) -> PathBuf {
+        self.root.join("services")
+    }
+
+    /// The volumes of services that run as processes.
+    pub fn volumes_folder(&self) -> PathBuf {
+        self.root.join("volumes")
+    }
+
+    /// The agent's log.
+    pub fn log_file(&self) -> PathBuf {
+        self.agent_folder().join("agent.log")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standard_home_depends_on_root_and_environment_variables() {
+        let standard = |state: Option<&str>, home: Option<&str>, root| {
+            Home::standard(state.map(Into::into), home.map(Into::into), root)
+                .map(|home| home.root().to_owned())
+        };
+        assert_eq!(standard(Some("/s"), Some("/h"), false), Some("/s/raptor".into()));
+        assert_eq!(standard(Some("rel"), Some("/h"), false), Some("/h/.local/state/raptor".into()));
+        assert_eq!(standard(None, None, false), None);
+        assert_eq!(standard(Some("/s"), None, true), Some("/var/lib/raptor".into()));
+    }
+
+    #[test]
+    fn a_local_machine_has_a_home_of_its_own() {
+        let home = Home::new("/h");
+        let machine = home.machine(&"default".parse().unwrap(), &"m-1".parse().unwrap());
+        assert_eq!(machine.socket_file(), Path::new("/h/machines/default/m-1/agent/agent.sock"));
+        assert_eq!(machine.gateway_folder(), home.gateway_folder());
+    }
+}

@@ -1,0 +1,199 @@
+//! Converts JSON values to Rust types and explains every problem to the user.
+
+use raptor_model::FieldPath;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::config::error::{LayerSource, Problem, Severity, nearest};
+use crate::config::position;
+
+/// Most problems to report about one text.
+const PROBLEMS_MAX: usize = 50;
+
+/// Where a value is, for messages.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ValueLocation<'p> {
+    pub(super) source: &'p LayerSource,
+    /// The text of the value, if there is one.
+    pub(super) text: Option<&'p str>,
+    /// Path of the value in that text.
+    pub(super) path: &'p FieldPath,
+}
+
+impl ValueLocation<'_> {
+    /// A problem at `path` below this place.
+    pub(super) fn problem(&self, path: &FieldPath, what: impl Into<String>) -> Problem {
+        let path = path.under(self.path);
+        Problem {
+            source: self.source.clone(),
+            position: self.text.and_then(|text| position::find(text, &path)),
+            path,
+            what: what.into(),
+            nearest: None,
+            known: Vec::new(),
+            severity: Severity::Fault,
+            mend: None,
+        }
+    }
+}
+
+/// Reads `value` as `T`. Invalid parts are removed from `value` and reported, so that one call finds all
+/// problems. None when nothing is left that can be read.
+pub(super) fn read<T: DeserializeOwned>(
+    value: &mut Value,
+    place: ValueLocation<'_>,
+) -> (Option<T>, Vec<Problem>) {
+    let mut problems = Vec::new();
+    while problems.len() < PROBLEMS_MAX {
+        let error = match serde_path_to_error::deserialize::<_, T>(&*value) {
+            Ok(typed) => return (Some(typed), problems),
+            Err(error) => error,
+        };
+        let message = error.inner().to_string();
+        let unknown = UnknownKey::parse(&message);
+        let path = to_path(error.path());
+        let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.complete(path));
+        problems.push(explain(place.problem(&path, ""), &message, unknown));
+        if !remove(value, &path) {
+            break;
+        }
+    }
+    (None, problems)
+}
+
+/// Like [`read`], but a list in place of an object is an error, too: serde would accept it as the object's
+/// fields in order, and an empty list as all defaults.
+pub(super) fn read_strictly<T: DeserializeOwned + Serialize>(
+    value: &mut Value,
+    place: ValueLocation<'_>,
+) -> (Option<T>, Vec<Problem>) {
+    let (typed, mut problems) = read::<T>(value, place);
+    // Types that serde can read can also be written as JSON.
+    let written = typed.as_ref().and_then(|typed| serde_json::to_value(typed).ok());
+    let mut lists = Vec::new();
+    find_lists(&FieldPath::root(), value, &written.unwrap_or_default(), &mut lists);
+    let what = "expected an object, found a list";
+    problems.extend(lists.iter().map(|path| place.problem(path, what)));
+    (typed, problems)
+}
+
+/// Where `given` has a list and `read` an object.
+fn find_lists(here: &FieldPath, given: &Value, read: &Value, found: &mut Vec<FieldPath>) {
+    match (given, read) {
+        (Value::Array(_), Value::Object(_)) => found.push(here.clone()),
+        (Value::Object(given), Value::Object(read)) => {
+            for (key, value) in given {
+                if let Some(read) = read.get(key) {
+                    find_lists(&here.join(key), value, read, found);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Rewrites serde's message for users.
+pub(super) fn explain(problem: Problem, message: &str, unknown: Option<UnknownKey<'_>>) -> Problem {
+    let Some(unknown) = unknown else {
+        return Problem { what: explain_type(message), ..problem };
+    };
+    let nearest = nearest(unknown.key, unknown.known.iter().copied());
+    let known = unknown.known.into_iter().map(str::to_owned).collect();
+    Problem { what: "unknown key".to_owned(), nearest, known, ..problem }
+}
+
+/// serde's message about an unknown field. It lists the known ones.
+#[derive(Debug)]
+pub(super) struct UnknownKey<'m> {
+    key: &'m str,
+    known: Vec<&'m str>,
+}
+
+impl<'m> UnknownKey<'m> {
+    pub(super) fn parse(message: &'m str) -> Option<Self> {
+        let rest = message.strip_prefix("unknown field `")?;
+        // The key may contain backticks itself; the text after it occurs only once.
+        let end = rest.find("`, expected ").or_else(|| rest.find("`, there are no fields"))?;
+        let (key, rest) = rest.split_at(end);
+        let known = rest.split('`').skip(2).step_by(2).collect();
+        Some(Self { key, known })
+    }
+
+    /// The path of the key, given the path at which serde stopped.
+    pub(super) fn complete(&self, path: FieldPath) -> FieldPath {
+        if path.keys().last().map(String::as_str) == Some(self.key) {
+            path
+        } else {
+            path.join(self.key)
+        }
+    }
+}
+
+fn explain_type(message: &str) -> String {
+    let found_expected = ["invalid type: ", "invalid value: "]
+        .into_iter()
+        .find_map(|prefix| message.strip_prefix(prefix))
+        .and_then(|rest| rest.rsplit_once(", expected "));
+    let Some((found, expected)) = found_expected else {
+        return message.to_owned();
+    };
+    let expected = match expected {
+        "u8" => "a whole number from 0 to 255",
+        "u16" => "a whole number from 0 to 65535",
+        "u32" | "u64" => "a whole number of at least 0",
+        "a boolean" => "true or false",
+        "a sequence" => "a list",
+        "a map" => "an object",
+        "path string" => "a string",
+        other if other.starts_with("struct ") => "an object",
+        other => other,
+    };
+    let found = found.replacen("string ", "the string ", 1).replacen("integer ", "the number ", 1);
+    let found = match found.as_str() {
+        "map" => "an object".to_owned(),
+        "sequence" => "a list".to_owned(),
+        _ => found.replace('`', ""),
+    };
+    format!("expected {expected}, found {found}")
+}
+
+pub(super) fn to_path(path: &serde_path_to_error::Path) -> FieldPath {
+    let keys = path.iter().filter_map(|segment| match segment {
+        serde_path_to_error::Segment::Seq { index } => Some(index.to_string()),
+        serde_path_to_error::Segment::Map { key } => Some(key.clone()),
+        serde_path_to_error::Segment::Enum { variant } => Some(variant.clone()),
+        serde_path_to_error::Segment::Unknown => None,
+    });
+    FieldPath::from_keys(keys).unwrap_or_default()
+}
+
+/// Removes the value at `path`; false when there is none.
+fn remove(value: &mut Value, path: &FieldPath) -> bool {
+    let Some((last, parents)) = path.keys().split_last() else {
+        return false;
+    };
+    let mut here = value;
+    for key in parents {
+        let next = match here {
+            Value::Object(map) => map.get_mut(key),
+            Value::Array(items) => key.parse::<usize>().ok().and_then(|index| items.get_mut(index)),
+            _ => None,
+        };
+        match next {
+            Some(next) => here = next,
+            None => return false,
+        }
+    }
+    match here {
+        Value::Object(map) => map.remove(last).is_some(),
+        Value::Array(items) => match last.parse::<usize>() {
+            Ok(index) if index < items.len() => {
+                items.remove(index);
+                true
+            }
+            _ => false,
+        },
+        _ => false,
+    }
+}

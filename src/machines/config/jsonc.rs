@@ -1,0 +1,203 @@
+//! JSON with comments and trailing commas: the syntax of configuration files.
+
+use std::borrow::Cow;
+
+use jsonc_parser::cst::{CstInputValue, CstObject, CstObjectProp, CstRootNode};
+use jsonc_parser::tokens::Token;
+use jsonc_parser::{ParseOptions, Scanner, ScannerOptions};
+use serde_json::{Map, Value};
+
+/// What is allowed besides plain JSON.
+pub(super) const SYNTAX: ParseOptions = ParseOptions {
+    allow_comments: true,
+    allow_trailing_commas: true,
+    allow_loose_object_property_names: false,
+    allow_missing_commas: false,
+    allow_single_quoted_strings: false,
+    allow_hexadecimal_numbers: false,
+    allow_unary_plus_numbers: false,
+    allow_bare_decimal_point_numbers: false,
+    allow_non_finite_numbers: false,
+    allow_extended_string_escapes: false,
+};
+
+/// Splits JSON text into tokens.
+pub(super) fn scanner(text: &str) -> Scanner<'_> {
+    let options = ScannerOptions {
+        allow_single_quoted_strings: false,
+        allow_hexadecimal_numbers: false,
+        allow_unary_plus_numbers: false,
+        allow_bare_decimal_point_numbers: false,
+        allow_non_finite_numbers: false,
+        allow_extended_string_escapes: false,
+    };
+    Scanner::new(text, &options)
+}
+
+/// Replaces comments and trailing commas by spaces. What is left is plain JSON, with every value at its old
+/// position. Invalid text stays invalid.
+pub fn to_json(text: &str) -> Cow<'_, str> {
+    let mut scanner = scanner(text);
+    let mut blank = Vec::new();
+    let (mut comma, mut ends_value) = (None, false);
+    while let Ok(Some(token)) = scanner.scan() {
+        let range = scanner.token_start()..scanner.token_end();
+        match token {
+            Token::CommentLine(_) | Token::CommentBlock(_) => {
+                blank.push(range);
+                continue;
+            }
+            Token::Comma => comma = ends_value.then_some(range),
+            Token::CloseBrace | Token::CloseBracket => blank.extend(comma.take()),
+            _ => comma = None,
+        }
+        ends_value =
+            !matches!(token, Token::OpenBrace | Token::OpenBracket | Token::Comma | Token::Colon);
+    }
+    if blank.is_empty() {
+        return Cow::Borrowed(text);
+    }
+    // A comment may stand between a trailing comma and the bracket.
+    blank.sort_by_key(|range| range.start);
+    let mut json = String::with_capacity(text.len());
+    for range in blank {
+        json.push_str(&text[json.len()..range.start]);
+        let lines = text[range].bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' });
+        json.extend(lines);
+    }
+    json.push_str(&text[json.len()..]);
+    Cow::Owned(json)
+}
+
+/// Changes `text` until it contains `wanted`. Comments and layout stay where the values do.
+pub fn update(text: &str, wanted: &Map<String, Value>) -> String {
+    if let Some(object) = CstRootNode::parse(text, &SYNTAX).ok().and_then(|root| {
+        let object = root.object_value()?;
+        update_object(&object, wanted);
+        Some(root.to_string())
+    }) && serde_json::from_str::<Map<String, Value>>(&to_json(&object)).ok().as_ref()
+        == Some(wanted)
+    {
+        return object;
+    }
+    // There is no text yet, or it has a key twice.
+    format!("{:#}\n", Value::Object(wanted.clone()))
+}
+
+fn update_object(object: &CstObject, wanted: &Map<String, Value>) {
+    for property in object.properties() {
+        if !property.decoded_name().is_some_and(|name| wanted.contains_key(&name)) {
+            property.remove();
+        }
+    }
+    for (key, value) in wanted {
+        match (object.get(key), value) {
+            (None, value) => drop(object.append(key, input(value))),
+            (Some(property), Value::Object(inner)) if property.object_value().is_some() => {
+                update_object(&property.object_value_or_set(), inner);
+            }
+            (Some(property), value) if read(&property).as_ref() != Some(value) => {
+                property.set_value(input(value));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn read(property: &CstObjectProp) -> Option<Value> {
+    serde_json::from_str(&to_json(&property.value()?.to_string())).ok()
+}
+
+fn input(value: &Value) -> CstInputValue {
+    match value {
+        Value::Null => CstInputValue::Null,
+        Value::Bool(value) => CstInputValue::Bool(*value),
+        Value::Number(number) => CstInputValue::Number(number.to_string()),
+        Value::String(text) => CstInputValue::String(text.clone()),
+        Value::Array(items) => CstInputValue::Array(items.iter().map(input).collect()),
+        Value::Object(map) => CstInputValue::Object(
+            map.iter().map(|(key, value)| (key.clone(), input(value))).collect(),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parsed(text: &str) -> Result<Value, serde_json::Error> {
+        serde_json::from_str(&to_json(text))
+    }
+
+    #[test]
+    fn comments_and_trailing_commas_are_replaced_by_spaces() {
+        let text = "// ä\n{\"a\": /* ö\n \"x\", */ [1, 2, // three\n], \"b\": \"// no, */\",\n}";
+        let json = to_json(text);
+        assert_eq!(json.len(), text.len());
+        assert_eq!(json.find("\"b\""), text.find("\"b\""));
+        assert_eq!(json.lines().count(), text.lines().count());
+        assert_eq!(parsed(text).unwrap(), json!({"a": [1, 2], "b": "// no, */"}));
+        assert!(matches!(to_json("{\"a\": [1, \"\\u00e4\"]}"), Cow::Borrowed(_)));
+    }
+
+    #[test]
+    fn other_extensions_of_json_are_refused() {
+        for text in [
+            "{,}",
+            "[1,,]",
+            "{\"a\":,}",
+            "{a: 1}",
+            "{'a': 1}",
+            "{\"a\": 0x1}",
+            "{\"a\": +1}",
+            "{\"a\": .5}",
+            "{\"a\": NaN}",
+            "{\"a\": 1 \"b\": 2}",
+            "{\"a\": 1} /* open",
+            "{\"a\": 1},",
+            "{\"a\": 1} / 2",
+        ] {
+            assert!(parsed(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn comments_survive_changes_of_other_values() {
+        let text = "{\n  // How many.\n  \"mesh\": {\"rings\": 3, /* ms */ \"ping\": 5},\n  \
+                    \"old\": 1, // gone\n  \"user\": {\n    \"a\": [1, 2],  // two\n  },\n}\n";
+        let wanted = json!({"mesh": {"rings": 4, "ping": 5}, "user": {"a": [1, 2], "b": "ä\n"}});
+        let changed = update(text, wanted.as_object().unwrap());
+        assert_eq!(parsed(&changed).unwrap(), wanted);
+        let expected = "{\n  // How many.\n  \"mesh\": {\"rings\": 4, /* ms */ \"ping\": 5},\n";
+        assert!(changed.starts_with(expected), "{changed}");
+        assert!(changed.contains("    \"a\": [1, 2],  // two\n"), "{changed}");
+        assert_eq!(update(&changed, wanted.as_object().unwrap()), changed);
+    }
+
+    #[test]
+    fn text_that_cannot_be_changed_is_written_anew() {
+        let wanted = json!({"a": 2});
+        for text in ["", "[]", "{\"a\": 1, \"a\": 1}", "{\"a\": "] {
+            assert_eq!(update(text, wanted.as_object().unwrap()), "{\n  \"a\": 2\n}\n", "{text}");
+        }
+    }
+
+    #[test]
+    fn arbitrary_text_never_panics() {
+        let wanted = json!({"a": {"b": [1]}, "c": "d"});
+        bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
+            // Few different characters, so that much of it is valid.
+            let text: String = bytes
+                .iter()
+                .map(|byte| char::from(b"{}[],:\"a1/*\n "[usize::from(*byte) % 13]))
+                .collect();
+            for text in [text, String::from_utf8_lossy(bytes).into_owned()] {
+                assert_eq!(to_json(&text).len(), text.len());
+                let changed = update(&text, wanted.as_object().unwrap());
+                assert_eq!(parsed(&changed).unwrap(), wanted);
+            }
+        });
+    }
+}

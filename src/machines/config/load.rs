@@ -1,0 +1,215 @@
+//! Loads the merged, validated configuration that every command uses.
+
+use std::io;
+use std::path::Path;
+
+use raptor_model::{FieldPath, text_decoding};
+use raptor_sys::files::{FileError, read_bounded};
+use serde_json::{Map, Value};
+
+use crate::config::error::{ConfigError, LayerSource, Problem, Severity};
+use crate::config::home::Home;
+use crate::config::json_decoding::{ValueLocation, read_strictly};
+use crate::config::jsonc;
+use crate::config::layers::{Layer, LayerName, Layers, merge, strip};
+use crate::config::module::Modules;
+use crate::config::module::inline_modules::InlineModule;
+use crate::config::number_precision::inexact;
+use crate::config::position::{Position, find};
+use crate::config::schema::Config;
+use crate::config::usable::BaseLayers;
+
+/// Larger than any configuration file.
+const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
+
+/// A valid configuration.
+#[derive(Debug, Clone)]
+pub struct LoadedConfig {
+    /// All layers merged.
+    pub config: Config,
+    pub layers: Layers,
+    /// Problems in the document: invalid values that are ignored, contradictions, and unknown names.
+    pub warnings: Vec<Problem>,
+    /// The modules, including those in the configuration.
+    pub modules: Modules,
+}
+
+/// Loads all layers: the modules of this program and of `home`, the file `explicit` (which must exist) or the
+/// home's `mutable_config.json` (which may be missing), and `document`, the value of
+/// [`raptor_store::document::Document::config_layer`].
+///
+/// Problems in the document do not make it fail: see [`crate::config::usable`].
+///
+/// # Errors
+/// [`ConfigError`]: all problems in the files.
+pub fn load(
+    home: &Home,
+    explicit: Option<&Path>,
+    document: Option<&Value>,
+) -> Result<LoadedConfig, ConfigError> {
+    let mut modules = Modules::load(home)?;
+    let path = explicit.map_or_else(|| home.config_file(), Path::to_owned);
+    let file = read_file(&path, explicit.is_some())?;
+    let document = document.map(|value| document_layer(value.clone()));
+    let own: Vec<Layer> = file.into_iter().chain(document).collect();
+    let warnings = add_inline_modules(&mut modules, &own)?;
+    let mut layers = modules.layers();
+    layers.extend(own);
+    let mut loaded = resolve(Layers(layers), modules)?;
+    loaded.warnings.extend(warnings);
+    Ok(loaded)
+}
+
+/// Adds the modules in `layers`. One in a file must be valid. An invalid one in the document, which a newer
+/// version may have written, is skipped and reported.
+fn add_inline_modules(
+    modules: &mut Modules,
+    layers: &[Layer],
+) -> Result<Vec<Problem>, ConfigError> {
+    let mut warnings = Vec::new();
+    for layer in layers {
+        let Some(inline) = layer.value.get("modules").and_then(Value::as_object) else { continue };
+        let mut problems = Vec::new();
+        for (name, value) in inline.iter().filter(|(name, _)| !name.starts_with("_comment")) {
+            // Reading the whole layer reports other types.
+            let Ok(module) = serde_json::from_value::<InlineModule>(value.clone()) else {
+                continue;
+            };
+            if let Err(what) = modules.add_inline(name, &module) {
+                let root = FieldPath::root();
+                let text = layer.text.as_deref();
+                let place = ValueLocation { source: &layer.source, text, path: &root };
+                problems.push(place.problem(&root.join("modules").join(name), what));
+            }
+        }
+        match layer.name {
+            LayerName::Document => warnings.extend(problems),
+            _ if problems.is_empty() => {}
+            _ => return Err(ConfigError::Invalid(problems)),
+        }
+    }
+    Ok(warnings)
+}
+
+/// Reads one file as `config check FILE` does: alone, on top of the modules.
+pub fn check_file(home: &Home, path: &Path) -> Result<LoadedConfig, ConfigError> {
+    load(home, Some(path), None)
+}
+
+/// Reads a file to merge into other layers. Each value must be valid for its key, but names may refer to
+/// things in the other layers.
+pub fn read_patch(path: &Path) -> Result<Value, ConfigError> {
+    let Some(layer) = read_file(path, true)? else { return Ok(Value::Object(Map::new())) };
+    let root = FieldPath::root();
+    let place = ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
+    let (_, problems) = read_strictly::<Config>(&mut strip(&layer.value), place);
+    if problems.is_empty() { Ok(layer.value) } else { Err(ConfigError::Invalid(problems)) }
+}
+
+fn document_layer(value: Value) -> Layer {
+    let value = if value.is_object() { value } else { Value::Object(Map::new()) };
+    Layer { name: LayerName::Document, source: LayerSource::Document, text: None, value }
+}
+
+fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError> {
+    let content = match read_bounded(path, FILE_SIZE_MAX) {
+        Ok(content) => content,
+        Err(error) if !must_exist && error.source.kind() == io::ErrorKind::NotFound => {
+            return Ok(None);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let text = text_decoding::decode_lines(&content).map_err(|error| {
+        let wrong = io::Error::new(io::ErrorKind::InvalidData, error);
+        FileError::new("read", path)(wrong)
+    })?;
+    let text = text.into_owned();
+    let source = LayerSource::File(path.to_owned());
+    let value = parse(&text, &source)?;
+    Ok(Some(Layer { name: LayerName::File, source, text: Some(text), value }))
+}
+
+/// Parses JSON text, which must contain an object. It may have comments and trailing commas.
+pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigError> {
+    let problem = |position, what: String| {
+        ConfigError::one(Problem {
+            source: source.clone(),
+            position,
+            path: FieldPath::root(),
+            what,
+            nearest: None,
+            known: Vec::new(),
+            severity: Severity::Fault,
+            mend: None,
+        })
+    };
+    let value: Value = serde_json::from_str(&jsonc::to_json(text)).map_err(|error| {
+        let position = Position { line: error.line(), column: error.column() };
+        let message = error.to_string();
+        let message = message.split(" at line ").next().unwrap_or_default();
+        problem(Some(position), format!("not valid JSON: {message}"))
+    })?;
+    if let Some((place, number)) = inexact(text) {
+        let what = format!("{number} cannot be stored exactly; write it as a string: \"{number}\"");
+        return Err(problem(Some(Position::of_byte(text, place)), what));
+    }
+    if value.is_object() {
+        Ok(value)
+    } else {
+        Err(problem(find(text, &FieldPath::root()), "expected an object".to_owned()))
+    }
+}
+
+/// Checks each file alone, then all together, then the document on top of them. Problems in a file are
+/// errors; problems in the document are reported, and the invalid values ignored.
+fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError> {
+    let mut base = Value::Object(Map::new());
+    let (mut problems, mut document) = (Vec::new(), None);
+    for layer in &layers.0 {
+        if layer.name == LayerName::Document {
+            document = Some(&layer.value);
+            continue;
+        }
+        let root = FieldPath::root();
+        let place =
+            ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
+        problems.extend(read_strictly::<Config>(&mut strip(&layer.value), place).1);
+        merge(&mut base, &layer.value);
+    }
+    if !problems.is_empty() {
+        return Err(ConfigError::Invalid(problems));
+    }
+    let variables = modules.variables();
+    let ground = BaseLayers { base: &base, modules: &variables };
+    let nothing = Value::Object(Map::new());
+    let located = |problems: Vec<Problem>| -> Vec<Problem> {
+        problems.into_iter().map(|problem| locate(&layers, problem)).collect()
+    };
+    let refused = |problems| ConfigError::Invalid(located(problems));
+    let usable = ground.with(document.unwrap_or(&nothing)).map_err(refused)?;
+    let warnings = located(usable.problems);
+    if warnings.iter().any(|problem| problem.source != LayerSource::Document) {
+        // The document may have removed something that a file names. Otherwise the file itself is wrong.
+        let (_, problems) = ground.inspect(&nothing);
+        if !problems.is_empty() {
+            return Err(ConfigError::Invalid(located(problems)));
+        }
+    }
+    Ok(LoadedConfig { config: usable.config, layers, warnings, modules })
+}
+
+/// Finds the layer that determines the value at a problem's path, and the line there.
+fn locate(layers: &Layers, problem: Problem) -> Problem {
+    let mut path = problem.path.clone();
+    while !path.is_root() {
+        if let Some(layer) = layers.origin(&path) {
+            let position = layer.text.as_deref().and_then(|text| find(text, &problem.path));
+            return Problem { source: layer.source.clone(), position, ..problem };
+        }
+        path = path.parent();
+    }
+    problem
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,249 @@
+use raptor_sys::files::write_atomic;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::config::schema::schema;
+
+fn load_text(text: &str) -> Result<LoadedConfig, ConfigError> {
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    write_atomic(&home.config_file(), text.as_bytes()).unwrap();
+    load(&home, None, None)
+}
+
+/// The message, starting with the file's name.
+fn message(text: &str) -> String {
+    let message = load_text(text).unwrap_err().to_string();
+    let lines = message.lines().map(|line| line.rsplit('/').next().unwrap());
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn empty_configuration_is_valid() {
+    let folder = tempfile::tempdir().unwrap();
+    let loaded = load(&Home::new(folder.path()), None, None).unwrap();
+    assert_eq!(loaded.config.cluster.name.as_str(), "default");
+    assert_eq!(loaded.config.default_compute_type, "local");
+    assert_eq!(loaded.config.compute_types["local"].driver, "local");
+    assert_eq!(loaded.config.server_types["headless"].modules, ["headless"]);
+}
+
+#[test]
+fn later_configuration_layers_win_and_null_resets_a_value() {
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    let text =
+        r#"{"mesh": {"rings": 4}, "user": {"a": 1, "b": 2}, "ssh": {"concurrent_handshakes": 8}}"#;
+    write_atomic(&home.config_file(), text.as_bytes()).unwrap();
+    let document = json!({"mesh": {"rings": 5}, "user": {"a": null}, "ssh": null});
+    let loaded = load(&home, None, Some(&document)).unwrap();
+    assert_eq!(loaded.config.mesh.rings, 5);
+    assert_eq!(Value::Object(loaded.config.user.clone()), json!({"b": 2}));
+    assert_eq!(loaded.config.ssh.concurrent_handshakes, 32);
+    let origin = loaded.layers.origin(&"mesh.rings".parse().unwrap()).unwrap();
+    assert_eq!(origin.name, LayerName::Document);
+    assert_eq!(loaded.layers.value_raw(LayerName::Document), document);
+}
+
+#[test]
+fn error_in_a_configuration_file_names_line_path_and_suggestion() {
+    for (text, expected) in [
+        (
+            "{\n  \"mesh\": {\n    \"lissten\": \"[::]:1\"\n  }\n}",
+            "mutable_config.json:3:5: mesh.lissten: unknown key; did you mean \"listen\"? \
+             (known: listen, rings, ",
+        ),
+        (
+            "{\n  \"mesh\": {\"rings\": \"three\"}}",
+            "mutable_config.json:2:12: mesh.rings: expected a whole number from 0 to 255, found \
+             the string \"three\"",
+        ),
+        ("{\"mesh\": 3}", "mutable_config.json:1:2: mesh: expected an object, found the number 3"),
+        (
+            "{\"mesh\": {\"listen\": \"nowhere\"}}",
+            "mutable_config.json:1:11: mesh.listen: invalid socket address syntax",
+        ),
+        (
+            "{\n \"mesh\": {\"rings\": 99},\n \"default_server_type\": \"headless\"}",
+            "mutable_config.json:2:11: mesh.rings: expected 1 to 8, found 99",
+        ),
+        (
+            "{\n\n \"default_server_type\": \"headles\"}",
+            "mutable_config.json:3:2: default_server_type: there is no server type \"headles\"; \
+             did you mean \"headless\"? (known: ",
+        ),
+        (
+            "{\"compute_types\": {\"docker\": {\n\"imgae\": 1}}}",
+            "mutable_config.json:2:1: compute_types.docker.imgae: unknown key; did you mean \
+             \"image\"? (known: program, image, dockerfile, base_image, network, run_arguments)",
+        ),
+        (
+            "{\"compute_types\": {\"mine\": {\"driver\": \"dokcer\"}}}",
+            "mutable_config.json:1:29: compute_types.mine.driver: there is no driver \"dokcer\"; \
+             did you mean \"docker\"? (known: digitalocean, docker, ec2, ",
+        ),
+        ("{\n  \"mesh\": {,}\n}", "mutable_config.json:2:12: not valid JSON: key must be a string"),
+        ("[]", "mutable_config.json:1:1: expected an object"),
+        ("{\"version\": 2}", "mutable_config.json:1:2: version: this build reads version 1"),
+    ] {
+        let message = message(text);
+        // For a long list, the beginning is enough.
+        let is_begun = expected.ends_with(", ") || expected.ends_with("(known: ");
+        let is_reported = message == expected || is_begun && message.starts_with(expected);
+        assert!(is_reported, "{message}");
+    }
+}
+
+#[test]
+fn all_problems_of_a_configuration_file_are_reported_at_once() {
+    let text = "{\"mehs\": {}, \"ssh\": {\"options\": []}, \"mesh\": {\"rings\": -1}}";
+    assert_eq!(message(text).lines().count(), 3);
+}
+
+#[test]
+fn explicitly_given_configuration_file_must_exist() {
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    let error = load(&home, Some(&folder.path().join("none.json")), None).unwrap_err();
+    assert!(matches!(error, ConfigError::File(_)));
+}
+
+#[test]
+fn invalid_value_in_the_document_is_ignored_and_reported_with_its_path() {
+    let folder = tempfile::tempdir().unwrap();
+    let load_document = |document: Value| load(&Home::new(folder.path()), None, Some(&document));
+    load_document(json!({"user": {"anything": {"at": ["all"]}}})).unwrap();
+    for (document, expected) in [
+        (json!({"mesh": {"rings": 0}}), "document: mesh.rings: expected 1 to 8, found 0"),
+        (
+            json!({"default_compute_type": "locl"}),
+            "document: default_compute_type: there is no compute type \"locl\"; did you mean",
+        ),
+    ] {
+        let loaded = load_document(document).unwrap();
+        let message = loaded.warnings[0].to_string();
+        assert!(message.starts_with(expected), "{message}");
+        assert_eq!(
+            (loaded.config.mesh.rings, loaded.config.default_compute_type),
+            (3, "local".into())
+        );
+    }
+    let misspelt = load_document(json!({"mehs": {}})).unwrap().warnings[0].to_string();
+    let expected = "document: mehs: unknown key; did you mean \"mesh\"? (known: ";
+    assert!(misspelt.starts_with(expected), "{misspelt}");
+}
+
+#[test]
+fn unknown_keys_in_the_document_are_ignored_and_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let document = json!({"mesh": {"rings": 4, "colour": "red"}, "hyperdrive": {}});
+    let loaded = load(&Home::new(folder.path()), None, Some(&document)).unwrap();
+    assert_eq!(loaded.config.mesh.rings, 4);
+    assert_eq!(loaded.warnings.len(), 2);
+}
+
+#[test]
+fn example_configuration_is_valid_and_shows_every_key() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../mutable_config.example.json");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let loaded = check_file(&Home::new(folder.path()), &path).unwrap();
+    let raw: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(loaded.layers.value_raw(LayerName::File), raw);
+    // Written and read again, it gives the same configuration.
+    let written = serde_json::to_value(&loaded.config).unwrap();
+    let again: Config = serde_json::from_value(strip(&written)).unwrap();
+    assert_eq!(again, loaded.config);
+    // The example shows every key of the schema.
+    let defaults = serde_json::to_value(Config::default()).unwrap();
+    for (section, value) in defaults.as_object().unwrap() {
+        assert!(raw.get(section).is_some(), "{section} is missing");
+        for key in value.as_object().into_iter().flat_map(Map::keys) {
+            assert!(raw[section].get(key).is_some(), "{section}.{key} is missing");
+        }
+    }
+    assert!(raw.get("_comment").is_some());
+}
+
+/// The code blocks of one language on a page.
+fn blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str> {
+    let fence = format!("```{language}\n");
+    let starts: Vec<usize> = page.match_indices(&fence).map(|(at, _)| at + fence.len()).collect();
+    starts.into_iter().filter_map(|start| page[start..].split("```").next())
+}
+
+#[test]
+fn compute_type_examples_in_the_documentation_are_valid() {
+    let page = include_str!("../../../../docs/compute-types.md");
+    let mut count = 0;
+    for text in blocks(page, "json") {
+        load_text(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+        count += 1;
+    }
+    assert_eq!(count, 3);
+    let plugin = blocks(include_str!("../../../../docs/drivers.md"), "json").next().unwrap();
+    assert_eq!(load_text(plugin).unwrap().config.compute_types["lab"].driver, "plugin");
+
+    // Creates the plug-in exactly as the page describes it.
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    let manifest = home.modules_folder().join("compute_types/helsinki/module.toml");
+    std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
+    std::fs::write(&manifest, blocks(page, "toml").next().unwrap()).unwrap();
+    let installed = load(&home, None, None).unwrap().config;
+    let line = load_text(blocks(page, "json").next().unwrap()).unwrap().config;
+    let parameters = |config: &Config| config.compute_types["helsinki"].parameters.clone();
+    assert_eq!(parameters(&installed), parameters(&line));
+}
+
+#[test]
+fn the_schema_describes_every_key() {
+    let schema = schema();
+    let text = schema.to_string();
+    assert!(text.contains("Milliseconds between two pings on an idle link"));
+    assert_eq!(schema["additionalProperties"], false);
+    for section in schema["$defs"].as_object().unwrap().values() {
+        for (key, property) in section["properties"].as_object().into_iter().flatten() {
+            assert!(property.get("description").is_some(), "{key} has no description");
+        }
+    }
+}
+
+#[test]
+fn arbitrary_text_never_panics() {
+    bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
+        let text = String::from_utf8_lossy(bytes);
+        if let Ok(mut value) = parse(&text, &LayerSource::Document) {
+            let root = FieldPath::root();
+            let place =
+                ValueLocation { source: &LayerSource::Document, text: Some(&text), path: &root };
+            let _ = read_strictly::<Config>(&mut value, place);
+        }
+    });
+}
+
+#[test]
+fn module_variables_must_exist_and_have_the_right_type() {
+    for (text, expected) in [
+        (
+            "{\"provision\": {\"variables\": {\"firewall\": {\n\"rollback_s\": \"soon\"}}}}",
+            "mutable_config.json:2:1: provision.variables.firewall.rollback_s: expected a whole \
+             number, found \"soon\"",
+        ),
+        (
+            "{\"server_types\": {\"headless\": {\"variables\": {\"monitoring\": {\n\"prot\": 1}}}}}",
+            "mutable_config.json:2:1: server_types.headless.variables.monitoring.prot: there is no \
+             variable \"prot\"; did you mean \"port\"? (known: listen, port)",
+        ),
+        (
+            "{\"provision\": {\"variables\": {\n\"firewal\": {}}}}",
+            "mutable_config.json:2:1: provision.variables.firewal: there is no provisioning module \
+             \"firewal\"; did you mean \"firewall\"? (known: ",
+        ),
+    ] {
+        let message = message(text);
+        assert!(message.starts_with(expected), "{message}");
+    }
+    let fits = "{\"provision\": {\"variables\": {\"firewall\": {\"tcp_ports\": [\"80\"]}}}}";
+    assert!(load_text(fits).is_ok());
+}

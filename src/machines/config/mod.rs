@@ -1,0 +1,34 @@
+//! The configuration. Its layers, their merge, schema and validation, the modules, and the paths in
+//! a home folder.
+
+pub mod artefact_store;
+pub mod error;
+pub mod home;
+pub mod identity_file;
+mod json_decoding;
+pub mod jsonc;
+pub mod layers;
+pub mod load;
+pub mod module;
+pub mod number_precision;
+pub mod position;
+pub mod schema;
+pub mod usable;
+mod validate;
+mod validate_rules;
+
+pub use artefact_store::{ArtefactError, ArtefactStore};
+pub use error::{ConfigError, Problem, Severity};
+pub use home::Home;
+pub use identity_file::IdentityFileError;
+pub use layers::LayerName;
+pub use load::LoadedConfig;
+pub use module::inline_modules::InlineModule;
+pub use module::step::{ModuleStep, PlacedFile, Script};
+pub use module::{Modules, ProvisioningModule};
+pub use schema::Config;
+pub use schema::artefact::{ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, Artefact};
+pub use schema::certificates::{CertificateIssuer, CertificatesConfig};
+pub use schema::sections::{
+    BackupConfig, BackupTarget, DnsMode, DnsResolver, InterfaceMode, MeshEngine,
+};

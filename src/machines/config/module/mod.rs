@@ -1,0 +1,286 @@
+//! Modules: folders with a manifest and files. Some are built into this program; a module of the same name in
+//! the home folder replaces a built-in one completely.
+
+pub mod dependency_order;
+pub mod inline_modules;
+pub mod manifest;
+pub mod step;
+pub mod template;
+pub mod variable;
+
+pub use variable::VariableValues;
+
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::{fs, io};
+
+use include_dir::{Dir, DirEntry, include_dir};
+use raptor_sys::files::{FileError, read_bounded};
+use serde_json::{Map, Value};
+use walkdir::WalkDir;
+
+use crate::config::error::{ConfigError, LayerSource};
+use crate::config::home::Home;
+use crate::config::layers::{Layer, LayerName};
+use crate::config::module::inline_modules::InlineModule;
+use crate::config::module::manifest::{ComputeTypeManifest, Manifest, ProvisioningManifest};
+use crate::config::module::variable::Variable;
+
+static BUNDLED_COMPUTE_TYPES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../compute_types");
+static BUNDLED_PROVISIONING: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../provisioning");
+
+/// Largest file of a module, in bytes.
+const FILE_SIZE_MAX: u64 = 64 * 1024 * 1024;
+
+/// Most files of one module.
+const FILE_COUNT_MAX: usize = 10_000;
+
+/// The files of a module, by path.
+pub type Files = BTreeMap<String, Cow<'static, [u8]>>;
+
+/// A module: its manifest and its files.
+#[derive(Debug, Clone)]
+pub struct Module<M> {
+    pub manifest: M,
+    /// Where it comes from.
+    pub source: LayerSource,
+    files: Files,
+}
+
+pub type ComputeTypeModule = Module<ComputeTypeManifest>;
+
+/// A module that sets something up on a machine.
+pub type ProvisioningModule = Module<ProvisioningManifest>;
+
+/// The variables of provisioning modules, by module.
+pub type ModuleVariables = BTreeMap<String, BTreeMap<String, Variable>>;
+
+impl<M> Module<M> {
+    /// The content of a file.
+    pub fn file(&self, name: &str) -> Option<&[u8]> {
+        self.files.get(name).map(AsRef::as_ref)
+    }
+
+    /// The names of all files, including the manifest.
+    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+        self.files.keys().map(String::as_str)
+    }
+}
+
+/// All modules. Installed ones replace built-in ones of the same name.
+#[derive(Debug, Clone, Default)]
+pub struct Modules {
+    compute_types: BTreeMap<String, ComputeTypeModule>,
+    provisioning: BTreeMap<String, ProvisioningModule>,
+}
+
+impl Modules {
+    /// Reads the modules of this program and those in `home`.
+    ///
+    /// # Errors
+    /// [`ConfigError`] for an unreadable folder or an invalid manifest.
+    pub fn load(home: &Home) -> Result<Self, ConfigError> {
+        let folder = home.modules_folder();
+        Ok(Self {
+            compute_types: load_kind(&BUNDLED_COMPUTE_TYPES, &folder.join("compute_types"))?,
+            provisioning: load_kind(&BUNDLED_PROVISIONING, &folder.join("provisioning"))?,
+        })
+    }
+
+    /// Adds a module from the configuration. It replaces one of the same name.
+    ///
+    /// # Errors
+    /// What is wrong with the module.
+    pub fn add_inline(&mut self, name: &str, inline: &InlineModule) -> Result<(), String> {
+        let files = inline.unpack().map_err(|error| error.to_string())?;
+        let source = |_: &str| LayerSource::Document;
+        match inline.kind.as_str() {
+            ProvisioningManifest::KIND => {
+                let module = manifest::open(name, source, files);
+                let module = module.map_err(|error| error.to_string())?;
+                self.provisioning.insert(name.to_owned(), module);
+            }
+            ComputeTypeManifest::KIND => {
+                let module = manifest::open(name, source, files);
+                let module = module.map_err(|error| error.to_string())?;
+                self.compute_types.insert(name.to_owned(), module);
+            }
+            other => return Err(format!("unknown kind of module: {other:?}")),
+        }
+        Ok(())
+    }
+
+    pub fn provisioning(&self, name: &str) -> Option<&ProvisioningModule> {
+        self.provisioning.get(name)
+    }
+
+    #[cfg(test)]
+    pub fn compute_type(&self, name: &str) -> Option<&ComputeTypeModule> {
+        self.compute_types.get(name)
+    }
+
+    pub fn provisioning_names(&self) -> BTreeSet<String> {
+        self.provisioning.keys().cloned().collect()
+    }
+
+    /// The variables of all provisioning modules, by module.
+    pub fn variables(&self) -> ModuleVariables {
+        let modules = self.provisioning.values().map(|module| &module.manifest);
+        modules.map(|manifest| (manifest.name.clone(), manifest.variables.clone())).collect()
+    }
+
+    /// One layer for each module, built-in ones first, with the module as its source.
+    pub fn layers(&self) -> Vec<Layer> {
+        let compute_types = self.compute_types.values().map(|module| {
+            let manifest = &module.manifest;
+            let mut values = manifest.config.clone();
+            values.insert("driver".to_owned(), Value::from(manifest.driver.as_str()));
+            values.insert("description".to_owned(), Value::from(manifest.description.as_str()));
+            (&module.source, entry("compute_types", &manifest.name, values))
+        });
+        // Each provisioning module is also a server type of its own. Users can define others.
+        let server_types = self.provisioning.values().map(|module| {
+            let manifest = &module.manifest;
+            let mut values = Map::new();
+            values.insert("description".to_owned(), Value::from(manifest.description.as_str()));
+            values.insert("modules".to_owned(), Value::from(vec![manifest.name.as_str()]));
+            (&module.source, entry("server_types", &manifest.name, values))
+        });
+        let mut layers: Vec<Layer> = compute_types
+            .chain(server_types)
+            .map(|(source, value)| Layer {
+                name: match source {
+                    LayerSource::Bundled(_) => LayerName::Bundled,
+                    _ => LayerName::Installed,
+                },
+                source: source.clone(),
+                text: None,
+                value,
+            })
+            .collect();
+        layers.sort_by_key(|layer| layer.name);
+        layers
+    }
+}
+
+/// The modules in a folder: the folder itself, or those below its `provisioning` and `compute_types`. Each
+/// with its name, kind and files.
+///
+/// # Errors
+/// A folder cannot be read, or a manifest is invalid.
+pub fn found_in(folder: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
+    let files = collect_installed(folder)?;
+    if let Some(found) = manifest::identify(&files, |name| LayerSource::File(folder.join(name)))? {
+        return Ok(vec![(found.0, found.1, files)]);
+    }
+    let mut found = Vec::new();
+    for (kind, below) in
+        [(ProvisioningManifest::KIND, "provisioning"), (ComputeTypeManifest::KIND, "compute_types")]
+    {
+        let below = folder.join(below);
+        for name in folder_names(&below)? {
+            found.push((name.clone(), kind, collect_installed(&below.join(&name))?));
+        }
+    }
+    Ok(found)
+}
+
+fn entry(section: &str, name: &str, values: Map<String, Value>) -> Value {
+    let named = Map::from_iter([(name.to_owned(), Value::Object(values))]);
+    Value::Object(Map::from_iter([(section.to_owned(), Value::Object(named))]))
+}
+
+fn load_kind<M: Manifest>(
+    bundled: &'static Dir<'static>,
+    installed: &Path,
+) -> Result<BTreeMap<String, Module<M>>, ConfigError> {
+    let mut modules = BTreeMap::new();
+    for folder in bundled.dirs() {
+        let name = folder.path().to_string_lossy().into_owned();
+        let mut files = Files::new();
+        collect_bundled(folder, folder.path(), &mut files);
+        let source = LayerSource::Bundled(name.clone());
+        let module = manifest::open(&name, |_| source.clone(), files)?;
+        modules.insert(name, module);
+    }
+    for name in folder_names(installed)? {
+        let folder = installed.join(&name);
+        let files = collect_installed(&folder)?;
+        let module = manifest::open(&name, |file| LayerSource::File(folder.join(file)), files)?;
+        modules.insert(name, module);
+    }
+    Ok(modules)
+}
+
+fn collect_bundled(folder: &'static Dir<'static>, root: &Path, files: &mut Files) {
+    for entry in folder.entries() {
+        match entry {
+            DirEntry::Dir(inner) => collect_bundled(inner, root, files),
+            DirEntry::File(file) => {
+                let path = file.path().strip_prefix(root).unwrap_or(file.path());
+                files.insert(path.to_string_lossy().into_owned(), Cow::Borrowed(file.contents()));
+            }
+        }
+    }
+}
+
+fn folder_names(folder: &Path) -> Result<Vec<String>, FileError> {
+    let entries = match fs::read_dir(folder) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(FileError::new("read", folder)(error)),
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(FileError::new("read", folder))?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if entry.path().is_dir() && !name.starts_with('.') {
+            names.push(name);
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Files of the modules installed in `home`, by path below `modules/`.
+///
+/// # Errors
+/// A folder or file cannot be read.
+pub fn installed_files(home: &Home) -> Result<BTreeMap<String, Vec<u8>>, ConfigError> {
+    let mut found = BTreeMap::new();
+    for kind in ["compute_types", "provisioning"] {
+        let folder = home.modules_folder().join(kind);
+        for module in folder_names(&folder)? {
+            for (name, content) in collect_installed(&folder.join(&module))? {
+                found.insert(format!("{kind}/{module}/{name}"), content.into_owned());
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Reads a module's files. Links are not followed, so a module contains only its own files.
+fn collect_installed(folder: &Path) -> Result<Files, FileError> {
+    let mut files = Files::new();
+    let visible = |entry: &walkdir::DirEntry| {
+        entry.depth() == 0 || !entry.file_name().to_string_lossy().starts_with('.')
+    };
+    for entry in WalkDir::new(folder).max_depth(16).into_iter().filter_entry(visible) {
+        let entry = entry.map_err(|error| FileError::new("read", folder)(error.into()))?;
+        if !entry.file_type().is_file() {
+            continue;
+        }
+        if files.len() >= FILE_COUNT_MAX {
+            let why = format!("more than {FILE_COUNT_MAX} files");
+            return Err(FileError::new("read", folder)(io::Error::other(why)));
+        }
+        let content = read_bounded(entry.path(), FILE_SIZE_MAX)?;
+        let name = entry.path().strip_prefix(folder).unwrap_or(entry.path());
+        files.insert(name.to_string_lossy().into_owned(), Cow::Owned(content));
+    }
+    Ok(files)
+}

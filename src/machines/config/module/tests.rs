@@ -1,0 +1,211 @@
+use raptor_sys::files::{create_folder, write_atomic};
+
+use super::*;
+use crate::config::layers::merge;
+use crate::config::module::dependency_order::ordered;
+use crate::config::module::step::Script;
+
+fn home_with(files: &[(&str, &str)]) -> (tempfile::TempDir, Home) {
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    for (name, content) in files {
+        let path = home.modules_folder().join(name);
+        create_folder(path.parent().unwrap()).unwrap();
+        write_atomic(&path, content.as_bytes()).unwrap();
+    }
+    (folder, home)
+}
+
+/// The settings of the modules in one layer.
+fn settings(modules: &Modules, name: LayerName) -> Value {
+    let mut merged = Value::Object(Map::new());
+    for layer in modules.layers().into_iter().filter(|layer| layer.name == name) {
+        merge(&mut merged, &layer.value);
+    }
+    merged
+}
+
+/// The first message, starting with the file's name.
+fn message(files: &[(&str, &str)]) -> String {
+    let (_folder, home) = home_with(files);
+    let message = Modules::load(&home).unwrap_err().to_string();
+    message.lines().next().unwrap().rsplit('/').next().unwrap().to_owned()
+}
+
+const WEB: &str = r#"
+kind = "provisioning"
+name = "web"
+version = "1"
+
+[[steps]]
+name = "install"
+check = { inline = "command -v nginx" }
+apply = "install.sh"
+timeout_s = 60
+when = ["debian"]
+"#;
+
+#[test]
+fn bundled_modules_are_valid() {
+    let (_folder, home) = home_with(&[]);
+    let modules = Modules::load(&home).unwrap();
+    assert_eq!(modules.compute_type("local").unwrap().manifest.driver, "local");
+    assert!(modules.compute_type("docker").unwrap().file("module.toml").is_some());
+    assert!(modules.provisioning("headless").is_some());
+    let layer = settings(&modules, LayerName::Bundled);
+    assert_eq!(layer["compute_types"]["docker"]["driver"], "docker");
+    assert_eq!(layer["server_types"]["headless"]["modules"][0], "headless");
+    assert_eq!(settings(&modules, LayerName::Installed), serde_json::json!({}));
+}
+
+#[test]
+fn installed_module_replaces_a_bundled_module_of_the_same_name() {
+    let mine = "kind = \"compute_type\"\nname = \"docker\"\ndriver = \"docker\"\n[config]\nimage = \"mine\"";
+    let (_folder, home) = home_with(&[
+        ("provisioning/web/module.toml", WEB),
+        ("provisioning/web/install.sh", "apt-get install nginx"),
+        ("compute_types/docker/module.toml", mine),
+    ]);
+    let modules = Modules::load(&home).unwrap();
+    let web = modules.provisioning("web").unwrap();
+    assert_eq!(web.file("install.sh"), Some(b"apt-get install nginx".as_slice()));
+    assert_eq!(web.manifest.steps[0].apply, Some(Script::File("install.sh".to_owned())));
+    assert_eq!(web.manifest.steps[0].check, Some(Script::Inline("command -v nginx".to_owned())));
+    let docker = &settings(&modules, LayerName::Installed)["compute_types"]["docker"];
+    assert_eq!(docker["image"], "mine");
+    assert!(settings(&modules, LayerName::Bundled)["compute_types"].get("docker").is_none());
+}
+
+#[test]
+fn module_manifest_reads_the_same_from_toml_and_json() {
+    let manifest: ProvisioningManifest = manifest::parse(WEB, true, &LayerSource::Merged).unwrap();
+    let json = serde_json::to_string(&manifest).unwrap();
+    let again: ProvisioningManifest = manifest::parse(&json, false, &LayerSource::Merged).unwrap();
+    assert_eq!(again, manifest);
+}
+
+#[test]
+fn error_in_a_module_manifest_names_its_place() {
+    let name = "provisioning/web/module.toml";
+    for (text, expected) in [
+        (
+            "kind = \"provisioning\"\nname = \"web\"\nvresion = \"1\"",
+            "module.toml:3:1: vresion: unknown key; did you mean \"version\"? (known: kind, name, ",
+        ),
+        (
+            "kind = \"provisioning\"\nname = 3",
+            "module.toml:2:8: name: expected a string, found the number 3",
+        ),
+        ("kind = ", "module.toml:1:8: string values must be quoted, expected literal string"),
+        (
+            "kind = \"provisioning\"\nname = \"wbe\"",
+            "module.toml: name: expected \"web\", the name of its folder, found \"wbe\"",
+        ),
+        (
+            "kind = \"compute_type\"\nname = \"web\"",
+            "module.toml: kind: expected \"provisioning\" in this folder, found \"compute_type\"",
+        ),
+        (
+            WEB,
+            "module.toml: steps.0.apply: the module has no file \"install.sh\"; to run a command, \
+             write { inline = \"...\" }",
+        ),
+    ] {
+        let error = message(&[(name, text)]);
+        assert!(error.starts_with(expected), "{error}");
+    }
+    assert_eq!(
+        message(&[("provisioning/web/other.txt", "")]),
+        "module.toml: the module has no manifest (module.toml or module.json)"
+    );
+    assert_eq!(
+        message(&[("provisioning/web/module.json", "{\n \"kind\": 1\n}")]),
+        "module.json:2:2: kind: expected a string, found the number 1"
+    );
+}
+
+#[test]
+fn module_steps_that_cannot_work_are_refused_when_loaded() {
+    let manifest = "kind = \"provisioning\"\nname = \"web\"\n";
+    let file = |keys: &str| {
+        format!("steps = [{{ name = \"a\", files = [{{ source = \"conf\", {keys} }}] }}]")
+    };
+    let packages = |packages: &str| format!("steps = [{{ name = \"a\", packages = {packages} }}]");
+    for (text, expected) in [
+        ("steps = [{ name = \"a\" }]".to_owned(), "steps.0: it has neither apply, packages nor"),
+        (file("path = \"etc/conf\""), "steps.0.files.0.path: \"etc/conf\" is not a plain absolute"),
+        (file("path = \"/etc/../conf\""), "steps.0.files.0.path: "),
+        (
+            file("path = \"/etc/conf\", mode = \"rw\""),
+            "steps.0.files.0.mode: \"rw\" is not an octal",
+        ),
+        (
+            file("path = \"/etc/conf\", owner = \"a b\""),
+            "steps.0.files.0.owner: \"a b\" is not USER",
+        ),
+        (
+            file("path = \"/etc/conf\", template = true"),
+            "steps.0.files.0.source: line 2: there is no variable \"prot\"",
+        ),
+        (packages("{ apt = [\"nginx\"] }"), "steps.0.packages.apt: not a package manager that"),
+        (packages("{ apk = [\"-y\"] }"), "steps.0.packages.apk: \"-y\" is not a package name"),
+        (
+            "variables = { PATH = \"/\" }".to_owned(),
+            "variables.PATH: not a valid name for a variable",
+        ),
+        (
+            "variables = { a = { type = \"integer\", default = \"b\" } }".to_owned(),
+            "variables.a.default: expected a whole number, found \"b\"",
+        ),
+    ] {
+        let (_folder, home) = home_with(&[
+            ("provisioning/web/module.toml", &format!("{manifest}{text}")),
+            ("provisioning/web/conf", "a\n${prot}\n"),
+        ]);
+        let error = Modules::load(&home).unwrap_err().to_string();
+        assert!(error.contains(&format!("module.toml: {expected}")), "{error}");
+    }
+}
+
+/// The order of `wanted`, if each module requires those in `requires`.
+fn order(requires: &[(&str, &str)], wanted: &[&str]) -> Result<Vec<String>, String> {
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    for (name, required) in requires {
+        let path = home.modules_folder().join("provisioning").join(name).join("module.toml");
+        create_folder(path.parent().unwrap()).unwrap();
+        let text = format!("kind = \"provisioning\"\nname = \"{name}\"\nrequires = [{required}]");
+        write_atomic(&path, text.as_bytes()).unwrap();
+    }
+    let modules = Modules::load(&home).unwrap();
+    let wanted: Vec<String> = wanted.iter().map(|name| (*name).to_owned()).collect();
+    let sorted = ordered(&modules, &wanted).map_err(|error| error.to_string())?;
+    Ok(sorted.iter().map(|module| module.manifest.name.clone()).collect())
+}
+
+#[test]
+fn modules_are_ordered_after_the_modules_that_they_require() {
+    let tree = [("web", "\"tls\", \"base\""), ("tls", "\"base\""), ("base", "")];
+    assert_eq!(order(&tree, &["web", "base"]).unwrap(), ["base", "tls", "web"]);
+    assert_eq!(order(&tree, &["base", "web"]).unwrap(), ["base", "tls", "web"]);
+    let circle = [("a", "\"b\""), ("b", "\"c\""), ("c", "\"b\"")];
+    assert_eq!(
+        order(&circle, &["a"]).unwrap_err(),
+        "provisioning modules require each other: b -> c -> b"
+    );
+    assert_eq!(
+        order(&[("a", "\"headles\"")], &["a"]).unwrap_err(),
+        "there is no provisioning module \"headles\" (required by a); did you mean headless?"
+    );
+}
+
+#[test]
+fn arbitrary_text_never_panics() {
+    bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
+        let text = String::from_utf8_lossy(bytes);
+        for is_toml in [true, false] {
+            let _ = manifest::parse::<ProvisioningManifest>(&text, is_toml, &LayerSource::Merged);
+            let _ = manifest::parse::<ComputeTypeManifest>(&text, is_toml, &LayerSource::Merged);
+        }
+    });
+}

@@ -1,0 +1,252 @@
+//! Variables of provisioning modules: declared with a type, set in the configuration.
+
+use std::collections::BTreeMap;
+
+use serde::de::{self, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value};
+
+/// Longest value in bytes.
+const VALUE_LENGTH_MAX: usize = 64 * 1024;
+
+/// Names with a meaning for shells or the program loader: no module may set them.
+const RESERVED: [&str; 8] = ["PATH", "IFS", "HOME", "ENV", "SHELL", "PWD", "LC_ALL", "BASH_ENV"];
+
+/// Values by module and variable, as in the configuration.
+pub type VariableValues = BTreeMap<String, Map<String, Value>>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VariableType {
+    /// Any string.
+    #[default]
+    Text,
+    /// A whole number.
+    Integer,
+    /// `true` or `false`.
+    Boolean,
+    /// Strings; scripts get them as one string, joined by `separator`.
+    List,
+}
+
+/// A variable. In a manifest, a bare value declares both type and default.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Variable {
+    #[serde(rename = "type")]
+    pub kind: VariableType,
+    /// Its default; without one, users must set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default: Option<Value>,
+    /// A description for people.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// The allowed strings; any when empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub choices: Vec<String>,
+    /// The lowest allowed number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min: Option<i64>,
+    /// The highest allowed number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max: Option<i64>,
+    /// Joins the strings of a list.
+    pub separator: String,
+}
+
+/// The long form in a manifest.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct VariableDeclaration {
+    #[serde(rename = "type")]
+    kind: VariableType,
+    #[serde(default)]
+    default: Option<Value>,
+    #[serde(default)]
+    description: String,
+    #[serde(default)]
+    choices: Vec<String>,
+    #[serde(default)]
+    min: Option<i64>,
+    #[serde(default)]
+    max: Option<i64>,
+    #[serde(default = "blank")]
+    separator: String,
+}
+
+fn blank() -> String {
+    " ".to_owned()
+}
+
+impl Variable {
+    fn plain(kind: VariableType, default: impl Into<Value>) -> Self {
+        Self {
+            kind,
+            default: Some(default.into()),
+            description: String::new(),
+            choices: Vec::new(),
+            min: None,
+            max: None,
+            separator: blank(),
+        }
+    }
+
+    /// What is wrong with `value`, if anything.
+    pub fn fault(&self, value: &Value) -> Option<String> {
+        self.text_of(value).err()
+    }
+
+    /// The string that scripts get, from `given` or else from the default.
+    ///
+    /// # Errors
+    /// Why there is no valid value.
+    pub fn text(&self, given: Option<&Value>) -> Result<String, String> {
+        let value = given.filter(|value| !value.is_null()).or(self.default.as_ref());
+        self.text_of(value.ok_or("it has no default and must be set")?)
+    }
+
+    fn text_of(&self, value: &Value) -> Result<String, String> {
+        let expected = |what: &str| Err(format!("expected {what}, found {value}"));
+        let text = match (self.kind, value) {
+            (VariableType::Text, Value::String(text)) => text.clone(),
+            (VariableType::Text, _) => return expected("a string"),
+            (VariableType::Boolean, Value::Bool(flag)) => flag.to_string(),
+            (VariableType::Boolean, _) => return expected("true or false"),
+            (VariableType::Integer, value) => {
+                let Some(number) = value.as_i64() else { return expected("a whole number") };
+                let (min, max) = (self.min.unwrap_or(i64::MIN), self.max.unwrap_or(i64::MAX));
+                if !(min..=max).contains(&number) {
+                    return expected(&format!("a number from {min} to {max}"));
+                }
+                number.to_string()
+            }
+            (VariableType::List, Value::Array(items)) => {
+                let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+                let Some(texts) = texts else { return expected("a list of strings") };
+                if let Some(other) = texts.iter().find(|text| !self.may_be(text)) {
+                    return Err(format!("{other:?} is not one of {}", self.choices.join(", ")));
+                }
+                texts.join(&self.separator)
+            }
+            (VariableType::List, _) => return expected("a list of strings"),
+        };
+        if self.kind == VariableType::Text && !self.may_be(&text) {
+            return Err(format!("{text:?} is not one of {}", self.choices.join(", ")));
+        }
+        if text.contains('\0') || text.len() > VALUE_LENGTH_MAX {
+            return Err(format!("expected at most {VALUE_LENGTH_MAX} bytes and no NUL"));
+        }
+        Ok(text)
+    }
+
+    fn may_be(&self, text: &str) -> bool {
+        self.choices.is_empty() || self.choices.iter().any(|choice| choice == text)
+    }
+}
+
+/// Whether a variable of a script can have this name.
+pub fn is_sound_name(name: &str) -> bool {
+    let letters = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    name.len() <= 64
+        && name.bytes().all(letters)
+        && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+        && !name.starts_with("RAPTOR_")
+        && !name.starts_with("LD_")
+        && !RESERVED.contains(&name)
+}
+
+impl<'de> Deserialize<'de> for Variable {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(VariableVisitor)
+    }
+}
+
+struct VariableVisitor;
+
+impl<'de> Visitor<'de> for VariableVisitor {
+    type Value = Variable;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .write_str("a default, or { type = \"...\", default = ..., description = \"...\" }")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Variable, E> {
+        Ok(Variable::plain(VariableType::Text, text))
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Variable, E> {
+        Ok(Variable::plain(VariableType::Integer, number))
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Variable, E> {
+        Ok(Variable::plain(VariableType::Integer, number))
+    }
+
+    fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Variable, E> {
+        Ok(Variable::plain(VariableType::Boolean, flag))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Variable, A::Error> {
+        let items = Vec::<String>::deserialize(de::value::SeqAccessDeserializer::new(items))?;
+        Ok(Variable::plain(VariableType::List, items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Variable, A::Error> {
+        let said = VariableDeclaration::deserialize(de::value::MapAccessDeserializer::new(map))?;
+        let VariableDeclaration { kind, default, description, choices, min, max, separator } = said;
+        Ok(Variable { kind, default, description, choices, min, max, separator })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn variable(declared: Value) -> Variable {
+        serde_json::from_value(declared).unwrap()
+    }
+
+    #[test]
+    fn module_variable_values_are_converted_to_text_by_type() {
+        for (declared, given, text) in [
+            (json!("a"), Value::Null, "a"),
+            (json!("a"), json!("b c"), "b c"),
+            (json!(22), json!(2222), "2222"),
+            (json!(true), json!(false), "false"),
+            (json!(["a", "b"]), Value::Null, "a b"),
+            (json!({"type": "list", "default": [], "separator": ", "}), json!(["1", "2"]), "1, 2"),
+            (json!({"type": "text", "choices": ["x", "y"], "default": "x"}), json!("y"), "y"),
+        ] {
+            assert_eq!(variable(declared).text(Some(&given)).as_deref(), Ok(text));
+        }
+    }
+
+    #[test]
+    fn module_variable_with_an_invalid_value_is_refused() {
+        let number = json!({"type": "integer", "min": 1, "max": 9});
+        for (declared, given, expected) in [
+            (json!("a"), json!(1), "expected a string, found 1"),
+            (json!(1), json!("1"), "expected a whole number, found \"1\""),
+            (json!(true), json!("yes"), "expected true or false"),
+            (json!(["a"]), json!(["a", 1]), "expected a list of strings"),
+            (number.clone(), json!(10), "expected a number from 1 to 9, found 10"),
+            (number, Value::Null, "must be set"),
+            (json!({"type": "text", "choices": ["x"]}), json!("y"), "\"y\" is not one of x"),
+            (json!("a"), json!("\0"), "no NUL"),
+        ] {
+            let error = variable(declared).text(Some(&given)).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+        assert!(serde_json::from_value::<Variable>(json!({"type": "colour"})).is_err());
+    }
+
+    #[test]
+    fn reserved_and_malformed_variable_names_are_refused() {
+        assert!(["port", "_a1", "Z"].into_iter().all(is_sound_name));
+        for name in ["", "1a", "a-b", "PATH", "LD_PRELOAD", "RAPTOR_ROOT", "a=b", "é"] {
+            assert!(!is_sound_name(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Checks what types alone cannot express: that names exist and numbers make sense.
+
+use raptor_model::{FieldChange, FieldPath, LinkMode, Name};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crate::compute::cloud::DRIVERS as CLOUDS;
+use crate::compute::cloud::settings::CloudSettings;
+use crate::compute::docker::settings::DockerSettings;
+use crate::compute::local::LocalSettings;
+use crate::compute::plugin::settings::PluginSettings;
+use crate::compute::vagrant::settings::VagrantSettings;
+use crate::compute::{DRIVERS, LOCAL_DRIVER};
+use crate::config::error::{LayerSource, Problem, Severity, nearest};
+use crate::config::json_decoding::{ValueLocation, read};
+use crate::config::module::{ModuleVariables, VariableValues};
+use crate::config::schema::artefact::is_digest;
+use crate::config::schema::{
+    ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, CONFIG_VERSION, Config, MeshEngine,
+};
+
+/// All problems in `config`. `modules` are the existing provisioning modules. The problems have no source
+/// yet: the caller knows which layer sets each path.
+pub(super) fn validate(config: &Config, modules: &ModuleVariables) -> Vec<Problem> {
+    let mut check = Validator { problems: Vec::new() };
+    if config.version != CONFIG_VERSION {
+        check.refuse(&["version"], format!("this build reads version {CONFIG_VERSION}"));
+    }
+    let (compute_types, server_types) = (config.compute_types.keys(), config.server_types.keys());
+    let key = ["default_compute_type"];
+    check.name(&key, "compute type", &config.default_compute_type, compute_types);
+    check.name(&["default_server_type"], "server type", &config.default_server_type, server_types);
+    check.compute_types(config);
+    for (name, server_type) in &config.server_types {
+        for (index, module) in server_type.modules.iter().enumerate() {
+            let index = index.to_string();
+            let path = ["server_types", name.as_str(), "modules", index.as_str()];
+            check.reference(&path, "provisioning module", module, modules.keys());
+        }
+        check.variables(&["server_types", name, "variables"], &server_type.variables, modules);
+    }
+    check.variables(&["provision", "variables"], &config.provision.variables, modules);
+    check.ranges(config);
+    check.rules(config);
+    check.fleet(config);
+    check.artefacts(config);
+    check.backup(config);
+    check.certificates(config);
+    check.hooks(config);
+    check.problems
+}
+
+/// Whether a text is `ADDRESS/LENGTH`.
+fn is_range(text: &str) -> bool {
+    let Some((address, length)) = text.split_once('/') else { return false };
+    let longest = match address.parse::<std::net::IpAddr>() {
+        Ok(address) if address.is_ipv4() => 32,
+        Ok(_) => 128,
+        Err(_) => return false,
+    };
+    length.parse::<u8>().is_ok_and(|length| length <= longest)
+}
+
+pub(super) struct Validator {
+    problems: Vec<Problem>,
+}
+
+impl Validator {
+    pub(super) fn refuse(&mut self, path: &[&str], what: String) {
+        let root = FieldPath::root();
+        let place = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
+        let path = FieldPath::from_keys(path.iter().copied()).unwrap_or_default();
+        self.problems.push(place.problem(&path, what));
+    }
+
+    fn artefacts(&mut self, config: &Config) {
+        for (name, artefact) in &config.artefacts {
+            if !is_digest(&artefact.sha256) {
+                let what = "expected 64 lower-case hexadecimal digits".to_owned();
+                self.refuse(&["artefacts", name, "sha256"], what);
+            }
+            if artefact.bytes > ARTEFACT_BYTES_MAX {
+                let what = format!("expected at most {ARTEFACT_BYTES_MAX}");
+                self.refuse(&["artefacts", name, "bytes"], what);
+            }
+        }
+        if config.artefacts.len() > ARTEFACTS_MAX {
+            // Artefacts added at the same time may exceed the limit. No member deletes any for that.
+            let last = config.artefacts.keys().last().cloned().unwrap_or_default();
+            let path = FieldPath::root().join("artefacts").join(last);
+            let what = format!("expected at most {ARTEFACTS_MAX}");
+            self.conflict(&["artefacts"], what, FieldChange::Unset { path });
+        }
+    }
+
+    /// Values of modules' variables: they must be declared and valid.
+    fn variables(&mut self, above: &[&str], settings: &VariableValues, modules: &ModuleVariables) {
+        for (module, values) in settings {
+            let above = [above, &[module.as_str()]].concat();
+            self.reference(&above, "provisioning module", module, modules.keys());
+            let Some(variables) = modules.get(module) else { continue };
+            for (name, value) in values {
+                let path = [above.as_slice(), &[name.as_str()]].concat();
+                self.reference(&path, "variable", name, variables.keys());
+                let declared = variables.get(name).filter(|_| !value.is_null());
+                if let Some(fault) = declared.and_then(|variable| variable.fault(value)) {
+                    self.refuse(&path, fault);
+                }
+            }
+        }
+    }
+
+    /// Reports two valid values that contradict each other; `mend` fixes it.
+    pub(super) fn conflict(&mut self, path: &[&str], what: String, mend: FieldChange) {
+        self.refuse(path, what);
+        if let Some(problem) = self.problems.last_mut() {
+            problem.severity = Severity::Conflict;
+            problem.mend = Some(mend);
+        }
+    }
+
+    /// Checks a name that may be defined later.
+    pub(super) fn reference<'n>(
+        &mut self,
+        path: &[&str],
+        noun: &str,
+        name: &str,
+        known: impl IntoIterator<Item = &'n String>,
+    ) {
+        let before = self.problems.len();
+        self.name(path, noun, name, known);
+        for problem in self.problems.iter_mut().skip(before) {
+            problem.severity = Severity::Dangling;
+        }
+    }
+
+    fn name<'n>(
+        &mut self,
+        path: &[&str],
+        noun: &str,
+        name: &str,
+        known: impl IntoIterator<Item = &'n String>,
+    ) {
+        let known: Vec<String> = known.into_iter().cloned().collect();
+        if known.iter().any(|other| other == name) {
+            return;
+        }
+        self.refuse(path, format!("there is no {noun} {name:?}"));
+        if let Some(problem) = self.problems.last_mut() {
+            problem.nearest = nearest(name, known.iter().map(String::as_str));
+            problem.known = known;
+        }
+    }
+
+    pub(super) fn range(&mut self, path: [&str; 2], value: u64, least: u64, most: u64) {
+        if !(least..=most).contains(&value) {
+            self.refuse(&path, format!("expected {least} to {most}, found {value}"));
+        }
+    }
+
+    fn backup(&mut self, config: &Config) {
+        self.range(["backup", "keep"], config.backup.keep.into(), 1, 10_000);
+        if config.backup.every_ms != 0 {
+            self.range(["backup", "every_ms"], config.backup.every_ms, 1_000, u64::MAX);
+        }
+        for (name, target) in &config.backup.targets {
+            if target.url.is_empty() {
+                self.refuse(&["backup", "targets", name, "url"], "it is empty".to_owned());
+            }
+        }
+    }
+
+    fn compute_types(&mut self, config: &Config) {
+        for (name, compute_type) in &config.compute_types {
+            let parameters = &compute_type.parameters;
+            match compute_type.driver.as_str() {
+                LOCAL_DRIVER => self.parameters::<LocalSettings>(name, parameters),
+                "docker" => self.parameters::<DockerSettings>(name, parameters),
+                "vagrant" => self.parameters::<VagrantSettings>(name, parameters),
+                "plugin" => self.parameters::<PluginSettings>(name, parameters),
+                cloud if CLOUDS.contains(&cloud) => {
+                    self.parameters::<CloudSettings>(name, parameters);
+                }
+                "" => {
+                    let what = format!("the driver is missing: one of {}", DRIVERS.join(", "));
+                    self.refuse(&["compute_types", name], what);
+                }
+                other => {
+                    let path = ["compute_types", name.as_str(), "driver"];
+                    let drivers = DRIVERS.map(str::to_owned);
+                    self.name(&path, "driver", other, &drivers);
+                }
+            }
+        }
+    }
+
+    fn parameters<T: DeserializeOwned>(&mut self, name: &str, parameters: &Map<String, Value>) {
+        let path = FieldPath::root().join("compute_types").join(name);
+        let place = ValueLocation { source: &LayerSource::Merged, text: None, path: &path };
+        let (_, problems) = read::<T>(&mut Value::Object(parameters.clone()), place);
+        self.problems.extend(problems);
+    }
+
+    fn ranges(&mut self, config: &Config) {
+        const HOUR_MS: u64 = 3_600_000;
+        const DAY_MS: u64 = 24 * HOUR_MS;
+        let mesh = &config.mesh;
+        self.range(["mesh", "rings"], mesh.rings.into(), 1, 8);
+        self.range(["mesh", "ping_interval_ms"], mesh.ping_interval_ms, 50, HOUR_MS);
+        let least = mesh.ping_interval_ms.saturating_add(1);
+        self.range(["mesh", "link_timeout_ms"], mesh.link_timeout_ms, least, DAY_MS);
+        self.range(["mesh", "mtu"], mesh.mtu.into(), 576, 9_000);
+        let interface = &mesh.interface.name;
+        let is_name = (1..=15).contains(&interface.len())
+            && interface.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+            && interface != "."
+            && interface != "..";
+        if !is_name {
+            let what = format!("{interface:?} is not a valid name for a network interface");
+            self.refuse(&["mesh", "interface", "name"], what);
+        }
+        if mesh.engine == MeshEngine::External && mesh.network.is_empty() {
+            let what = "the engine \"external\" needs the name of an interface or an address range";
+            self.refuse(&["mesh", "network"], what.to_owned());
+        }
+        if mesh.network.contains('/') && !is_range(&mesh.network) {
+            let what = format!("{:?} is not an address range such as 200::/7", mesh.network);
+            self.refuse(&["mesh", "network"], what);
+        }
+        if mesh.link_mode == LinkMode::Leaf && mesh.parent.is_empty() {
+            let what = "the link mode \"leaf\" needs the name of a member".to_owned();
+            self.refuse(&["mesh", "parent"], what);
+        }
+        if !mesh.parent.is_empty() && mesh.parent.parse::<Name>().is_err() {
+            let what = format!("{:?} is not a valid member name", mesh.parent);
+            self.refuse(&["mesh", "parent"], what);
+        }
+        let membership = &config.membership;
+        self.range(["membership", "probe_period_ms"], membership.probe_period_ms, 50, HOUR_MS);
+        let most = membership.probe_period_ms.saturating_sub(1).max(10);
+        self.range(["membership", "probe_timeout_ms"], membership.probe_timeout_ms, 10, most);
+        self.range(["membership", "suspicion_ms"], membership.suspicion_ms, 50, DAY_MS);
+        let ssh = &config.ssh;
+        self.range(["ssh", "connect_timeout_ms"], ssh.connect_timeout_ms, 100, HOUR_MS);
+        self.range(["ssh", "concurrent_handshakes"], ssh.concurrent_handshakes.into(), 1, 1024);
+        self.range(["spawn", "concurrent"], config.spawn.concurrent.into(), 1, 1024);
+        self.range(["spawn", "timeout_ms"], config.spawn.timeout_ms, 1000, DAY_MS);
+        let provision = &config.provision;
+        self.range(["provision", "timeout_ms"], provision.timeout_ms, 1000, 7 * DAY_MS);
+        self.range(["provision", "step_timeout_ms"], provision.step_timeout_ms, 1000, 7 * DAY_MS);
+        self.range(["provision", "clock_skew_ms"], provision.clock_skew_ms, 1000, DAY_MS);
+    }
+}

@@ -1,0 +1,285 @@
+//! Creates the machines of a plan in parallel. Each machine request is recorded first. If there is no cluster
+//! yet, one of the machines bootstraps it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_model::{
+    ClusterId, Genesis, MachineRecord, MachineRecords, Member, RequestId, Tombstone,
+};
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::compute::Driver;
+use crate::executor::MachineExecutor;
+use crate::executor::bootstrap::BootstrapGate;
+use crate::executor::cluster_client::ClusterClient;
+use crate::executor::failure::{self, WithHint};
+use crate::executor::in_flight::InFlight;
+use crate::executor::job::{MachineOutcome, MachineSource, MachineToAdd};
+use crate::executor::machine_records::{joined_changes, machines};
+use crate::executor::pending_cluster::PendingCluster;
+use crate::recovery_key;
+
+/// The result of creating or adding a batch of machines.
+pub struct BatchReport {
+    /// One outcome per job, in the order of the jobs.
+    pub outcomes: Vec<MachineOutcome>,
+    /// The cluster's genesis, as the cluster reports it to non-members.
+    pub genesis: Option<Genesis>,
+    /// The members afterwards; `None` if the cluster could not be asked.
+    pub members: Option<Vec<Member>>,
+    /// Warnings for the user, as sentences.
+    pub notes: Vec<String>,
+    /// Connection to the cluster, if there is one.
+    pub client: Option<Arc<dyn ClusterClient>>,
+}
+
+/// The state that the tasks of one batch share.
+pub(super) struct BatchContext {
+    pub(super) executor: MachineExecutor,
+    /// Always known, except when machines are only provisioned and there is no cluster.
+    pub(super) cluster_id: ClusterId,
+    pub(super) founding: Option<PendingCluster>,
+    pub(super) computes: BTreeMap<String, Arc<dyn Driver>>,
+    pub(super) gate: BootstrapGate,
+    pub(super) permits: Arc<Semaphore>,
+    pub(super) in_flight: InFlight,
+}
+
+impl MachineExecutor {
+    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster.
+    ///
+    /// # Errors
+    /// When the machine requests cannot be recorded or a compute type does not exist. Nothing has been done
+    /// then.
+    pub async fn build(
+        &self,
+        mut jobs: Vec<MachineToAdd>,
+        client: Option<Arc<dyn ClusterClient>>,
+    ) -> Result<BatchReport> {
+        let computes = self.computes(&jobs)?;
+        set_scopes(&mut jobs, &computes).await;
+        let (cluster_id, founding, makes_key) = if let Some(client) = &client {
+            (cluster_of(client.as_ref()).await?, None, false)
+        } else {
+            let (founding, makes_key) = self.begin_founding(&jobs)?;
+            (founding.cluster_id(), Some(founding), makes_key)
+        };
+        if let Some(client) = &client {
+            write_requests(client.as_ref(), &jobs).await?;
+        }
+        let founder = founding.as_ref().and_then(|founding| reserved_founder(founding, &jobs));
+        let batch = Arc::new(BatchContext {
+            executor: self.clone(),
+            cluster_id,
+            founding,
+            computes,
+            gate: BootstrapGate::new(client),
+            permits: Arc::new(Semaphore::new(self.settings().concurrent.max(1))),
+            in_flight: InFlight::default(),
+        });
+        if founder.is_some() {
+            batch.gate.try_lead();
+        }
+        let outcomes = run_all(&batch, jobs, founder).await;
+        let client = batch.gate.client();
+        // A new member has already written its own SSH key when it reported its drivers.
+        let (mut genesis, mut members, mut notes) = (None, None, Vec::new());
+        if let (Some(client), None) = (&client, self.settings().member) {
+            let results =
+                tokio::join!(self.publish(&batch, client), client.genesis(), client.members());
+            (notes, genesis, members) = (results.0, results.1.ok(), results.2.ok());
+        }
+        // If something could not be rolled back, its machine request is needed to find it.
+        let is_clean = |outcome: &MachineOutcome| {
+            outcome.failure.as_ref().is_some_and(|failure| failure.rollback.left.is_empty())
+        };
+        if client.is_some() || outcomes.iter().all(is_clean) {
+            PendingCluster::forget(self.home(), self.cluster());
+            // An existing recovery key may still open backups.
+            if client.is_none() && makes_key {
+                recovery_key::forget(self.home(), cluster_id);
+            }
+        }
+        Ok(BatchReport { outcomes, genesis, members, notes, client })
+    }
+
+    /// Writes what the members need from this computer into the document. A failure does not stop the batch:
+    /// it is returned as a sentence.
+    async fn publish(&self, batch: &BatchContext, client: &Arc<dyn ClusterClient>) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Err(error) = self.publish_proof(batch.cluster_id, client.as_ref()).await {
+            notes.push(format!("members cannot sign backups: {}", failure::cause(&error)));
+        }
+        for compute_type in batch.computes.keys() {
+            if let Err(error) = self.publish_key(compute_type, client.as_ref()).await {
+                let cause = failure::cause(&error);
+                notes.push(format!(
+                    "other members cannot log in to new {compute_type} machines: {cause}"
+                ));
+            }
+        }
+        notes
+    }
+
+    fn computes(&self, jobs: &[MachineToAdd]) -> Result<BTreeMap<String, Arc<dyn Driver>>> {
+        let mut computes = BTreeMap::new();
+        for job in jobs.iter().filter(|job| job.origin == MachineSource::Created) {
+            let name = &job.record.compute_type;
+            if !computes.contains_key(name) {
+                computes.insert(name.clone(), self.compute(name)?);
+            }
+        }
+        Ok(computes)
+    }
+
+    /// Records the machine requests in this home, or resumes an interrupted bootstrap. The flag is true if a
+    /// new recovery key was created.
+    fn begin_founding(&self, jobs: &[MachineToAdd]) -> Result<(PendingCluster, bool)> {
+        const STEP: &str = "record the machine requests";
+        let earlier = PendingCluster::load(self.home(), self.cluster()).context(STEP)?;
+        let mut founding = match earlier {
+            Some(earlier) => earlier,
+            None => PendingCluster::new(self.cluster().clone()).context(STEP)?,
+        };
+        founding.machines.extend(requested(jobs).map(|job| (job.request_id, job.record.clone())));
+        let save = |founding: &PendingCluster| {
+            let saved = founding.save(self.home()).context(STEP);
+            saved.map_err(|error| error.with_hint("choose another home folder with --home DIR"))
+        };
+        save(&founding)?;
+        let makes_key = !self.home().recovery_file(founding.cluster_id()).exists();
+        let recovery = recovery_key::ensure(self.home(), founding.cluster_id(), self.cluster());
+        let recovery = recovery.context("create the recovery key")?;
+        founding.recovery = Some(recovery.to_string());
+        save(&founding)?;
+        Ok((founding, makes_key))
+    }
+}
+
+/// Records for each new machine from which members its instance is visible.
+async fn set_scopes(jobs: &mut [MachineToAdd], computes: &BTreeMap<String, Arc<dyn Driver>>) {
+    for (name, compute) in computes {
+        let mut made = jobs.iter_mut().filter(|job| {
+            job.record.compute_type == *name
+                && job.origin == MachineSource::Created
+                && job.record.lifecycle.driver_scope.is_none()
+        });
+        let Some(first) = made.next() else { continue };
+        // If the driver cannot tell, creating the machine fails soon enough.
+        let Ok(scope) = compute.scope().await else { continue };
+        for job in std::iter::once(first).chain(made) {
+            job.record.lifecycle.driver_scope = Some(scope.clone());
+        }
+    }
+}
+
+/// The machine that must bootstrap the cluster. After an interruption it is the one from the last attempt.
+/// Among existing machines it is the first on the command line, so a repeated command picks the same one.
+/// Among new machines it is the first that is ready, so that nobody waits for a slow one.
+fn reserved_founder(founding: &PendingCluster, jobs: &[MachineToAdd]) -> Option<usize> {
+    let mut joining = jobs.iter().filter(|job| job.join);
+    if founding.founder.is_none() && joining.all(|job| job.origin == MachineSource::Created) {
+        return None;
+    }
+    let earlier = jobs.iter().position(|job| job.join && founding.founder == Some(job.request_id));
+    earlier.or_else(|| jobs.iter().position(|job| job.join))
+}
+
+async fn run_all(
+    batch: &Arc<BatchContext>,
+    jobs: Vec<MachineToAdd>,
+    founder: Option<usize>,
+) -> Vec<MachineOutcome> {
+    // The others wait for the first machine, so it must not wait for a permit behind them.
+    let mut first = founder.and_then(|_| Arc::clone(&batch.permits).try_acquire_owned().ok());
+    let mut tasks = JoinSet::new();
+    for (index, job) in jobs.into_iter().enumerate() {
+        let batch = Arc::clone(batch);
+        let is_founder = founder == Some(index);
+        let permit = first.take_if(|_| is_founder);
+        let mut turn = batch.in_flight.enter();
+        turn.permit = permit;
+        tasks.spawn(async move { (index, batch.run(job, is_founder, turn).await) });
+    }
+    let mut outcomes: Vec<(usize, MachineOutcome)> = Vec::new();
+    while let Some(joined) = tasks.join_next().await {
+        match joined {
+            Ok(outcome) => outcomes.push(outcome),
+            Err(error) => {
+                tracing::error!(%error, "a task of the batch panicked");
+                batch.gate.close("the task of another machine panicked");
+            }
+        }
+    }
+    outcomes.sort_by_key(|(index, _)| *index);
+    outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+async fn cluster_of(client: &dyn ClusterClient) -> Result<ClusterId> {
+    let document = client.document().await.context("ask the cluster")?;
+    document
+        .pointer("/cluster/id")
+        .and_then(|id| id.as_str()?.parse().ok())
+        .context("its document has no cluster id")
+        .context("ask the cluster")
+}
+
+/// Jobs whose machine request must be recorded before the driver is called. An existing machine cannot be
+/// lost, so its record is written later, when its name is known.
+fn requested(jobs: &[MachineToAdd]) -> impl Iterator<Item = &MachineToAdd> {
+    jobs.iter().filter(|job| job.origin == MachineSource::Created && !job.is_recorded)
+}
+
+pub(super) fn request_changes(request_id: RequestId, record: &MachineRecord) -> DocumentChange {
+    DocumentChange::Set { path: format!("machines.{request_id}"), value: json!(record) }
+}
+
+/// The changes that remove a machine's record and leave a tombstone.
+pub(super) fn tombstone_changes(
+    request_id: RequestId,
+    tombstone: &Tombstone,
+) -> Vec<DocumentChange> {
+    vec![
+        DocumentChange::Set { path: format!("retired.{request_id}"), value: json!(tombstone) },
+        DocumentChange::Unset { path: format!("machines.{request_id}") },
+    ]
+}
+
+async fn write_requests(client: &dyn ClusterClient, jobs: &[MachineToAdd]) -> Result<()> {
+    let changes: Vec<DocumentChange> =
+        requested(jobs).map(|job| request_changes(job.request_id, &job.record)).collect();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<&str> = requested(jobs).map(|job| job.record.name.as_str()).collect();
+    write(client, &format!("request {}", names.join(", ")), changes).await
+}
+
+/// Records a machine that has joined.
+pub(super) async fn write_joined(
+    client: &dyn ClusterClient,
+    note: &str,
+    job: &MachineToAdd,
+    record: &MachineRecord,
+) -> Result<()> {
+    let mut known = MachineRecords::new();
+    if job.origin != MachineSource::Created {
+        let document = client.document().await;
+        known = machines(&document.context("look for its record")?);
+    }
+    write(client, note, joined_changes(job, record, &known)).await
+}
+
+pub(super) async fn write(
+    client: &dyn ClusterClient,
+    note: &str,
+    changes: Vec<DocumentChange>,
+) -> Result<()> {
+    let request = WriteRequest { note: note.to_owned(), changes };
+    client.write(request).await.context("write to the document")
+}

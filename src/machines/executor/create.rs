@@ -1,0 +1,431 @@
+//! Creates one machine, from the machine request until the members see it, and rolls back if that fails.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow};
+use raptor_api::error::chain;
+use raptor_api::{AdmitRequest, BootstrapInfo};
+use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId, Role};
+use raptor_sys::clock::wall_clock;
+
+use crate::compute::error::ComputeError;
+use crate::config::Home;
+use crate::executor::batch::{
+    BatchContext, request_changes, tombstone_changes, write, write_joined,
+};
+use crate::executor::bootstrap::JoinMode;
+use crate::executor::cluster_client::{AgentLocation, ClusterClient};
+use crate::executor::destroy::{DestroyResult, destroy_instance};
+use crate::executor::existing_host::Membership;
+use crate::executor::failure::{self, Interrupted, WithHint, is_interrupted};
+use crate::executor::in_flight::InFlightGuard;
+use crate::executor::job::{
+    INTERRUPTED, MachineFailure, MachineOutcome, MachineSource, MachineToAdd,
+};
+use crate::executor::liveness::LocalProcessWatch;
+use crate::executor::local_machine::{self, HomeLockGuard};
+use crate::executor::pending_cluster::PendingCluster;
+use crate::executor::wait_until_alive::wait_while_others_come;
+use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
+use crate::provision::Rollback;
+
+/// How far the work on a machine got, for a rollback.
+#[derive(Default)]
+pub(super) struct RollbackState {
+    pub(super) machine: Option<Machine>,
+    pub(super) node: Option<NodeId>,
+    pub(super) name: Option<Name>,
+    pub(super) access: Option<MachineAccess>,
+    /// True if something may have changed on an existing machine.
+    pub(super) has_begun: bool,
+    /// True if this machine bootstraps the cluster, either as the first choice or after another one failed.
+    pub(super) founds: bool,
+    /// Its membership, if it joined through SSH.
+    pub(super) entry: Option<Membership>,
+    /// Locked while a blocking thread writes into the machine's home.
+    pub(super) at_work: Arc<tokio::sync::Mutex<()>>,
+    /// Warnings about a machine that succeeded.
+    pub(super) notes: Vec<String>,
+    /// What was rolled back after a failure.
+    pub(super) rollback: Rollback,
+    /// Counts the machine as in progress. `None` once it only waits for the members.
+    pub(super) turn: Option<InFlightGuard>,
+}
+
+impl RollbackState {
+    /// Records under which name and key the machine joins.
+    pub(super) fn joins_as(&mut self, name: &Name, entry: Membership) {
+        self.node = Some(entry.node);
+        self.name = Some(name.clone());
+        self.entry = Some(entry);
+    }
+
+    /// Waits until no thread writes into the machine's home, and locks it.
+    async fn at_work(&self) -> HomeLockGuard {
+        Arc::clone(&self.at_work).lock_owned().await
+    }
+}
+
+impl BatchContext {
+    /// Handles one machine and rolls back on failure. Waits for a permit unless `first` is given.
+    pub(super) async fn run(
+        &self,
+        job: MachineToAdd,
+        is_founder: bool,
+        mut turn: InFlightGuard,
+    ) -> MachineOutcome {
+        let title = job.title();
+        let mut reached = RollbackState { founds: is_founder, ..RollbackState::default() };
+        let made = tokio::select! {
+            // Checked first, so that nothing starts after an interruption.
+            biased;
+            () = self.executor.interrupted() => {
+                Err(anyhow!(Interrupted).context(INTERRUPTED))
+            }
+            made = async {
+                if turn.permit.is_none() {
+                    // The semaphore is never closed. If it were, only the limit would be lost.
+                    turn.permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+                }
+                reached.turn = Some(turn);
+                self.make(&job, &mut reached).await
+            } => made,
+        };
+        reached.turn = None;
+        let progress = self.executor.progress();
+        let failure = match made {
+            Ok(()) => None,
+            Err(mut error) => {
+                self.undo(&job, &mut reached).await;
+                if is_interrupted(&error)
+                    && job.origin != MachineSource::Created
+                    && reached.has_begun
+                {
+                    self.cancel(&mut reached).await;
+                    error = error.with_hint("run `raptor slave` on it again to continue");
+                }
+                if reached.founds {
+                    self.gate.resign();
+                }
+                progress.failed(&title, &failure::text(&error));
+                Some(MachineFailure { error, rollback: reached.rollback })
+            }
+        };
+        let summary = match (&failure, job.join) {
+            (Some(_), _) => "failed",
+            (None, true) => "joined",
+            (None, false) => "created",
+        };
+        if failure.is_none() {
+            progress.done(&title, summary);
+        }
+        MachineOutcome {
+            machine: reached.name.map_or(title, |name| name.to_string()),
+            request_id: Some(job.request_id),
+            node: reached.node,
+            is_adopted: job.origin != MachineSource::Created,
+            access: reached.access,
+            summary: summary.to_owned(),
+            notes: reached.notes,
+            failure,
+        }
+    }
+
+    async fn make(&self, job: &MachineToAdd, reached: &mut RollbackState) -> Result<()> {
+        if let MachineSource::ExistingHost { destination, via } = &job.origin {
+            let login = self.executor.adopted_login(
+                job.title(),
+                job.request_id,
+                destination,
+                via.as_ref(),
+                job.host_keys(),
+            );
+            reached.access = Some(MachineAccess::Ssh {
+                destination: destination.clone(),
+                via: via.clone(),
+                identity_file: self.executor.settings().identity_file.clone(),
+                host_keys: login.host_keys.clone(),
+            });
+            return self.place_remote(job, login, reached).await;
+        }
+        let machine = self.create(job).await?;
+        reached.machine = Some(machine.clone());
+        reached.access.clone_from(&machine.access);
+        match machine.access {
+            Some(MachineAccess::Local { home }) => {
+                self.place_local(job, Home::new(home), reached).await
+            }
+            Some(MachineAccess::Ssh { destination, identity_file, host_keys, .. }) => {
+                let login = self.executor.spawned_login(
+                    job.title(),
+                    job.request_id,
+                    destination,
+                    identity_file,
+                    host_keys,
+                );
+                self.place_remote(job, login, reached).await
+            }
+            None => Err(anyhow!("the driver returned no address").context("create the machine")),
+        }
+    }
+
+    async fn authorized_keys(&self, compute_type: &str) -> Result<Vec<String>> {
+        let client = self.gate.client();
+        self.executor.authorized_keys(compute_type, client.as_deref()).await
+    }
+
+    async fn create(&self, job: &MachineToAdd) -> Result<Machine> {
+        let name = &job.record.name;
+        let compute = &self.computes[&job.record.compute_type];
+        self.executor
+            .progress()
+            .stage(name.as_str(), &format!("creating machine ({})", compute.name()));
+        let spec = MachineSpec {
+            request_id: job.request_id,
+            cluster: self.cluster_id,
+            name: name.clone(),
+            labels: job.record.labels.clone(),
+            authorized_keys: self.authorized_keys(&job.record.compute_type).await?,
+        };
+        compute.create(&spec).await.context("create the machine")
+    }
+
+    async fn place_local(
+        &self,
+        job: &MachineToAdd,
+        home: Home,
+        reached: &mut RollbackState,
+    ) -> Result<()> {
+        if !job.join {
+            return Ok(());
+        }
+        let name = job.record.name.as_str();
+        let progress = self.executor.progress();
+        progress.stage(name, "generating its key");
+        let request = self.init_request(job, self.claim_founding(job, reached)?);
+        let reply = local_machine::initialise(home.clone(), request, reached.at_work().await);
+        let reply = reply.await?;
+        reached.node = Some(reply.node_id);
+        // A running agent does not read its file again, so it gets the endpoints through its API.
+        let mut undelivered = None;
+        if !reached.founds {
+            progress.stage(name, "joining the cluster");
+            match self.gate.enter().await? {
+                JoinMode::Found => {
+                    self.begin_founding_by(job, reached)?;
+                    let request = self.init_request(job, true);
+                    let at_work = reached.at_work().await;
+                    local_machine::initialise(home.clone(), request, at_work).await?;
+                }
+                JoinMode::Existing(client) => {
+                    let request = admission(job, &job.record.name, reply.node_id, Vec::new());
+                    let bootstrap = admit(client.as_ref(), request).await?;
+                    undelivered = reply.genesis.is_some().then(|| bootstrap.clone());
+                    let at_work = reached.at_work().await;
+                    local_machine::adopt(home.clone(), bootstrap, at_work).await?;
+                }
+            }
+        }
+        progress.stage(name, "starting its agent");
+        let processes = LocalProcessWatch::start(&home)?;
+        let entered = async {
+            let way = AgentLocation::Local { home: home.clone(), log_start: processes.log_start };
+            let opened = self.executor.connector().open(way).await;
+            let client =
+                opened.map_err(|error| processes.failure("reach its agent", anyhow!(error)))?;
+            if let Some(bootstrap) = undelivered {
+                let introduced = client.introduce(bootstrap).await;
+                introduced.context("send it the members' endpoints")?;
+            }
+            self.joined(job, reply.node_id, reached.founds.then_some(client), reached).await
+        };
+        tokio::select! {
+            entered = entered => entered,
+            failure = processes.ended() => Err(failure),
+        }
+    }
+
+    /// The agent answers: update the document and wait until the members see the machine.
+    pub(super) async fn joined(
+        &self,
+        job: &MachineToAdd,
+        node: NodeId,
+        founders_door: Option<Arc<dyn ClusterClient>>,
+        reached: &mut RollbackState,
+    ) -> Result<()> {
+        if let Some(own_door) = founders_door {
+            if let Some(founding) = &self.founding {
+                let requests = founding.machines.iter();
+                let changes: Vec<_> = requests
+                    .map(|(request_id, record)| request_changes(*request_id, record))
+                    .collect();
+                if !changes.is_empty() {
+                    write(own_door.as_ref(), "request the first machines", changes).await?;
+                }
+            }
+            self.gate.open(own_door);
+        }
+        let Some(cluster) = self.gate.client() else {
+            return Err(anyhow!("there is no cluster").context("join the cluster"));
+        };
+        let mut record = job.record.clone();
+        record.node = Some(node);
+        record.machine = reached.machine.as_ref().map(|machine| machine.id.clone());
+        record.access.clone_from(&reached.access);
+        if let Some(name) = &reached.name {
+            record.name = name.clone();
+        }
+        let news = format!("machine {} joined", record.name);
+        self.executor.progress().stage(&job.title(), "waiting for the members to see it");
+        reached.turn = None;
+        let written = write_joined(cluster.as_ref(), &news, job, &record);
+        let seen = async {
+            let are_coming = || self.in_flight.is_working();
+            match wait_while_others_come(cluster.as_ref(), node, are_coming).await {
+                Err(failure) => Err(self.explained(job, failure).await),
+                seen => seen,
+            }
+        };
+        tokio::try_join!(written, seen).map(drop)
+    }
+
+    fn init_request(&self, job: &MachineToAdd, is_founder: bool) -> InitRequest {
+        InitRequest {
+            description: MachineDescription {
+                name: job.record.name.clone(),
+                compute_type: job.record.compute_type.clone(),
+                server_type: job.record.server_type.clone(),
+                labels: job.record.labels.clone(),
+                listen: self.executor.listen(&job.record.compute_type),
+                ssh_port: None,
+                ssh_user: None,
+            },
+            force: false,
+            // The key was generated here, so it needs no proof.
+            challenge: None,
+            found: self.found_request(is_founder),
+        }
+    }
+
+    /// Returns true if the machine of `job`, which is ready, must bootstrap the cluster.
+    pub(super) fn claim_founding(
+        &self,
+        job: &MachineToAdd,
+        reached: &mut RollbackState,
+    ) -> Result<bool> {
+        if !reached.founds && self.founding.is_some() && self.gate.try_lead() {
+            self.begin_founding_by(job, reached)?;
+        }
+        Ok(reached.founds)
+    }
+
+    /// Records which machine bootstraps the cluster. A resumed attempt must use the same one.
+    pub(super) fn begin_founding_by(
+        &self,
+        job: &MachineToAdd,
+        reached: &mut RollbackState,
+    ) -> Result<()> {
+        // Set first, so that another machine takes over if this fails.
+        reached.founds = true;
+        let Some(founding) = &self.founding else { return Ok(()) };
+        let founding = PendingCluster { founder: Some(job.request_id), ..founding.clone() };
+        let kept = founding.save(self.executor.home());
+        kept.context("record which machine bootstraps the cluster")
+    }
+
+    pub(super) fn found_request(&self, is_founder: bool) -> Option<NewCluster> {
+        let founding = self.founding.as_ref().filter(|_| is_founder)?;
+        Some(NewCluster {
+            cluster: founding.cluster.clone(),
+            nonce: founding.nonce,
+            recovery: founding.recovery.clone(),
+        })
+    }
+
+    /// Rolls back what a failed machine left.
+    async fn undo(&self, job: &MachineToAdd, reached: &mut RollbackState) {
+        if job.origin != MachineSource::Created {
+            return;
+        }
+        let _at_work = reached.at_work().await;
+        let client = self.gate.client();
+        self.executor.progress().stage(&job.title(), "rolling back");
+        if let (Some(client), Some(node)) = (&client, reached.node)
+            && client.evict(node.to_string()).await.is_ok()
+        {
+            reached.rollback.undone.push("its key was removed from the cluster".to_owned());
+        }
+        let destroyed = self.destroy_created(job, reached).await;
+        let Rollback { undone, left } = &mut reached.rollback;
+        match destroyed {
+            Ok(true) => undone.push("the machine was destroyed".to_owned()),
+            Ok(false) => {}
+            // The machine request stays, so that the machine can be found later.
+            Err(error) => {
+                left.push(format!("the machine may still exist: {}", chain(&error)));
+                return;
+            }
+        }
+        if let Some(client) = client.filter(|_| !job.is_recorded) {
+            let note = format!("machine {} failed", job.record.name);
+            let changes = tombstone_changes(
+                job.request_id,
+                &job.record.tombstone(wall_clock(), "it failed", true),
+            );
+            if write(client.as_ref(), &note, changes).await.is_ok() {
+                undone.push("the machine request was withdrawn".to_owned());
+            }
+        }
+    }
+
+    /// After an interruption, names what is left on an existing machine.
+    async fn cancel(&self, reached: &mut RollbackState) {
+        if let Some(entry) = &reached.entry
+            && self.withdraw(entry, reached.founds).await
+        {
+            reached.rollback.undone.push("its key was removed from the cluster".to_owned());
+        }
+        reached.rollback.left.push("partial changes on the machine".to_owned());
+    }
+
+    /// Destroys the instance that the driver created. Returns false if there was none.
+    async fn destroy_created(
+        &self,
+        job: &MachineToAdd,
+        reached: &RollbackState,
+    ) -> Result<bool, ComputeError> {
+        let compute = &self.computes[&job.record.compute_type];
+        if let Some(machine) = &reached.machine {
+            return compute.destroy(machine).await.map(|()| true);
+        }
+        // The driver may have created the machine although its answer was lost.
+        let destroyed = destroy_instance(compute.as_ref(), job.request_id, None).await?;
+        Ok(destroyed == DestroyResult::Destroyed)
+    }
+}
+
+/// The request that adds a machine's key to the cluster.
+pub(super) fn admission(
+    job: &MachineToAdd,
+    name: &Name,
+    node: NodeId,
+    endpoints: Vec<SocketAddr>,
+) -> AdmitRequest {
+    AdmitRequest {
+        node,
+        name: name.clone(),
+        role: Role::Full,
+        endpoints,
+        request_id: (job.origin == MachineSource::Created).then_some(job.request_id),
+    }
+}
+
+/// Adds a machine's key to the cluster.
+pub(super) async fn admit(
+    client: &dyn ClusterClient,
+    request: AdmitRequest,
+) -> Result<BootstrapInfo> {
+    let admitted = client.admit(request).await;
+    admitted.context("join the cluster")
+}

@@ -1,0 +1,439 @@
+//! Destroys machines and evicts members.
+
+mod unfinished;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow};
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_gateway::client::GatewayClient;
+use raptor_model::gateway::GatewayPart;
+use raptor_model::{
+    ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
+    RequestId, Timestamp, Tombstone,
+};
+use raptor_sys::clock::wall_clock;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::compute::Driver;
+use crate::compute::error::ComputeError;
+use crate::config::Home;
+use crate::executor::MachineExecutor;
+use crate::executor::batch::tombstone_changes;
+use crate::executor::cluster_client::{ClusterClient, ClusterError};
+use crate::executor::destroy::unfinished::{
+    has_left, is_told, still_installed, still_member, untold,
+};
+use crate::executor::failure::{self, Interrupted, WithHint};
+use crate::executor::job::{INTERRUPTED, MachineFailure, MachineOutcome};
+use crate::executor::uninstall::{UninstallError, uninstall_here, uninstall_through_agent};
+
+/// Why a machine went that is destroyed by hand.
+const DESTROYED: &str = "destroyed by a user";
+
+/// The work on one machine of a plan that removes machines.
+#[derive(Debug, Clone)]
+struct DestroyJob {
+    name: Name,
+    evict: Option<NodeId>,
+    destroy: Option<(RequestId, String)>,
+    /// The machine's record in the document.
+    record: Option<Box<MachineRecord>>,
+    /// For a machine that was added, not created: only its records are removed.
+    forget: Vec<RequestId>,
+}
+
+/// A plan that removes machines, and what is needed to execute it.
+pub struct DestroyContext<'a> {
+    /// The steps.
+    pub plan: &'a Plan,
+    /// The machines of the cluster.
+    pub known: &'a MachineRecords,
+    pub cluster: ClusterId,
+    /// The member that the requests go through. It is removed last.
+    pub executor: Option<NodeId>,
+    /// True if no member remains.
+    pub ends_cluster: bool,
+    /// True if members may follow rules. One that does not learn of the end would create machines again.
+    pub has_rules: bool,
+    /// True if raptor is uninstalled from machines that were added.
+    pub uninstalls: bool,
+    /// The member on this computer, if the command runs as root. It needs no SSH.
+    pub own: Option<NodeId>,
+}
+
+/// What became of a machine that was to be destroyed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DestroyResult {
+    Destroyed,
+    /// Its driver does not list it.
+    NotFound,
+    /// It belongs to this other cluster, so it was left alone.
+    OfOtherCluster(ClusterId),
+}
+
+/// Destroys the machine of a request. With `cluster`, only if it belongs to that.
+///
+/// # Errors
+/// The driver cannot find or destroy it.
+pub async fn destroy_instance(
+    driver: &dyn Driver,
+    request_id: RequestId,
+    cluster: Option<ClusterId>,
+) -> Result<DestroyResult, ComputeError> {
+    let Some(machine) = driver.find(request_id).await? else { return Ok(DestroyResult::NotFound) };
+    if cluster.is_some_and(|cluster| machine.cluster != cluster) {
+        return Ok(DestroyResult::OfOtherCluster(machine.cluster));
+    }
+    driver.destroy(&machine).await?;
+    Ok(DestroyResult::Destroyed)
+}
+
+/// Evicts a member. It may be gone already.
+///
+/// # Errors
+/// The cluster does not answer, or refuses.
+pub async fn evict_member(client: &dyn ClusterClient, node: NodeId) -> Result<(), ClusterError> {
+    match client.evict(node.to_string()).await {
+        Err(ClusterError::Refused(refusal)) if refusal.code == "not_found" => Ok(()),
+        evicted => evicted,
+    }
+}
+
+/// Options for one job.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
+struct DestroyOptions {
+    cluster: ClusterId,
+    uninstalls: bool,
+    /// True if the member must learn that the cluster ends, because it follows rules.
+    must_know: bool,
+    /// True if no member remains.
+    ends_cluster: bool,
+    /// True if the cluster ends with this machine.
+    is_last: bool,
+    /// True if this command runs on this machine.
+    is_own: bool,
+}
+
+impl DestroyJob {
+    fn summary(&self) -> &'static str {
+        if self.destroy.is_some() { "destroyed" } else { "evicted" }
+    }
+
+    fn outcome(&self, result: Result<String>) -> MachineOutcome {
+        let (summary, failure) = match result {
+            Ok(summary) => (summary, None),
+            Err(error) => ("failed".to_owned(), Some(MachineFailure::from(error))),
+        };
+        MachineOutcome {
+            machine: self.name.to_string(),
+            request_id: self.destroy.as_ref().map(|(request_id, _)| *request_id),
+            node: self.evict,
+            is_adopted: self.destroy.is_none(),
+            access: None,
+            summary,
+            notes: Vec::new(),
+            failure,
+        }
+    }
+
+    /// The tombstone for a machine of `compute_type` that was destroyed at `now`. It keeps the rule and the
+    /// creation time, because the limits count them.
+    fn tombstone(&self, compute_type: &str, now: Timestamp) -> Tombstone {
+        if let Some(record) = &self.record {
+            return record.tombstone(now, DESTROYED, false);
+        }
+        Tombstone {
+            name: self.name.clone(),
+            compute_type: compute_type.to_owned(),
+            rule: None,
+            created_at: now,
+            at: now,
+            reason: DESTROYED.to_owned(),
+            failed: false,
+            rest: serde_json::Map::new(),
+        }
+    }
+
+    /// The connected member stays if others failed, because it has their records.
+    fn spared(&self) -> MachineOutcome {
+        let why = "it keeps the records of the machines that failed";
+        let failure = anyhow!(why)
+            .context("destroy it last")
+            .with_hint("fix the cause, then run `raptor destroy` again");
+        self.outcome(Err(failure))
+    }
+
+    /// True if both are parts of the work on one machine.
+    fn is_completed_by(&self, other: &Self) -> bool {
+        self.name == other.name
+            && !(self.evict.is_some() && other.evict.is_some())
+            && !(self.destroy.is_some() && other.destroy.is_some())
+            && (self.forget.is_empty() || other.forget.is_empty() || self.is_same_member(other))
+    }
+
+    fn is_same_member(&self, other: &Self) -> bool {
+        let node = |job: &Self| job.record.as_ref().and_then(|record| record.node);
+        node(self).is_some() && node(self) == node(other)
+    }
+}
+
+impl MachineExecutor {
+    /// Executes the `Evict`, `Destroy` and `Forget` steps of a plan in parallel. The member behind `client`
+    /// is last.
+    pub async fn destroy_all(
+        &self,
+        retirement: &DestroyContext<'_>,
+        client: Option<Arc<dyn ClusterClient>>,
+    ) -> Vec<MachineOutcome> {
+        let executor = retirement.executor;
+        let is_executor = |job: &DestroyJob| executor.is_some() && job.evict == executor;
+        let jobs = destroy_jobs(retirement.plan, retirement.known);
+        let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
+        let mut outcomes = self.destroy_together(first, retirement, false, client.as_ref()).await;
+        // If the connected member is destroyed, its document goes with it and needs no update. If it stays,
+        // it must learn that it was evicted.
+        let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
+        for job in last {
+            if some_failed && (job.destroy.is_some() || retirement.ends_cluster) {
+                outcomes.push(job.spared());
+                continue;
+            }
+            let client = client.as_ref().filter(|_| job.destroy.is_none());
+            let is_last = retirement.ends_cluster;
+            outcomes.extend(self.destroy_together(vec![job], retirement, is_last, client).await);
+        }
+        outcomes
+    }
+
+    async fn destroy_together(
+        &self,
+        jobs: Vec<DestroyJob>,
+        retirement: &DestroyContext<'_>,
+        is_last: bool,
+        client: Option<&Arc<dyn ClusterClient>>,
+    ) -> Vec<MachineOutcome> {
+        let permits = Arc::new(Semaphore::new(self.settings().concurrent.max(1)));
+        let mut tasks = JoinSet::new();
+        for (index, job) in jobs.into_iter().enumerate() {
+            let (executor, client) = (self.clone(), client.cloned());
+            let permits = Arc::clone(&permits);
+            let manner = DestroyOptions {
+                cluster: retirement.cluster,
+                uninstalls: retirement.uninstalls,
+                must_know: retirement.ends_cluster && retirement.has_rules && !is_last,
+                ends_cluster: retirement.ends_cluster,
+                is_last,
+                is_own: job.evict.is_some() && job.evict == retirement.own,
+            };
+            tasks.spawn(async move {
+                let _permit = permits.acquire().await.ok();
+                (index, executor.destroy_one(job, manner, client).await)
+            });
+        }
+        let mut outcomes = Vec::new();
+        while let Some(joined) = tasks.join_next().await {
+            match joined {
+                Ok(outcome) => outcomes.push(outcome),
+                Err(error) => tracing::error!(%error, "a task panicked"),
+            }
+        }
+        outcomes.sort_by_key(|(index, _)| *index);
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    }
+
+    async fn destroy_one(
+        &self,
+        job: DestroyJob,
+        manner: DestroyOptions,
+        client: Option<Arc<dyn ClusterClient>>,
+    ) -> MachineOutcome {
+        let name = job.name.to_string();
+        let result = if *self.is_interrupted().borrow() {
+            Err(anyhow!(Interrupted).context(INTERRUPTED))
+        } else if job.destroy.is_none() && manner.uninstalls {
+            self.remove_member(&job, manner, client.as_deref()).await
+        } else {
+            self.destroy_machine(&job, manner.cluster, client.as_deref()).await
+        };
+        match &result {
+            Ok(summary) => self.progress().done(&name, summary),
+            Err(error) => self.progress().failed(&name, &failure::text(error)),
+        }
+        job.outcome(result)
+    }
+
+    /// Uninstalls raptor from a machine that was added. Its record is removed afterwards, so that `destroy`
+    /// can be repeated after an interruption.
+    async fn remove_member(
+        &self,
+        job: &DestroyJob,
+        manner: DestroyOptions,
+        client: Option<&dyn ClusterClient>,
+    ) -> Result<String> {
+        self.progress().stage(job.name.as_str(), "uninstalling raptor");
+        let record = job.forget.first().copied().zip(job.record.as_deref());
+        let uninstalled = if manner.is_own {
+            uninstall_here().await
+        } else {
+            self.uninstall(record, &addresses(client, job.evict).await).await
+        };
+        let uninstalled = match (uninstalled, job.evict, client) {
+            (Ok(()), _, _) => Ok("evicted, raptor uninstalled".to_owned()),
+            (Err(_), Some(node), Some(client)) if uninstall_through_agent(client, node).await => {
+                Ok("evicted, raptor is uninstalling itself".to_owned())
+            }
+            (Err(remains), Some(node), Some(client))
+                if manner.must_know && !is_told(client, node).await =>
+            {
+                return Err(untold(job.name.as_str(), &remains));
+            }
+            (Err(remains), _, _) => Err(remains),
+        };
+        let failure = match &uninstalled {
+            Err(UninstallError::Raptor(why)) if !has_left(client, job.evict).await => Some(why),
+            _ => None,
+        };
+        if let Some(why) = failure.filter(|_| manner.ends_cluster) {
+            return Err(still_member(job.name.as_str(), why, manner.is_last));
+        }
+        // The document disappears with the last member.
+        if !(manner.is_last && uninstalled.is_ok()) {
+            self.evict(job, client, manner.is_last).await?;
+            self.forget(job, client).await?;
+        }
+        match failure {
+            Some(why) => Err(still_installed(why)),
+            None => Ok(uninstalled.unwrap_or_else(|remains| remains.summary())),
+        }
+    }
+
+    /// Evicts the member. `may_be_gone` allows the cluster to be unreachable or to end with this member.
+    async fn evict(
+        &self,
+        job: &DestroyJob,
+        client: Option<&dyn ClusterClient>,
+        may_be_gone: bool,
+    ) -> Result<()> {
+        let (Some(node), Some(client)) = (job.evict, client) else { return Ok(()) };
+        self.progress().stage(job.name.as_str(), "removing its key from the cluster");
+        match evict_member(client, node).await {
+            Ok(()) => Ok(()),
+            // If the cluster is gone, there is no key to remove.
+            Err(ClusterError::Unreachable(_)) if may_be_gone => Ok(()),
+            Err(error) => Err(anyhow!(error).context("evict it")),
+        }
+    }
+
+    async fn forget(&self, job: &DestroyJob, client: Option<&dyn ClusterClient>) -> Result<()> {
+        let Some(client) = client.filter(|_| !job.forget.is_empty()) else { return Ok(()) };
+        let unset = |id: &RequestId| DocumentChange::Unset { path: format!("machines.{id}") };
+        let changes = job.forget.iter().map(unset).collect();
+        forget_machine(client, job.name.as_str(), changes).await
+    }
+
+    async fn destroy_machine(
+        &self,
+        job: &DestroyJob,
+        cluster: ClusterId,
+        client: Option<&dyn ClusterClient>,
+    ) -> Result<String> {
+        let (name, summary) = (job.name.as_str(), job.summary().to_owned());
+        self.evict(job, client, job.destroy.is_some()).await?;
+        self.forget(job, client).await?;
+        let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
+        self.progress().stage(name, &format!("destroying machine ({compute_type})"));
+        let compute = self.compute(compute_type)?;
+        let destroyed = destroy_instance(compute.as_ref(), *request_id, Some(cluster)).await;
+        match destroyed.context("destroy it") {
+            Ok(DestroyResult::Destroyed) => close_ports(job).await,
+            Ok(DestroyResult::NotFound) => {}
+            Ok(DestroyResult::OfOtherCluster(other)) => {
+                let why = format!("it belongs to cluster {other}, not to this one");
+                return Err(anyhow!(why).context("destroy it"));
+            }
+            Err(error) => {
+                return Err(error.with_hint("its record is kept; run `raptor destroy` again"));
+            }
+        }
+        if let Some(client) = client {
+            let tombstone = job.tombstone(compute_type, wall_clock());
+            forget_machine(client, name, tombstone_changes(*request_id, &tombstone)).await?;
+        }
+        Ok(summary)
+    }
+}
+
+/// Closes the ports that the services of a local machine have published. The gateway of this computer
+/// outlives its members.
+async fn close_ports(job: &DestroyJob) {
+    let Some(record) = &job.record else { return };
+    if let (Some(MachineAccess::Local { home }), Some(node)) = (&record.access, record.node) {
+        let gateway = GatewayClient::new(&Home::new(home).gateway_folder());
+        // There is none if no service ever published a port.
+        let _ = gateway.put(&node.to_string(), &GatewayPart::default()).await;
+    }
+}
+
+/// The current addresses of the member `node`.
+async fn addresses(client: Option<&dyn ClusterClient>, node: Option<NodeId>) -> Vec<IpAddr> {
+    let Some(client) = client else { return Vec::new() };
+    let members = client.members().await.unwrap_or_default();
+    let member = members.into_iter().find(|member| Some(member.id) == node);
+    let endpoints = member.into_iter().flat_map(|member| member.endpoints);
+    let mut addresses = Vec::new();
+    for address in endpoints.map(|endpoint| endpoint.ip().to_canonical()) {
+        if !address.is_loopback() && !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
+/// Removes a machine's record from the document. If the cluster is gone, there is no record.
+async fn forget_machine(
+    client: &dyn ClusterClient,
+    name: &str,
+    changes: Vec<DocumentChange>,
+) -> Result<()> {
+    let note = format!("machine {name} removed");
+    match client.write(WriteRequest { note, changes }).await {
+        Ok(()) | Err(ClusterError::Unreachable(_)) => Ok(()),
+        Err(error) => Err(anyhow!(error).context("remove its record")),
+    }
+}
+
+fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
+    let mut jobs: Vec<DestroyJob> = Vec::new();
+    for step in &plan.steps {
+        let (name, evict, destroy, forget) = match &step.action {
+            PlanAction::Evict { node, name } => (name, Some(*node), None, Vec::new()),
+            PlanAction::Destroy { request_id, name, compute_type } => {
+                (name, None, Some((*request_id, compute_type.clone())), Vec::new())
+            }
+            PlanAction::Forget { request_id, name } => (name, None, None, vec![*request_id]),
+            _ => continue,
+        };
+        let request_id = destroy.as_ref().map(|(request_id, _)| *request_id);
+        let request_id = request_id.or_else(|| forget.first().copied());
+        let record = request_id.and_then(|request_id| known.get(&request_id));
+        let record = record.cloned().map(Box::new);
+        let share = DestroyJob { name: name.clone(), evict, destroy, record, forget };
+        match jobs.iter_mut().find(|job| job.is_completed_by(&share)) {
+            Some(job) => {
+                job.evict = job.evict.or(share.evict);
+                job.destroy = job.destroy.take().or(share.destroy);
+                job.record = job.record.take().or(share.record);
+                job.forget.extend(share.forget);
+            }
+            None => jobs.push(share),
+        }
+    }
+    jobs
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,231 @@
+use std::sync::Mutex;
+
+use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
+use raptor_api::{AdmitRequest, BootstrapInfo};
+use raptor_model::identity::testing::key;
+use raptor_model::{Genesis, Member, NoProgress, Status};
+use serde_json::Value;
+use tokio::sync::watch;
+
+use super::*;
+use crate::compute;
+use crate::config::{Config, Home, Modules};
+use crate::executor::cluster_client::{AgentConnector, AgentLocation, ClientFuture};
+use crate::executor::{ExecutorContext, ExecutorSettings};
+
+fn node(number: u64) -> NodeId {
+    key(number).node_id()
+}
+
+fn evict(name: &str, node: NodeId) -> PlanAction {
+    PlanAction::Evict { node, name: name.parse().unwrap() }
+}
+
+fn destroy(name: &str, request_id: u8) -> PlanAction {
+    PlanAction::Destroy {
+        request_id: RequestId::from_bytes([request_id; 10]),
+        name: name.parse().unwrap(),
+        compute_type: "local".to_owned(),
+    }
+}
+
+fn jobs(actions: Vec<PlanAction>) -> Vec<DestroyJob> {
+    let mut plan = Plan::default();
+    for action in actions {
+        plan.push(action, "test");
+    }
+    destroy_jobs(&plan, &MachineRecords::new())
+}
+
+#[test]
+fn eviction_and_destruction_of_one_machine_are_one_job() {
+    let jobs = jobs(vec![evict("a", node(1)), evict("b", node(2)), destroy("a", 1)]);
+    assert_eq!(jobs.len(), 2);
+    assert_eq!(jobs[0].evict, Some(node(1)));
+    assert_eq!(jobs[0].summary(), "destroyed");
+    assert_eq!(jobs[1].summary(), "evicted");
+    assert!(jobs[1].destroy.is_none());
+}
+
+#[test]
+fn all_machines_with_the_same_name_are_destroyed() {
+    let jobs =
+        jobs(vec![destroy("a", 1), destroy("a", 2), evict("a", node(1)), evict("a", node(2))]);
+    let destroyed: Vec<_> = jobs.iter().filter_map(|job| job.destroy.as_ref()).collect();
+    assert_eq!(destroyed.len(), 2);
+    assert_ne!(destroyed[0].0, destroyed[1].0);
+    assert_eq!(jobs.iter().filter(|job| job.evict.is_some()).count(), 2);
+}
+
+#[test]
+fn tombstone_names_the_rule_and_creation_time_of_the_machine() {
+    let mut plan = Plan::default();
+    plan.push(destroy("a", 1), "test");
+    plan.push(evict("a", node(1)), "test");
+    plan.push(destroy("b", 2), "test");
+    let (requested, now) = (Timestamp::from_millis(1_000), Timestamp::from_millis(9_000));
+    let record: MachineRecord = serde_json::from_value(serde_json::json!({
+        "name": "a", "compute_type": "local", "server_type": "headless", "created_at": requested,
+        "rule": "default",
+    }))
+    .unwrap();
+    let known = MachineRecords::from([(RequestId::from_bytes([1; 10]), record)]);
+    let jobs = destroy_jobs(&plan, &known);
+    let tombstone = jobs[0].tombstone("local", now);
+    assert_eq!(tombstone.rule.as_deref(), Some("default"));
+    assert_eq!((tombstone.created_at, tombstone.at), (requested, now));
+    // Without a record, only the machine's existence is known.
+    let unknown = jobs[1].tombstone("local", now);
+    assert_eq!((unknown.rule, unknown.created_at), (None, now));
+}
+
+/// A cluster of three members that joined by themselves. The third has the given status.
+struct ThreeMembers {
+    third: Status,
+    evicted: Mutex<Vec<String>>,
+}
+
+impl ClusterClient for ThreeMembers {
+    fn members(&self) -> ClientFuture<'_, Vec<Member>> {
+        let statuses = [Status::Alive, Status::Alive, self.third];
+        let members = (1..).zip(statuses).map(|(number, status)| {
+            let admitted = AdmittedMember {
+                name: format!("m{number}").parse().unwrap(),
+                endpoints: Vec::new(),
+                added_at: Timestamp::default(),
+            };
+            let observed = ObservedMember { status: Some(status), ..ObservedMember::default() };
+            let (dc, names) = ("default".parse().unwrap(), std::collections::BTreeMap::new());
+            member_overview::member(node(number), &dc, &admitted, &observed, &names)
+        });
+        let members = members.collect();
+        Box::pin(async { Ok(members) })
+    }
+    fn evict(&self, node: String) -> ClientFuture<'_, ()> {
+        self.evicted.lock().unwrap().push(node);
+        Box::pin(async { Ok(()) })
+    }
+    /// Agents that answer uninstall raptor, and are gone then.
+    fn run(&self, member: NodeId, argv: Vec<String>) -> ClientFuture<'_, Option<i32>> {
+        let answers = member != node(3) || self.third == Status::Alive;
+        let is_there = answers && argv[0] == "sh";
+        Box::pin(async move { Ok(is_there.then_some(0)) })
+    }
+    fn document(&self) -> ClientFuture<'_, Value> {
+        unimplemented!()
+    }
+    fn artefact(&self, _: String) -> ClientFuture<'_, Vec<u8>> {
+        unimplemented!()
+    }
+    fn genesis(&self) -> ClientFuture<'_, Genesis> {
+        unimplemented!()
+    }
+    fn write(&self, _: WriteRequest) -> ClientFuture<'_, ()> {
+        unimplemented!()
+    }
+    fn admit(&self, _: AdmitRequest) -> ClientFuture<'_, BootstrapInfo> {
+        unimplemented!()
+    }
+    fn introduce(&self, _: BootstrapInfo) -> ClientFuture<'_, ()> {
+        unimplemented!()
+    }
+}
+
+impl AgentConnector for ThreeMembers {
+    fn open(&self, _: AgentLocation) -> ClientFuture<'_, Arc<dyn ClusterClient>> {
+        unimplemented!()
+    }
+}
+
+/// Destroys all three members. Returns the failed ones, and how many were evicted.
+async fn end(third: Status, has_rules: bool) -> (Vec<String>, usize) {
+    remove(third, has_rules, 1..=3).await
+}
+
+async fn remove(
+    third: Status,
+    has_rules: bool,
+    removed: std::ops::RangeInclusive<u64>,
+) -> (Vec<String>, usize) {
+    let cluster = Arc::new(ThreeMembers { third, evicted: Mutex::default() });
+    let (_running, interrupt) = watch::channel(false);
+    let executor = MachineExecutor::new(ExecutorContext {
+        home: Home::new("/nowhere"),
+        cluster: "default".parse().unwrap(),
+        config: Config::default(),
+        modules: Modules::default(),
+        secrets: compute::no_secrets(),
+        settings: ExecutorSettings {
+            concurrent: 3,
+            identity_file: None,
+            sudo_password: None,
+            force: false,
+            binary: "/nowhere".into(),
+            member: None,
+        },
+        connector: Arc::<ThreeMembers>::clone(&cluster),
+        progress: Arc::new(NoProgress),
+        interrupt,
+    });
+    let mut plan = Plan::default();
+    let ends_cluster = removed.contains(&1);
+    for number in removed {
+        plan.push(evict(&format!("m{number}"), node(number)), "test");
+    }
+    let context = DestroyContext {
+        plan: &plan,
+        known: &MachineRecords::new(),
+        cluster: ClusterId::derive(1, &"default".parse().unwrap()),
+        executor: Some(node(1)),
+        ends_cluster,
+        has_rules,
+        uninstalls: true,
+        own: None,
+    };
+    let outcomes = executor.destroy_all(&context, Some(Arc::<ThreeMembers>::clone(&cluster))).await;
+    let failed = outcomes.into_iter().filter(|outcome| outcome.failure.is_some());
+    let evicted = cluster.evicted.lock().unwrap().len();
+    (failed.map(|outcome| outcome.machine).collect(), evicted)
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_ends_only_when_raptor_is_off_all_its_machines() {
+    // The last member takes the document with it.
+    assert_eq!(end(Status::Alive, true).await, (vec![], 2));
+    // The member that was asked stays, too: it tells the missing one when that returns.
+    for has_rules in [true, false] {
+        let failed = vec!["m3".to_owned(), "m1".to_owned()];
+        assert_eq!(end(Status::Failed, has_rules).await, (failed, 1));
+    }
+    // A member that left has no raptor any more.
+    assert_eq!(end(Status::Left, false).await, (vec![], 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn machine_that_keeps_raptor_is_a_failure_although_it_is_evicted() {
+    assert_eq!(remove(Status::Failed, false, 3..=3).await, (vec!["m3".to_owned()], 1));
+    assert_eq!(remove(Status::Alive, false, 3..=3).await, (vec![], 1));
+}
+
+#[test]
+fn both_records_of_one_member_are_removed_by_one_job() {
+    let record = |member: u64| -> MachineRecord {
+        serde_json::from_value(serde_json::json!({
+            "name": "a", "compute_type": "adopted", "server_type": "headless",
+            "created_at": Timestamp::from_millis(1_000), "node": node(member),
+        }))
+        .unwrap()
+    };
+    let id = |number: u8| RequestId::from_bytes([number; 10]);
+    let known = MachineRecords::from([(id(1), record(1)), (id(2), record(1)), (id(3), record(2))]);
+    let mut plan = Plan::default();
+    plan.push(evict("a", node(1)), "test");
+    for number in 1..=3 {
+        let name = "a".parse().unwrap();
+        plan.push(PlanAction::Forget { request_id: id(number), name }, "test");
+    }
+    let jobs = destroy_jobs(&plan, &known);
+    assert_eq!(jobs.len(), 2);
+    assert_eq!(jobs[0].forget, [id(1), id(2)]);
+    assert_eq!(jobs[1].forget, [id(3)]);
+}

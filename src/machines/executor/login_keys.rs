@@ -1,0 +1,121 @@
+//! The SSH keys that may log in to new machines. The cluster has one key of its own. Each member, and each
+//! computer that runs `raptor spawn`, also writes its public key into the document, so that any of them can
+//! finish the work on a machine. Secret keys never leave their computer.
+
+use anyhow::{Context as _, Result};
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_sys::clock::wall_clock;
+use serde_json::{Value, json};
+use sha2::Digest;
+
+use crate::cluster_key::{self, is_key};
+use crate::executor::MachineExecutor;
+use crate::executor::cluster_client::ClusterClient;
+
+/// Top-level key of the document. It maps the owner to its public key. The owner is a member's id, or
+/// [`USER`] with a digest of the key for a computer that is not a member.
+const SSH_KEYS: &str = "ssh_keys";
+
+/// Prefix for owners that are not members.
+const USER: &str = "user-";
+
+/// Limit of additional keys for one machine.
+const KEYS_MAX: usize = 64;
+
+impl MachineExecutor {
+    /// Returns the public keys that may log in to a new machine of a compute type: this home's key, which is
+    /// created on first use, the cluster's key, and those in the document behind `client`. The list is empty
+    /// if the compute type does not use SSH.
+    ///
+    /// # Errors
+    /// When this home's key cannot be created.
+    pub async fn authorized_keys(
+        &self,
+        compute_type: &str,
+        client: Option<&dyn ClusterClient>,
+    ) -> Result<Vec<String>> {
+        let Some(own) = self.own_key(compute_type).await? else { return Ok(Vec::new()) };
+        let document = match client {
+            Some(client) => client.document().await.unwrap_or_default(),
+            None => Value::Null,
+        };
+        let others = keys_of(&document).filter(|key| *key != own).take(KEYS_MAX);
+        let others: Vec<String> = others.map(str::to_owned).collect();
+        let clusters = cluster_key::public_of(&document);
+        Ok(std::iter::once(own).chain(clusters).chain(others).collect())
+    }
+
+    /// Writes this computer's public key for a compute type into the document, unless it is there. It also
+    /// creates the cluster's key if that is missing.
+    ///
+    /// # Errors
+    /// When a key cannot be created or written.
+    pub async fn publish_key(&self, compute_type: &str, client: &dyn ClusterClient) -> Result<()> {
+        let Some(own) = self.own_key(compute_type).await? else { return Ok(()) };
+        let document = client.document().await.context("publish raptor's SSH key")?;
+        let cluster = cluster_key::renewal(&document, wall_clock());
+        let mut changes: Vec<DocumentChange> =
+            cluster.context("create the cluster's SSH key")?.into_iter().collect();
+        if keys_of(&document).all(|key| key != own) {
+            let holder = self.settings().member.map_or_else(|| user(&own), |node| node.to_string());
+            let path = format!("{SSH_KEYS}.{holder}");
+            changes.push(DocumentChange::Set { path, value: json!(own) });
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let note = "SSH keys for new machines".to_owned();
+        client.write(WriteRequest { note, changes }).await.context("publish raptor's SSH key")
+    }
+}
+
+fn user(key: &str) -> String {
+    let digest = sha2::Sha256::digest(key);
+    format!("{USER}{}", data_encoding::HEXLOWER.encode(&digest[..8]))
+}
+
+/// The keys of current members and of computers that are not members. Malformed keys are skipped, because
+/// each key becomes a line of `authorized_keys`.
+fn keys_of(document: &Value) -> impl Iterator<Item = &str> {
+    let members = document.get("members");
+    let is_trusted = move |holder: &str| {
+        let member = members.and_then(|members| members.get(holder));
+        holder.starts_with(USER)
+            || member.is_some_and(|member| member.get("evicted") != Some(&Value::Bool(true)))
+    };
+    let keys = document.get(SSH_KEYS).and_then(Value::as_object).into_iter().flatten();
+    let keys = keys.filter(move |(holder, _)| is_trusted(holder));
+    keys.filter_map(|(_, key)| key.as_str().filter(|key| is_key(key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    const GOOD: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGJvZ3VzYm9ndXNib2d1c2JvZ3VzYm9ndXNib2d1c2Jv raptor";
+
+    #[test]
+    fn ssh_keys_of_evicted_members_and_malformed_keys_are_ignored() {
+        let (stays, went, never) = (key(1).node_id(), key(2).node_id(), key(3).node_id());
+        let document = json!({
+            "members": {stays.to_string(): {}, went.to_string(): {"evicted": true}},
+            "ssh_keys": {
+                stays.to_string(): format!("{GOOD} 1"),
+                went.to_string(): format!("{GOOD} 2"),
+                never.to_string(): format!("{GOOD} 3"),
+                user(GOOD): GOOD,
+                "user-a": format!("command=\"true\" {GOOD}"),
+                "user-b": format!("{GOOD}\n{GOOD}"),
+                "user-c": "ssh-ed25519 short",
+                "user-d": 7,
+            },
+        });
+        let mut found: Vec<&str> = keys_of(&document).collect();
+        found.sort_unstable();
+        assert_eq!(found, [GOOD.to_owned(), format!("{GOOD} 1")]);
+        assert_eq!(keys_of(&Value::Null).count(), 0);
+    }
+}

@@ -1,0 +1,364 @@
+//! Executes plans. The planner makes all decisions; this module only carries them out.
+
+pub mod backup_key;
+pub mod batch;
+pub(crate) mod batching_client;
+pub(crate) mod bootstrap;
+pub mod cluster_client;
+pub mod create;
+pub mod destroy;
+pub(crate) mod existing_host;
+pub mod failure;
+mod former_member;
+mod host_key_rotation;
+pub(crate) mod image;
+pub(crate) mod in_flight;
+pub mod job;
+pub(crate) mod key_check;
+pub(crate) mod liveness;
+pub mod local_machine;
+pub mod login_keys;
+pub mod machine_records;
+pub mod pending_cluster;
+mod provisioning_files;
+mod raptor_binaries;
+mod same_machine;
+pub(crate) mod ssh_ready;
+mod ssh_relay;
+pub(crate) mod temporary_machine;
+pub mod uninstall;
+pub mod wait_until_alive;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use raptor_model::{JumpHosts, Name, NodeId, Progress, RequestId, SshDestination};
+use serde_json::Value;
+use tokio::sync::watch;
+
+use crate::cluster_key::CLUSTER_KEY;
+use crate::compute::cloud::DRIVERS as CLOUDS;
+use crate::compute::{self, BOOT_TIMEOUT_DEFAULT, Driver, LOCAL_DRIVER, SecretLookup};
+use crate::config::{Config, Home, Modules};
+use crate::executor::failure::WithHint;
+use crate::ssh::{SecretFile, SshTarget, SudoPassword};
+
+pub use batch::BatchReport;
+pub use cluster_client::{
+    AgentConnector, AgentLocation, ClientFuture, ClusterClient, ClusterError,
+};
+pub use destroy::{DestroyContext, destroy_instance, evict_member};
+pub use job::{MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
+pub use pending_cluster::PendingCluster;
+pub use uninstall::UninstallError;
+
+/// Options for executing plans.
+#[derive(Clone)]
+pub struct ExecutorSettings {
+    /// How many machines are handled at the same time.
+    pub concurrent: usize,
+    /// The SSH identity file that the user chose.
+    pub identity_file: Option<PathBuf>,
+    /// The password for `sudo`.
+    pub sudo_password: Option<SudoPassword>,
+    /// True to accept machines that belong to another cluster.
+    pub force: bool,
+    /// The program that is copied to machines: a static binary.
+    pub binary: PathBuf,
+    /// The member that executes the plan; `None` for a user's command.
+    pub member: Option<NodeId>,
+}
+
+/// Executes plans about machines. Cheap to clone.
+#[derive(Clone)]
+pub struct MachineExecutor {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    parts: ExecutorContext,
+    program_sha256: OnceLock<String>,
+}
+
+/// What the executor needs.
+pub struct ExecutorContext {
+    /// The operator's home.
+    pub home: Home,
+    pub cluster: Name,
+    /// The merged configuration.
+    pub config: Config,
+    /// The available modules.
+    pub modules: Modules,
+    /// Decrypts the cluster's secrets.
+    pub secrets: SecretLookup,
+    /// Options for executing plans.
+    pub settings: ExecutorSettings,
+    /// Connects to agents.
+    pub connector: Arc<dyn AgentConnector>,
+    /// Receives progress messages.
+    pub progress: Arc<dyn Progress>,
+    /// Becomes true when the user interrupts. Unfinished work stops then.
+    pub interrupt: watch::Receiver<bool>,
+}
+
+impl MachineExecutor {
+    pub fn new(parts: ExecutorContext) -> Self {
+        Self { inner: Arc::new(Inner { parts, program_sha256: OnceLock::new() }) }
+    }
+
+    /// Caches the program's checksum.
+    fn program_sha256(&self) -> &OnceLock<String> {
+        &self.inner.program_sha256
+    }
+
+    /// The operator's home.
+    pub fn home(&self) -> &Home {
+        &self.inner.parts.home
+    }
+
+    pub fn cluster(&self) -> &Name {
+        &self.inner.parts.cluster
+    }
+
+    /// The merged configuration.
+    pub fn config(&self) -> &Config {
+        &self.inner.parts.config
+    }
+
+    /// The available modules.
+    pub fn modules(&self) -> &Modules {
+        &self.inner.parts.modules
+    }
+
+    /// Options for executing plans.
+    pub fn settings(&self) -> &ExecutorSettings {
+        &self.inner.parts.settings
+    }
+
+    /// Connects to agents.
+    pub fn connector(&self) -> &dyn AgentConnector {
+        self.inner.parts.connector.as_ref()
+    }
+
+    /// Receives progress messages.
+    pub fn progress(&self) -> &Arc<dyn Progress> {
+        &self.inner.parts.progress
+    }
+
+    /// Returns once the user interrupts.
+    pub async fn interrupted(&self) {
+        let mut interrupt = self.inner.parts.interrupt.clone();
+        if interrupt.wait_for(|asked| *asked).await.is_err() {
+            // The sender is gone, so no interruption can come.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn is_interrupted(&self) -> &watch::Receiver<bool> {
+        &self.inner.parts.interrupt
+    }
+
+    /// Opens the driver of a compute type.
+    ///
+    /// # Errors
+    /// When the compute type does not exist or its settings are invalid.
+    pub fn compute(&self, name: &str) -> Result<Arc<dyn Driver>> {
+        let settings = driver_settings(&self.inner.parts.config, name)?;
+        let (folder, secrets) = (self.home().machines_folder(), &self.inner.parts.secrets);
+        let opened = compute::open_with(name, &settings, &folder, Arc::clone(secrets));
+        opened.map(Arc::from).context(OPEN_STEP)
+    }
+
+    /// The UDP address on which machines of a compute type listen, if it is configured.
+    pub fn listen(&self, compute_type: &str) -> Option<SocketAddr> {
+        let settings = self.inner.parts.config.compute_types.get(compute_type)?;
+        settings.parameters.get("listen")?.as_str()?.parse().ok()
+    }
+
+    /// How long a new machine may take until it accepts logins. Zero for drivers that wait themselves.
+    pub fn boot_timeout(&self, compute_type: &str) -> Duration {
+        let settings = self.inner.parts.config.compute_types.get(compute_type);
+        let boots = |driver: &str| CLOUDS.contains(&driver) || BOOTING_DRIVERS.contains(&driver);
+        let Some(settings) = settings.filter(|it| boots(&it.driver)) else {
+            return Duration::ZERO;
+        };
+        let given = settings.parameters.get("boot_timeout_ms").and_then(Value::as_u64);
+        given.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
+    }
+
+    /// True if the machines of this compute type are rented. The provider can then read their user data.
+    pub fn is_rented(&self, compute_type: &str) -> bool {
+        let settings = self.inner.parts.config.compute_types.get(compute_type);
+        settings.is_some_and(|settings| CLOUDS.contains(&settings.driver.as_str()))
+    }
+
+    /// The login to a machine that a driver created. Its host key is stored under its request id, because its
+    /// address may have belonged to another machine.
+    pub fn spawned_login(
+        &self,
+        title: String,
+        request_id: RequestId,
+        destination: SshDestination,
+        identity_file: Option<PathBuf>,
+        host_keys: Vec<String>,
+    ) -> SshTarget {
+        let mut target = self.target(destination);
+        target.name = title;
+        target.identity_file = identity_file.or_else(|| Some(self.own_key_file()));
+        target.secret_key = self.cluster_key();
+        target.host_key_alias = Some(request_id.to_string());
+        target.host_keys = host_keys;
+        target
+    }
+
+    /// The cluster's own SSH key, if this home may have it. It opens machines that others created.
+    fn cluster_key(&self) -> Option<Arc<SecretFile>> {
+        let text = (self.inner.parts.secrets)(CLUSTER_KEY).ok()?;
+        let file = SecretFile::new(&text);
+        let file = file.inspect_err(|error| tracing::warn!(%error, "cannot store the SSH key"));
+        file.ok().map(Arc::new)
+    }
+
+    /// The login to an existing machine. If the document lists its host keys, only those are accepted.
+    pub fn adopted_login(
+        &self,
+        title: String,
+        request_id: RequestId,
+        destination: &SshDestination,
+        via: Option<&JumpHosts>,
+        host_keys: &[String],
+    ) -> SshTarget {
+        let mut target = self.target(destination.clone());
+        target.name = title;
+        target.via = via.map(|via| via.hosts().to_vec()).unwrap_or_default();
+        target.host_keys = host_keys.to_vec();
+        if !target.host_keys.is_empty() {
+            target.host_key_alias = Some(request_id.to_string());
+        }
+        target
+    }
+
+    /// A login with the options of the configuration and the user.
+    pub fn target(&self, destination: SshDestination) -> SshTarget {
+        let ssh = &self.inner.parts.config.ssh;
+        let mut target = SshTarget::new(destination, self.home().known_hosts_file());
+        target.identity_file =
+            self.settings().identity_file.clone().or_else(|| ssh.identity_file.clone());
+        target.config_file.clone_from(&ssh.config_file);
+        target.options =
+            ssh.options.iter().map(|(option, value)| format!("{option}={value}")).collect();
+        target.connect_timeout = Duration::from_millis(ssh.connect_timeout_ms);
+        target.sudo_password.clone_from(&self.settings().sudo_password);
+        target
+    }
+
+    /// The secret SSH key for machines that this home created.
+    pub fn own_key_file(&self) -> PathBuf {
+        spawned_key_file(self.home())
+    }
+
+    /// The public SSH key for machines of a compute type. It is created on first use. `None` if the compute
+    /// type does not use SSH.
+    ///
+    /// # Errors
+    /// When the key cannot be created.
+    async fn own_key(&self, compute_type: &str) -> Result<Option<String>> {
+        let settings = self.inner.parts.config.compute_types.get(compute_type);
+        if settings.is_some_and(|settings| settings.driver == LOCAL_DRIVER) {
+            return Ok(None);
+        }
+        Ok(Some(own_public_key(self.home()).await?))
+    }
+}
+
+/// Drivers, besides the clouds, whose machines may exist before they accept logins.
+const BOOTING_DRIVERS: [&str; 2] = ["plugin", "vagrant"];
+
+/// Returns raptor's public SSH key in `home` as a line of `authorized_keys`. It is created on first use.
+///
+/// # Errors
+/// When the key cannot be created.
+pub async fn own_public_key(home: &Home) -> Result<String> {
+    let file = spawned_key_file(home);
+    let public = file.with_extension("pub");
+    if !public.exists() {
+        make_key(&file).await?;
+    }
+    let text = std::fs::read_to_string(&public).context("read raptor's SSH key")?;
+    Ok(text.trim().to_owned())
+}
+
+/// Creates a key pair under a lock, so that concurrent calls get the same one. It waits on its own thread,
+/// because the lock's owner may need this one to continue.
+async fn make_key(file: &Path) -> Result<()> {
+    let file = file.to_owned();
+    tokio::task::spawn_blocking(move || make_key_blocking(&file)).await.context(KEY_STEP)?
+}
+
+const KEY_STEP: &str = "create raptor's SSH key";
+
+fn make_key_blocking(file: &Path) -> Result<()> {
+    let folder = file.parent().unwrap_or(Path::new("/"));
+    raptor_sys::files::create_folder(folder).context(KEY_STEP)?;
+    let lock = raptor_sys::file_lock::wait(&folder.join("lock"));
+    let _lock = lock.context(KEY_STEP)?;
+    if file.with_extension("pub").exists() {
+        return Ok(());
+    }
+    let made = Command::new("ssh-keygen")
+        .args(["-q", "-t", "ed25519", "-N", "", "-C", "raptor", "-f"])
+        .arg(file)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| {
+            anyhow!("ssh-keygen: {error}").context(KEY_STEP).with_hint("install the OpenSSH client")
+        })?;
+    if made.status.success() {
+        return Ok(());
+    }
+    Err(anyhow!("{}", String::from_utf8_lossy(&made.stderr).trim()).context(KEY_STEP))
+}
+
+const OPEN_STEP: &str = "open the driver";
+
+/// The settings of a compute type's driver: its name and its parameters.
+///
+/// # Errors
+/// When the compute type does not exist.
+pub fn driver_settings(config: &Config, name: &str) -> Result<Value> {
+    let types = &config.compute_types;
+    let entry = types.get(name).ok_or_else(|| {
+        let known: Vec<&str> = types.keys().map(String::as_str).collect();
+        anyhow!("there is no compute type {name:?}")
+            .context(OPEN_STEP)
+            .with_hint(format!("choose one of {}", known.join(", ")))
+    })?;
+    let mut settings = entry.parameters.clone();
+    settings.insert("driver".to_owned(), Value::from(entry.driver.as_str()));
+    Ok(Value::Object(settings))
+}
+
+/// The secret SSH key for machines that `home` created.
+pub fn spawned_key_file(home: &Home) -> PathBuf {
+    home.root().join("ssh").join("id_ed25519")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn concurrent_attempts_to_create_the_ssh_key_all_succeed() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("ssh/id_ed25519");
+        let makers = (0..5).map(|_| make_key(&file));
+        for made in futures_util::future::join_all(makers).await {
+            assert!(made.is_ok());
+        }
+        assert!(file.exists() && file.with_extension("pub").exists());
+    }
+}

@@ -1,0 +1,392 @@
+//! Creates the home of a machine: its key, its name and its cluster.
+
+pub mod next_description;
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use raptor_api::BootstrapInfo;
+use raptor_api::error::chain;
+use raptor_mesh::interfaces;
+use raptor_model::{
+    BUILD, ClusterId, FieldChange, FieldPath, Genesis, Name, NodeId, Role, SecretKey, Timestamp,
+};
+use raptor_store::document::{
+    Batch, DocumentStore, DocumentStoreError, MEMBERS, OpenedStore, RECOVERY,
+};
+use raptor_sys::clock::{self, RandomError, wall_clock};
+use raptor_sys::file_lock::{LockError, StateLock};
+use raptor_sys::files::{FileError, create_folder, write_atomic};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::config::{Home, IdentityFileError, identity_file};
+use crate::machine_facts;
+use crate::machine_file::{InitRequest, MACHINE_FILE_VERSION, MachineFile, NewCluster};
+
+/// The answer of `agent init`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitResponse {
+    /// The machine's node id.
+    pub node_id: NodeId,
+    /// Its mesh address.
+    pub address: std::net::Ipv6Addr,
+    /// The cluster that it belongs to.
+    pub cluster_id: Option<ClusterId>,
+    /// That cluster's genesis.
+    pub genesis: Option<Genesis>,
+    /// The UDP addresses of its agent, if its port is known.
+    #[serde(default)]
+    pub endpoints: Vec<SocketAddr>,
+    /// Version of the build.
+    pub build: String,
+    /// The answer to the request's challenge.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof: Option<String>,
+}
+
+/// Why a home cannot be created or used.
+#[derive(Debug, thiserror::Error)]
+pub enum HomeError {
+    /// A file or folder cannot be read or written.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The key file is not valid.
+    #[error(transparent)]
+    Identity(#[from] IdentityFileError),
+    /// The document's store failed.
+    #[error(transparent)]
+    Store(#[from] DocumentStoreError),
+    /// An agent is running in this home.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// The system has no randomness for a key.
+    #[error(transparent)]
+    Random(#[from] RandomError),
+    /// `agent.json` is not valid.
+    #[error("{path} is not valid: {why}")]
+    Malformed { path: String, why: String },
+    #[error("there is no machine in {home} yet")]
+    NotInitialised { home: String },
+    /// The machine belongs to another cluster.
+    #[error("this machine already belongs to cluster {name} ({id})")]
+    OtherCluster { name: Name, id: ClusterId },
+    /// The document of a new cluster could not be created.
+    #[error("the cluster could not be created: {0}")]
+    Found(String),
+}
+
+/// Reads the machine's key and file.
+///
+/// # Errors
+/// [`HomeError::NotInitialised`] when either is missing.
+pub fn load(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
+    let missing = || HomeError::NotInitialised { home: home.root().display().to_string() };
+    let key = identity_file::load(&home.identity_file())?.ok_or_else(missing)?;
+    let file = load_machine_file(home)?.ok_or_else(missing)?;
+    Ok((key, file))
+}
+
+/// True if this is the machine that `file` was written for, judged by the hardware, and not a copy. If the
+/// hardware is not recorded yet, it is recorded.
+pub fn is_original(home: &Home, file: &mut MachineFile) -> bool {
+    let hardware = machine_facts::hardware();
+    if file.hardware.is_none() && hardware.is_some() {
+        file.hardware.clone_from(&hardware);
+        if let Err(error) = save_machine_file(home, file) {
+            tracing::warn!(error = chain(&error), "the machine's hardware could not be recorded");
+        }
+    }
+    file.hardware == hardware
+}
+
+/// Writes the machine's file atomically.
+pub fn save_machine_file(home: &Home, file: &MachineFile) -> Result<(), HomeError> {
+    let text = serde_json::to_vec_pretty(file).map_err(|error| malformed(home, &error))?;
+    Ok(write_atomic(&home.machine_file(), &text)?)
+}
+
+fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
+    const SIZE_MAX: u64 = 1024 * 1024;
+    let path = home.machine_file();
+    if !path.exists() {
+        return Ok(None);
+    }
+    let text = raptor_sys::files::read_bounded(&path, SIZE_MAX)?;
+    serde_json::from_slice(&text).map(Some).map_err(|error| malformed(home, &error))
+}
+
+fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {
+    HomeError::Malformed { path: home.machine_file().display().to_string(), why: error.to_string() }
+}
+
+/// Creates the machine's home, and a cluster if requested. Repeating a request keeps the key and gives the
+/// same answer.
+pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, HomeError> {
+    create_folder(&home.agent_folder())?;
+    let _lock = match StateLock::acquire(&home.lock_file()) {
+        Ok(lock) => lock,
+        Err(held @ LockError::Held { .. }) => {
+            return beside_the_agent(home, request)?.ok_or_else(|| held.into());
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let mut seeds = clock::random::<32>().map(SeedStream)?;
+    let key = identity_file::load_or_create(&home.identity_file(), |seed| {
+        *seed = seeds.next_seed();
+    })?;
+    let known = load_machine_file(home)?;
+    let mut file = machine_file(request, known);
+    if let Some(found) = &request.found {
+        let is_other = |genesis: &Genesis| !is_founded_by(genesis, found);
+        let is_free = request.force || file.evicted;
+        if is_free && file.genesis.as_ref().is_some_and(is_other) {
+            file = without_cluster(home, file)?;
+        }
+        match &file.genesis {
+            Some(genesis) if is_other(genesis) => return Err(other_cluster(genesis)),
+            Some(_) => {}
+            None => {
+                let genesis = found_cluster(home, &key, &file, found)?;
+                file.genesis = Some(genesis);
+                file.joined_at = Some(wall_clock());
+            }
+        }
+    }
+    save_machine_file(home, &file)?;
+    next_description::forget(home)?;
+    Ok(reply(&key, &file).proving(&key, request))
+}
+
+/// The answer while the machine's agent runs. The agent is not interrupted: the new description is stored for
+/// its next start.
+fn beside_the_agent(home: &Home, request: &InitRequest) -> Result<Option<InitResponse>, HomeError> {
+    let (key, known) = match load(home) {
+        Err(HomeError::NotInitialised { .. }) => return Ok(None),
+        other => other?,
+    };
+    match (&known.genesis, &request.found) {
+        // Another process is creating it right now.
+        (None, _) => return Ok(None),
+        (Some(genesis), Some(found)) if !is_founded_by(genesis, found) => {
+            return if request.force { Ok(None) } else { Err(other_cluster(genesis)) };
+        }
+        _ => {}
+    }
+    next_description::keep(home, &known.description, &request.description)?;
+    Ok(Some(reply(&key, &known).proving(&key, request)))
+}
+
+fn is_founded_by(genesis: &Genesis, found: &NewCluster) -> bool {
+    genesis.name == found.cluster && genesis.nonce == found.nonce
+}
+
+/// The file's new content: the request, and what only the machine itself knows.
+fn machine_file(request: &InitRequest, known: Option<MachineFile>) -> MachineFile {
+    MachineFile {
+        version: MACHINE_FILE_VERSION,
+        description: request.description.clone(),
+        chosen_port: known.as_ref().and_then(|file| file.chosen_port),
+        genesis: known.as_ref().and_then(|file| file.genesis.clone()),
+        peers: known.as_ref().map(|file| file.peers.clone()).unwrap_or_default(),
+        joined_at: known.as_ref().and_then(|file| file.joined_at),
+        evicted: known.as_ref().is_some_and(|file| file.evicted),
+        copied: known.as_ref().is_some_and(|file| file.copied),
+        hardware: known.as_ref().and_then(|file| file.hardware.clone()),
+        rest: known.map(|file| file.rest).unwrap_or_default(),
+    }
+}
+
+fn reply(key: &SecretKey, file: &MachineFile) -> InitResponse {
+    let node_id = key.node_id();
+    InitResponse {
+        node_id,
+        address: node_id.address(),
+        cluster_id: file.genesis.as_ref().map(Genesis::cluster_id),
+        genesis: file.genesis.clone(),
+        endpoints: endpoints(file),
+        build: BUILD.to_owned(),
+        proof: None,
+    }
+}
+
+impl InitResponse {
+    /// Signs the request's challenge, if there is one.
+    fn proving(self, key: &SecretKey, request: &InitRequest) -> Self {
+        Self { proof: request.challenge.as_ref().map(|challenge| challenge.answer(key)), ..self }
+    }
+}
+
+/// The agent's UDP addresses; empty if the system will choose the port.
+fn endpoints(file: &MachineFile) -> Vec<SocketAddr> {
+    let listen = file.description.listen.filter(|listen| listen.port() != 0);
+    // On an error they are omitted; the agent finds them later.
+    let found = listen.and_then(|listen| interfaces::local_endpoints(listen, &[]).ok());
+    found.map(|found| found.all()).unwrap_or_default()
+}
+
+fn other_cluster(genesis: &Genesis) -> HomeError {
+    HomeError::OtherCluster { name: genesis.name.clone(), id: genesis.cluster_id() }
+}
+
+/// Generates secret seeds from one random value with SHA-512 in counter mode. Searching for a key with a
+/// suitable address needs many seeds.
+struct SeedStream([u8; 32]);
+
+impl SeedStream {
+    fn next_seed(&mut self) -> [u8; 32] {
+        use sha2::Digest;
+        let digest = sha2::Sha512::digest(self.0);
+        let (seed, state) = digest.split_at(32);
+        self.0.copy_from_slice(state);
+        let mut out = [0u8; 32];
+        out.copy_from_slice(seed);
+        out
+    }
+}
+
+impl Drop for SeedStream {
+    fn drop(&mut self) {
+        zeroize::Zeroize::zeroize(&mut self.0);
+    }
+}
+
+/// Writes the first update of a new document: the cluster and its first member.
+fn found_cluster(
+    home: &Home,
+    key: &SecretKey,
+    file: &MachineFile,
+    found: &NewCluster,
+) -> Result<Genesis, HomeError> {
+    let cluster = &found.cluster;
+    let genesis = Genesis { founder: key.node_id(), nonce: found.nonce, name: cluster.clone() };
+    let now = wall_clock();
+    let OpenedStore { mut store, mut document, .. } = open_document(home, &genesis, key)?;
+    let changes = first_changes(key, file, &genesis, found.recovery.as_deref(), now);
+    let batch = document
+        .write(key, now, &format!("create cluster {cluster}"), &changes)
+        .map_err(|error| HomeError::Found(chain(&error)))?;
+    let batches: Vec<Batch> = batch.into_iter().collect();
+    store.append(std::slice::from_ref(&batches))?;
+    document.commit(&batches);
+    // So that there is a second copy of the beginning.
+    store.rewrite(&document.snapshot())?;
+    Ok(genesis)
+}
+
+/// Opens the machine's document; a new one is empty.
+pub fn open_document(
+    home: &Home,
+    genesis: &Genesis,
+    key: &SecretKey,
+) -> Result<OpenedStore, DocumentStoreError> {
+    DocumentStore::open(&home.document_folder(), genesis, key.node_id())
+}
+
+fn remove_document(home: &Home) -> Result<(), HomeError> {
+    let folder = home.document_folder();
+    unless_missing(std::fs::remove_dir_all(&folder), &folder)
+}
+
+fn unless_missing(removed: std::io::Result<()>, path: &Path) -> Result<(), HomeError> {
+    match removed {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(FileError::new("remove", path)(error).into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes everything about the machine's cluster, so that nothing of it reaches the next one.
+fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeError> {
+    remove_document(home)?;
+    for path in [home.export_file(), home.peers_file()] {
+        unless_missing(std::fs::remove_file(&path), &path)?;
+    }
+    Ok(MachineFile {
+        genesis: None,
+        peers: Vec::new(),
+        joined_at: None,
+        evicted: false,
+        copied: false,
+        ..file
+    })
+}
+
+fn first_changes(
+    key: &SecretKey,
+    file: &MachineFile,
+    genesis: &Genesis,
+    recovery: Option<&str>,
+    now: Timestamp,
+) -> Vec<FieldChange> {
+    let set = |path: FieldPath, value| FieldChange::Set { path, value };
+    let root = FieldPath::root;
+    let member = json!({
+        "name": file.description.name,
+        "role": Role::Full,
+        "endpoints": endpoints(file),
+        "added_at": now,
+        "added_by": key.node_id(),
+    });
+    let cluster = json!({
+        "id": genesis.cluster_id(),
+        "name": genesis.name,
+        "created_at": now,
+    });
+    let recovery =
+        recovery.map(|public| set(root().join(RECOVERY).join(public), json!({ "added_at": now })));
+    let first = [
+        set(root().join("version"), json!(1)),
+        set(root().join("cluster"), cluster),
+        set(root().join(MEMBERS).join(key.node_id().to_string()), member),
+    ];
+    first.into_iter().chain(recovery).collect()
+}
+
+/// Stores the machine's cluster and the members to connect to. Repeating it is harmless.
+///
+/// # Errors
+/// [`HomeError::OtherCluster`] when the machine belongs to another cluster that has not evicted it,
+/// unless `force` is set, which removes it from there.
+pub fn adopt(
+    home: &Home,
+    bootstrap: &BootstrapInfo,
+    force: bool,
+) -> Result<InitResponse, HomeError> {
+    let lock = StateLock::acquire(&home.lock_file());
+    let (key, mut file) = load(home)?;
+    if matches!(lock, Err(LockError::Held { .. })) {
+        // A running agent knows the members better than this request does.
+        let same = file.genesis.as_ref() == Some(&bootstrap.genesis);
+        if same && !file.evicted {
+            return Ok(reply(&key, &file));
+        }
+    }
+    let _lock = lock?;
+    match &file.genesis {
+        Some(genesis) if *genesis != bootstrap.genesis => {
+            if !force && !file.evicted {
+                return Err(other_cluster(genesis));
+            }
+            file = without_cluster(home, file)?;
+        }
+        // Its own document still contains the eviction; the members have a newer one.
+        Some(_) if file.evicted => {
+            remove_document(home)?;
+            file.joined_at = None;
+        }
+        _ => {}
+    }
+    file.genesis = Some(bootstrap.genesis.clone());
+    file.description.name = bootstrap.name.clone();
+    file.peers.clone_from(&bootstrap.peers);
+    file.evicted = false;
+    file.copied = false;
+    file.joined_at = file.joined_at.or_else(|| Some(wall_clock()));
+    save_machine_file(home, &file)?;
+    Ok(reply(&key, &file))
+}
+
+#[cfg(test)]
+mod tests;

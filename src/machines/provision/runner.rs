@@ -1,0 +1,353 @@
+//! Provisions a machine: probe, upload, first script, second script. The machine joins the cluster between
+//! the scripts.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raptor_model::{AnnotatedProgress, Name, Progress};
+use serde_json::Value;
+
+use crate::provision::agent_setup::{AgentSetup, FAULT};
+use crate::provision::error::{ProvisionCause, ProvisionError};
+use crate::provision::host_check::{HostProblem, check};
+use crate::provision::install::release_name;
+use crate::provision::probe::{HostFacts, parse, probe_script};
+use crate::provision::rollback::{Checkpoint, Rollback, rollback_script};
+use crate::provision::script::{
+    ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script,
+};
+use crate::provision::service::{Service, service};
+use crate::provision::spec::{AgentSpec, InitResponse, ProvisionSpec, Provisioned, RaptorBinary};
+use crate::provision::speculative_upload::{SpeculativeUpload, copy};
+use crate::provision::steps::{ProvisionStep, steps};
+use crate::ssh::{CommandOutput, Host, HostError, Script, SshCause, Uploaded};
+
+/// Time limit of a script in addition to the limits of its steps.
+const SCRIPT_MARGIN: Duration = Duration::from_secs(120);
+
+/// How long a script waits while others install packages, as a new machine does by itself.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1000);
+
+/// Provisions one machine. It is safe and fast to repeat.
+///
+/// The caller adds the machine to the cluster between [`Self::install`] and [`Self::start`]. If one of these
+/// steps fails, or the caller's own, [`Self::roll_back`] restores the machine.
+#[must_use = "finish it or roll it back"]
+pub struct ProvisionRun<'a> {
+    host: &'a dyn Host,
+    spec: &'a ProvisionSpec,
+    progress: Arc<dyn Progress>,
+    probe: HostFacts,
+    steps: Vec<ProvisionStep>,
+    service: Service,
+    sudo: bool,
+    name: Name,
+    reached: Checkpoint,
+    /// Warnings for the user.
+    notes: Vec<String>,
+    /// The result of the upload that ran during the probe.
+    copied: Option<Result<Uploaded, HostError>>,
+    pub(super) uploaded: bool,
+    /// True if another command is changing the machine.
+    is_busy: bool,
+}
+
+/// Probes and checks the machine without changing it.
+async fn preflight(
+    host: &dyn Host,
+    spec: &ProvisionSpec,
+    progress: &dyn Progress,
+) -> Result<(HostFacts, Vec<HostProblem>), ProvisionError> {
+    let stage = if spec.is_new && spec.join.is_some() {
+        "checking the machine, copying raptor"
+    } else {
+        "checking the machine"
+    };
+    progress.stage(host.name(), stage);
+    let mut script = Script::new("probing", probe_script(&spec.layout));
+    // Using sudo in the first session already shows whether it works and how slow it is.
+    script.sudo = needs_sudo(spec);
+    let failed = |cause: ProvisionCause| ProvisionError::new(host, "checking", cause);
+    let output = host.script(script).await;
+    let output = output.map_err(|error| failed(ProvisionCause::Login(error.cause)))?;
+    let probe = parse(&output.stdout).map_err(|error| match output.last_words() {
+        said if said.is_empty() => failed(error.into()),
+        said => failed(ProvisionCause::Login(SshCause::Ended { status: output.status, said })),
+    })?;
+    match check(&probe, &spec.requirements) {
+        Ok(warnings) => Ok((probe, warnings)),
+        Err(problems) => Err(failed(ProvisionCause::Unfit(problems))),
+    }
+}
+
+/// True if sudo may be needed, as far as known before the probe. With a root login the script does not call
+/// it.
+fn needs_sudo(spec: &ProvisionSpec) -> bool {
+    !spec.is_root || spec.requirements.has_sudo_password
+}
+
+impl<'a> ProvisionRun<'a> {
+    /// Checks whether the machine can be used. Raptor's program may be copied to a new machine meanwhile.
+    ///
+    /// # Errors
+    /// The machine cannot be reached or used. There is nothing to roll back then.
+    pub async fn begin(
+        host: &'a dyn Host,
+        spec: &'a ProvisionSpec,
+        progress: &Arc<dyn Progress>,
+    ) -> Result<Self, ProvisionError> {
+        if spec.join.is_some() || !spec.modules.is_empty() {
+            // One for the upload and one for the first script; later one for each script.
+            host.prewarm(2);
+        }
+        let (mut copy, begun) = (SpeculativeUpload::new(host, spec), Instant::now());
+        let (probe, warnings) = copy.beside(preflight(host, spec, progress.as_ref())).await?;
+        let slowness = probe.slowness(begun.elapsed()).filter(|_| needs_sudo(spec));
+        let progress = Arc::clone(progress);
+        let progress = match slowness {
+            Some(note) => Arc::new(AnnotatedProgress { progress, note }) as Arc<dyn Progress>,
+            None => progress,
+        };
+        let steps = steps(&spec.modules, &probe)
+            .map_err(|error| ProvisionError::new(host, "checking", error))?;
+        let requested = spec.join.as_ref().and_then(|join| join.init.get("name")?.as_str());
+        let name = requested.and_then(|name| name.parse().ok());
+        let notes = warnings.iter().map(|problem| format!("{problem}; {}", problem.hint()));
+        let mut run = Self {
+            host,
+            spec,
+            progress,
+            steps,
+            service: service(probe.init, &spec.layout),
+            sudo: needs_sudo(spec),
+            name: name.unwrap_or_else(|| Name::from_hostname(&probe.hostname)),
+            reached: Checkpoint::default(),
+            notes: notes.collect(),
+            copied: None,
+            uploaded: false,
+            is_busy: false,
+            probe,
+        };
+        if run.takes_early_copy() {
+            run.progress.stage(host.name(), "copying raptor");
+            run.copied = copy.take().await;
+        }
+        Ok(run)
+    }
+
+    /// The machine's name.
+    pub fn name(&self) -> &Name {
+        &self.name
+    }
+
+    /// Copies raptor's program, unless the machine has it already.
+    ///
+    /// # Errors
+    /// The program cannot be copied.
+    pub async fn upload(&mut self) -> Result<(), ProvisionError> {
+        let Some(AgentSpec { program, .. }) = &self.spec.join else { return Ok(()) };
+        if self.copied.is_none() && self.is_there(program) {
+            return Ok(());
+        }
+        self.reached.release = Some(release_name(&program.version, &program.sha256));
+        let uploaded = if let Some(copied) = self.copied.take() {
+            copied
+        } else {
+            self.progress.stage(self.host.name(), "copying raptor");
+            self.host.upload(copy(self.spec, program, self.sudo)).await
+        };
+        let uploaded = uploaded.map_err(|error| self.failure("copying raptor", error))?;
+        self.uploaded = !uploaded.skipped;
+        Ok(())
+    }
+
+    /// Runs the modules, and creates the agent's key. `found` is the cluster that the machine bootstraps, if
+    /// there is none yet. Returns the agent's answer, or `None` if the machine gets no agent.
+    ///
+    /// # Errors
+    /// A step failed.
+    pub async fn install(
+        &mut self,
+        found: Option<Value>,
+    ) -> Result<Option<InitResponse>, ProvisionError> {
+        if self.spec.join.is_none() && self.steps.is_empty() {
+            return Ok(None);
+        }
+        self.reached.installing = true;
+        let report = self.script("provisioning", self.install_script(found)?).await?;
+        self.reconnect().await?;
+        if self.spec.join.is_none() {
+            return Ok(None);
+        }
+        let answer = report.value("init").unwrap_or_default();
+        let reply = serde_json::from_str(answer).map_err(|_| {
+            let answer = answer.chars().take(200).collect();
+            self.failure("agent init", ProvisionCause::BadReply { answer })
+        })?;
+        self.host.prewarm(1);
+        self.progress.stage(self.host.name(), "joining the cluster");
+        Ok(Some(reply))
+    }
+
+    /// Starts the agent with the cluster's answer to its join request.
+    ///
+    /// # Errors
+    /// It does not start.
+    pub async fn start(&mut self, bootstrap: &Value) -> Result<(), ProvisionError> {
+        let Some(join) = &self.spec.join else { return Ok(()) };
+        let mut composer = ScriptBuilder::new(&self.spec.layout);
+        self.setup(join).start(&mut composer, bootstrap, join.health_timeout);
+        self.reached.starting = true;
+        self.script("starting", composer.finish()).await.map(drop)
+    }
+
+    /// The result of a run without failures.
+    pub fn finish(self) -> Provisioned {
+        let (machine, steps) = (self.host.name(), self.applied());
+        tracing::debug!(machine, uploaded = self.uploaded, ?steps, "provisioned");
+        Provisioned { notes: self.notes, name: self.name }
+    }
+
+    /// Titles of the steps that ran.
+    pub(super) fn applied(&self) -> Vec<String> {
+        let applied = self.reached.applied.iter();
+        applied.filter_map(|index| self.steps.get(*index)).map(ProvisionStep::title).collect()
+    }
+
+    /// Restores the machine's previous state.
+    pub async fn roll_back(self) -> Rollback {
+        if self.is_busy {
+            return Rollback::default();
+        }
+        let layout = &self.spec.layout;
+        let actions =
+            rollback_script(&self.probe, &self.reached, &self.steps, &self.service, layout);
+        let done = if actions.is_empty() {
+            Vec::new()
+        } else {
+            self.progress.stage(self.host.name(), "rolling back");
+            let mut script = Script::new("rolling back", undo_script(layout, &actions));
+            script.sudo = self.sudo;
+            let output = self.host.script(script).await;
+            output.map(|output| parse_report(&output.stdout).applied).unwrap_or_default()
+        };
+        let mut rollback = Rollback::default();
+        for (index, (what, _)) in actions.into_iter().enumerate() {
+            let list =
+                if done.contains(&index) { &mut rollback.undone } else { &mut rollback.left };
+            list.push(what);
+        }
+        let lasting = self.reached.applied.iter().filter_map(|index| self.steps.get(*index));
+        let lasting = lasting.filter(|step| step.undo.is_none());
+        rollback.left.extend(lasting.map(|step| format!("step {}", step.title())));
+        rollback
+    }
+
+    fn failure(&self, step: &str, cause: impl Into<ProvisionCause>) -> ProvisionError {
+        let log_path = self.reached.installing.then(|| self.spec.layout.log());
+        ProvisionError { log_path, ..ProvisionError::new(self.host, step, cause) }
+    }
+
+    /// Checks with a new connection that a module did not lock us out. A module that would revert its change
+    /// by itself then keeps it.
+    async fn reconnect(&mut self) -> Result<(), ProvisionError> {
+        let applied = self.reached.applied.iter().filter_map(|index| self.steps.get(*index));
+        let risky = applied.map(|step| &step.module).any(|name| {
+            self.spec.modules.iter().any(|module| module.reconnect && module.name == *name)
+        });
+        if !risky {
+            return Ok(());
+        }
+        self.progress.stage(self.host.name(), "reconnecting");
+        let reconnected = self.host.reconnect().await;
+        reconnected.map_err(|error| self.failure("reconnecting", error))?;
+        let mut composer = ScriptBuilder::new(&self.spec.layout);
+        composer.add("rm -f \"$RAPTOR_STATE\"/unconfirmed.*");
+        self.script("confirming", composer.finish()).await.map(drop)
+    }
+
+    /// True if the program that was uploaded early is needed: it fits the machine, and the machine does not
+    /// have it yet.
+    fn takes_early_copy(&self) -> bool {
+        self.spec.join.as_ref().is_some_and(|join| {
+            self.spec.is_root && (self.spec.is_new || !self.is_there(&join.program))
+        })
+    }
+
+    /// True if the machine already has this program.
+    fn is_there(&self, program: &RaptorBinary) -> bool {
+        let release = release_name(&program.version, &program.sha256);
+        self.probe.sha256.as_ref() == Some(&program.sha256)
+            && self.probe.release.as_ref() == Some(&release)
+    }
+
+    fn setup<'j>(&'j self, join: &'j AgentSpec) -> AgentSetup<'j> {
+        AgentSetup {
+            layout: &self.spec.layout,
+            service: &self.service,
+            program: &join.program,
+            probe: &self.probe,
+            force: self.spec.requirements.force,
+        }
+    }
+
+    /// The first script: modules, program and identity.
+    fn install_script(&self, found: Option<Value>) -> Result<String, ProvisionError> {
+        let mut composer = ScriptBuilder::new(&self.spec.layout);
+        composer
+            .add_steps(&self.spec.modules, &self.steps)
+            .map_err(|error| self.failure("provisioning", error))?;
+        if let Some(join) = &self.spec.join {
+            let mut init = join.init.clone();
+            init.insert("name".to_owned(), Value::String(self.name.to_string()));
+            init.insert("found".to_owned(), found.unwrap_or_default());
+            self.setup(join).install(&mut composer, &Value::Object(init));
+        }
+        Ok(composer.finish())
+    }
+
+    async fn script(&mut self, name: &str, text: String) -> Result<ScriptReport, ProvisionError> {
+        let mut script = Script::new(name, text);
+        script.sudo = self.sudo;
+        let work: Duration = self.steps.iter().map(|step| step.timeout * 3).sum();
+        script.timeout = work + SCRIPT_MARGIN;
+        if !self.steps.is_empty() {
+            script.timeout += LOCK_TIMEOUT;
+        }
+        let (progress, machine) = (Arc::clone(&self.progress), self.host.name().to_owned());
+        script.observer = Some(Arc::new(move |line| {
+            if let Some(title) = begun(line) {
+                progress.stage(&machine, title);
+            }
+        }));
+        let output = self.host.script(script).await;
+        let output = output.map_err(|error| self.failure(name, error))?;
+        let report = parse_report(&output.stdout);
+        self.reached.applied.extend(&report.applied);
+        self.notes.extend(report.notes());
+        self.is_busy = report.busy;
+        let Some(cause) = judge(&report, &output) else { return Ok(report) };
+        let step = if report.current.is_empty() { name } else { report.current.as_str() };
+        Err(ProvisionError {
+            exit_status: report.failed,
+            last_lines: report.last_lines.clone(),
+            ..self.failure(step, cause)
+        })
+    }
+}
+
+fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause> {
+    match (report.busy, report.failed) {
+        (true, _) => Some(ProvisionCause::Busy),
+        // The statuses with which `timeout` of coreutils and busybox reports a timeout.
+        (_, Some(124 | 137)) => Some(ProvisionCause::TimedOut),
+        (_, Some(status)) => {
+            let said = report.value(FAULT).map(str::trim).filter(|said| !said.is_empty());
+            Some(said.map_or(ProvisionCause::Status(status), |said| ProvisionCause::AgentFault {
+                said: said.to_owned(),
+            }))
+        }
+        (_, None) if !report.ended => Some(ProvisionCause::CutShort(output.status)),
+        _ => None,
+    }
+}

@@ -1,0 +1,185 @@
+//! A folder that acts as a machine, and a fake `raptor`.
+
+use std::fs;
+use std::ops::Deref;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use raptor_model::identity::testing::key;
+use raptor_model::{Progress, Timestamp};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::provision::module_spec::{ModuleInput, StepSpec};
+use crate::provision::spec::{AgentSpec, ProvisionSpec, RaptorBinary};
+use crate::provision::{ProvisionError, ProvisionRun, Requirements, Rollback};
+use crate::ssh::upload::sha256_of_file;
+use crate::ssh::{Host, InstallPaths, LocalHost};
+
+/// Behaves like raptor's hidden commands and records the calls.
+const RAPTOR: &str = r#"#!/bin/sh
+test "$1" = version && exit
+home=$2; world=$home/../../..
+echo "$4" >>"$world/calls"
+case $4 in
+  init) cat >"$home/init.json"; printf 'REPLY\n';;
+  adopt) cat >"$home/adopt.json"; test ! -e "$world/refuses";;
+  supervise) touch "$home/running"; test ! -e "$world/broken" || cat "$world/broken";;
+  stop) rm -f "$home/running";;
+  status) test ! -e "$world/broken" && test -e "$home/running" && echo '{}';;
+esac
+"#;
+
+pub(super) struct World {
+    folder: TempDir,
+    tools: TempDir,
+    reply: String,
+    pub(super) host: LocalHost,
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        let (folder, tools) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let reply = json!({"node_id": key(0).node_id(), "endpoints": [], "later": 1}).to_string();
+        tool(&tools.path().join("id"), "#!/bin/sh\necho 0\n");
+        tool(&tools.path().join("raptor"), &RAPTOR.replace("REPLY", &reply));
+        let path = format!("{}:{}", tools.path().display(), std::env::var("PATH").unwrap());
+        let host = LocalHost::new("here", folder.path()).with_variable("PATH", path);
+        Self { folder, tools, reply, host }
+    }
+
+    pub(super) fn path(&self, path: &str) -> PathBuf {
+        self.folder.path().join(path)
+    }
+
+    pub(super) fn init_reply(&self) -> &str {
+        &self.reply
+    }
+
+    pub(super) fn order(&self) -> ProvisionSpec {
+        let path = self.tools.path().join("raptor");
+        let program = RaptorBinary {
+            sha256: sha256_of_file(&path).unwrap(),
+            version: "0.1.0".to_owned(),
+            path,
+        };
+        let init = json!({"name": "web", "server_type": "it's"}).as_object().unwrap().clone();
+        ProvisionSpec {
+            layout: InstallPaths::below(self.folder.path().to_str().unwrap()),
+            requirements: requirements(),
+            is_root: true,
+            is_new: false,
+            modules: vec![ModuleInput { name: "test".to_owned(), ..ModuleInput::default() }],
+            join: Some(AgentSpec { program, init, health_timeout: Duration::from_secs(2) }),
+        }
+    }
+
+    pub(super) fn calls(&self) -> Vec<String> {
+        let text = fs::read_to_string(self.path("calls")).unwrap();
+        text.lines().map(str::to_owned).collect()
+    }
+
+    /// All files in raptor's folders, except its log and the test's own files.
+    pub(super) fn traces(&self) -> Vec<String> {
+        let files = walkdir::WalkDir::new(self.folder.path()).sort_by_file_name().into_iter();
+        files
+            .flatten()
+            .filter(|entry| !entry.file_type().is_dir())
+            .map(|entry| entry.path().strip_prefix(self.folder.path()).unwrap().to_owned())
+            .map(|path| path.display().to_string())
+            .filter(|path| {
+                !["calls", "broken", "refuses", "var/log/raptor/provision.log"]
+                    .contains(&path.as_str())
+            })
+            .collect()
+    }
+}
+
+fn tool(path: &Path, text: &str) {
+    fs::write(path, text).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+pub(super) fn requirements() -> Requirements {
+    Requirements {
+        architecture: std::env::consts::ARCH.to_owned(),
+        free_bytes: 1,
+        now: Timestamp::from(SystemTime::now()),
+        clock_skew_max: Duration::from_secs(60),
+        cluster: None,
+        has_sudo_password: false,
+        force: false,
+    }
+}
+
+pub(super) fn step(name: &str, apply: &str) -> StepSpec {
+    StepSpec {
+        name: name.to_owned(),
+        apply: Some(apply.to_owned()),
+        timeout: Duration::from_secs(20),
+        ..StepSpec::default()
+    }
+}
+
+/// The probe's output on a suitable machine.
+pub(super) fn fit_answer() -> String {
+    let clock = Timestamp::from(SystemTime::now()).as_millis() / 1000;
+    format!(
+        "Welcome to box!\nraptor_probe=1\nhostname=Box.lan\nkernel=Linux\narchitecture={}\n\
+         clock_s={clock}\nuser=root\nprivilege=root\nos_id=ubuntu\nos_like=debian\n\
+         package_manager=apt-get\ninit=systemd\nfree_kib=1000000\nend=1\n",
+        std::env::consts::ARCH
+    )
+}
+
+/// A failure and its rollback.
+#[derive(Debug)]
+pub(super) struct FailedRun {
+    error: Box<ProvisionError>,
+    pub(super) undone: Vec<String>,
+    pub(super) left: Vec<String>,
+}
+
+impl Deref for FailedRun {
+    type Target = ProvisionError;
+
+    fn deref(&self) -> &ProvisionError {
+        &self.error
+    }
+}
+
+/// What a run without failures has done.
+#[derive(Debug)]
+pub(super) struct FinishedRun {
+    pub(super) uploaded: bool,
+    pub(super) applied: Vec<String>,
+}
+
+/// Provisions a machine as the agent does. The cluster admits it at once.
+pub(super) async fn provision(
+    host: &dyn Host,
+    spec: &ProvisionSpec,
+    progress: &Arc<dyn Progress>,
+) -> Result<FinishedRun, FailedRun> {
+    let failed = |error, Rollback { undone, left }: Rollback| {
+        Err(FailedRun { error: Box::new(error), undone, left })
+    };
+    let mut run = match ProvisionRun::begin(host, spec, progress).await {
+        Ok(run) => run,
+        Err(error) => return failed(error, Rollback::default()),
+    };
+    match join(&mut run).await {
+        Ok(()) => Ok(FinishedRun { uploaded: run.uploaded, applied: run.applied() }),
+        Err(error) => failed(error, run.roll_back().await),
+    }
+}
+
+async fn join(run: &mut ProvisionRun<'_>) -> Result<(), ProvisionError> {
+    run.upload().await?;
+    if run.install(None).await?.is_some() {
+        run.start(&json!({"it's": 1})).await?;
+    }
+    Ok(())
+}

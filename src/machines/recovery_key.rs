@@ -1,0 +1,224 @@
+//! The recovery key. It is created with the cluster, and only the operator has it. It decrypts secrets and
+//! backups when no member is left.
+//!
+//! The file has the format of `age-keygen`, so `age --decrypt --identity` accepts it, too.
+
+use std::path::{Path, PathBuf};
+
+use raptor_model::text_decoding::decode_lines;
+use raptor_model::{ClusterId, Name};
+use raptor_store::document::RECOVERY;
+use raptor_store::secrets::{AgeIdentity, AgeRecipient, SealError};
+use raptor_sys::clock::{self, RandomError, wall_clock};
+use raptor_sys::files::{FileError, create_folder, write_atomic};
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use crate::config::{Home, IdentityFileError, identity_file};
+
+/// Limit of keys in one home.
+const KEPT_MAX: usize = 1000;
+
+/// Why a recovery key cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryKeyError {
+    /// Its file cannot be read, or other users can read it.
+    #[error(transparent)]
+    Private(#[from] IdentityFileError),
+    /// Its file cannot be written.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The file has no valid key.
+    #[error("{path} is not a recovery key")]
+    Malformed {
+        /// Path of the file.
+        path: String,
+        /// Why.
+        #[source]
+        source: SealError,
+    },
+    /// A recovery key in the document is not valid.
+    #[error("the recovery key {key:?} in the document is not valid")]
+    Public {
+        /// The key.
+        key: String,
+        /// The cause.
+        #[source]
+        source: SealError,
+    },
+    /// The system has no randomness.
+    #[error(transparent)]
+    Random(#[from] RandomError),
+}
+
+/// Public halves of the recovery keys in `document`.
+pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, RecoveryKeyError> {
+    let parse = |key: &String| {
+        key.parse().map_err(|source| RecoveryKeyError::Public { key: key.clone(), source })
+    };
+    let keys = document.get(RECOVERY).and_then(Value::as_object);
+    keys.into_iter().flatten().map(|(key, _)| parse(key)).collect()
+}
+
+/// Reads a key file; `None` if it does not exist.
+pub fn load(path: &Path) -> Result<Option<AgeIdentity>, RecoveryKeyError> {
+    let Some(content) = identity_file::read_private(path)? else { return Ok(None) };
+    let malformed =
+        |source| RecoveryKeyError::Malformed { path: path.display().to_string(), source };
+    let text = decode_lines(&content).map_err(|_| malformed(SealError::NoText))?;
+    let text = Zeroizing::new(text.into_owned());
+    AgeIdentity::from_file(&text).map(Some).map_err(malformed)
+}
+
+/// Returns the public half of a cluster's key. The key is created if `home` has none.
+pub fn ensure(
+    home: &Home,
+    cluster: ClusterId,
+    name: &Name,
+) -> Result<AgeRecipient, RecoveryKeyError> {
+    match load(&home.recovery_file(cluster))? {
+        Some(known) => Ok(known.recipient()),
+        None => create(home, cluster, name),
+    }
+}
+
+/// Creates a new key. The old one is kept beside it, because it opens older backups.
+pub fn create(
+    home: &Home,
+    cluster: ClusterId,
+    name: &Name,
+) -> Result<AgeRecipient, RecoveryKeyError> {
+    let identity = AgeIdentity::from_seed(&Zeroizing::new(clock::random()?));
+    write(home, cluster, name, &identity)?;
+    Ok(identity.recipient())
+}
+
+/// Copies a key into `home`, if it is not there.
+pub fn keep(
+    home: &Home,
+    cluster: ClusterId,
+    name: &Name,
+    identity: &AgeIdentity,
+) -> Result<(), RecoveryKeyError> {
+    let known = load(&home.recovery_file(cluster))?.map(|known| known.recipient());
+    if known == Some(identity.recipient()) {
+        return Ok(());
+    }
+    write(home, cluster, name, identity)
+}
+
+fn write(
+    home: &Home,
+    cluster: ClusterId,
+    name: &Name,
+    identity: &AgeIdentity,
+) -> Result<(), RecoveryKeyError> {
+    let path = home.recovery_file(cluster);
+    create_folder(path.parent().unwrap_or(home.root()))?;
+    let (recipient, now) = (identity.recipient(), wall_clock());
+    if path.exists() {
+        let kept = path.with_extension(format!("until-{}.key", now.as_millis()));
+        std::fs::rename(&path, &kept).map_err(FileError::new("keep", &path))?;
+    }
+    let text = Zeroizing::new(format!(
+        "# recovery key of the raptor cluster {name} ({cluster})\n# created: {now}\n\
+         # public key: {recipient}\n{}\n",
+        identity.to_text().as_str()
+    ));
+    Ok(write_atomic(&path, text.as_bytes())?)
+}
+
+/// Deletes the key of a cluster that was never created.
+pub fn forget(home: &Home, cluster: ClusterId) {
+    // A leftover file is harmless: the key opens nothing.
+    let path = home.recovery_file(cluster);
+    let _ = std::fs::remove_file(&path);
+    // The folder stays if it has keys of other clusters.
+    let _ = path.parent().map(std::fs::remove_dir);
+}
+
+/// A recovery key in a home.
+#[derive(Debug, Clone)]
+pub struct StoredRecoveryKey {
+    /// Path of its file.
+    pub path: PathBuf,
+    /// The key.
+    pub key: AgeIdentity,
+}
+
+/// All recovery keys in `home`, including replaced ones, which open older backups. Invalid files are skipped.
+pub fn kept(home: &Home) -> Vec<StoredRecoveryKey> {
+    let entries = std::fs::read_dir(home.recovery_folder()).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    let keys = paths.into_iter().take(KEPT_MAX);
+    keys.filter_map(|path| Some(StoredRecoveryKey { key: load(&path).ok()??, path })).collect()
+}
+
+/// Deletes the key file of a deleted cluster if another cluster in `home` has the same key.
+pub fn forget_copy(home: &Home, cluster: ClusterId) {
+    let path = home.recovery_file(cluster);
+    let (ours, others): (Vec<_>, Vec<_>) =
+        kept(home).into_iter().partition(|kept| kept.path == path);
+    let is_same = |other: &StoredRecoveryKey| {
+        ours.iter().any(|it| it.key.recipient() == other.key.recipient())
+    };
+    if others.iter().any(is_same) {
+        // A leftover file is harmless.
+        let _ = std::fs::remove_file(&path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn recovery_key_is_created_once_and_kept_after_its_replacement() {
+        let folder = tempfile::tempdir().unwrap();
+        let home = Home::new(folder.path());
+        let name: Name = "default".parse().unwrap();
+        let cluster = ClusterId::derive(1, &name);
+        let path = home.recovery_file(cluster);
+        assert!(load(&path).unwrap().is_none());
+        let first = ensure(&home, cluster, &name).unwrap();
+        assert_eq!(ensure(&home, cluster, &name).unwrap(), first);
+        assert_eq!(load(&path).unwrap().unwrap().recipient(), first);
+        let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode, 0o600);
+
+        let second = create(&home, cluster, &name).unwrap();
+        assert_ne!(second, first);
+        let files: Vec<_> = std::fs::read_dir(path.parent().unwrap()).unwrap().collect();
+        let keys = files.into_iter().map(|file| load(&file.unwrap().path()).unwrap().unwrap());
+        let mut keys: Vec<AgeRecipient> = keys.map(|key| key.recipient()).collect();
+        keys.sort();
+        let mut expected = vec![first, second];
+        expected.sort();
+        assert_eq!(keys, expected);
+
+        assert_eq!(kept(&home).len(), 2);
+        // A restored cluster has the same key as the original.
+        let copy = ClusterId::derive(2, &name);
+        keep(&home, copy, &name, &load(&path).unwrap().unwrap()).unwrap();
+        forget_copy(&home, copy);
+        forget_copy(&home, cluster);
+        assert!(path.exists() && !home.recovery_file(copy).exists(), "the only one stays");
+
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(matches!(load(&path), Err(RecoveryKeyError::Private(_))));
+        forget(&home, cluster);
+        assert!(!path.exists());
+    }
+
+    #[test]
+    fn malformed_key_file_is_reported() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("k");
+        write_atomic(&path, b"# nothing\n").unwrap();
+        let error = load(&path).unwrap_err();
+        assert!(error.to_string().ends_with("k is not a recovery key"), "{error}");
+    }
+}

@@ -1,0 +1,235 @@
+//! Errors on a host: the machine, the step, the cause, and what to do next.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// A step on a host failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{machine}: {step} failed")]
+pub struct HostError {
+    /// The user's name for the machine.
+    pub machine: String,
+    /// The step: `connecting`, `running apt-get`, `copying to /usr/...`.
+    pub step: String,
+    /// Why it failed.
+    #[source]
+    pub cause: SshCause,
+}
+
+impl HostError {
+    /// Adds the machine and the step to a cause.
+    pub fn new(machine: &str, step: impl Into<String>, cause: SshCause) -> Self {
+        Self { machine: machine.to_owned(), step: step.into(), cause }
+    }
+
+    /// What the user can do about it.
+    pub fn hint(&self) -> String {
+        self.cause.hint(&self.machine)
+    }
+}
+
+/// Why a step on a host failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SshCause {
+    /// Nothing listens on the port.
+    #[error("the connection was refused ({detail})")]
+    Refused { detail: String },
+    /// The name does not resolve.
+    #[error("cannot resolve the host name {host}")]
+    UnknownHost { host: String },
+    /// No route, or the network is down.
+    #[error("cannot reach the host ({detail})")]
+    Unreachable { detail: String },
+    /// No answer in time.
+    #[error("no answer within {} s", after.as_secs())]
+    ConnectTimeout { after: Duration },
+    /// No answer in time, from the jump host or the host behind it.
+    #[error("no answer within {} s through the jump host {jump}", after.as_secs())]
+    SilentBehind { jump: String, after: Duration },
+    /// The host accepts none of our keys.
+    #[error("the login was refused; the host accepts: {methods}")]
+    LoginRefused {
+        /// The login methods that the host accepts.
+        methods: String,
+    },
+    /// The host has another key than the known one.
+    #[error("the host key has changed: {file} line {line} has another {key_type} key")]
+    HostKeyChanged {
+        /// The file with the known key.
+        file: PathBuf,
+        /// Its line; 0 when ssh did not report it.
+        line: u32,
+        /// `ED25519`, `ECDSA`, ...
+        key_type: String,
+    },
+    /// ssh knows no key of the host, and may not record the one that it shows.
+    #[error("the host key is not known yet")]
+    HostKeyUnknown,
+    /// The host has another key than those that the cluster recorded.
+    #[error("the host key has changed: it is not one of those that the cluster recorded")]
+    HostKeyNotRecorded,
+    #[error("the jump host {jump} failed")]
+    JumpHost {
+        jump: String,
+        #[source]
+        cause: Box<SshCause>,
+    },
+    /// The `ssh` program or a part of its configuration is missing or invalid.
+    #[error("cannot start ssh: {detail}")]
+    Client { detail: String },
+    /// The folder for the connections' sockets is not private.
+    #[error("cannot use the folder {} for SSH connections: {detail}", folder.display())]
+    ControlFolder {
+        folder: PathBuf,
+        /// What is wrong with it.
+        detail: String,
+    },
+    /// The connection broke.
+    #[error("the connection was lost ({detail})")]
+    Disconnected { detail: String },
+    /// The host drops connections before the login: there are too many, or it blocks this computer.
+    #[error("the host's sshd temporarily refuses connections ({detail})")]
+    TurnedAway { detail: String },
+    #[error("the server on this port is not an SSH server: it sent {said:?}")]
+    NotSsh {
+        /// The first line that it sent.
+        said: String,
+    },
+    /// The host does not allow another session on this connection.
+    #[error("the host's sshd allows no session (MaxSessions)")]
+    SessionRefused,
+    #[error("the jump host {jump} does not forward connections (AllowTcpForwarding)")]
+    ForwardingForbidden { jump: String },
+    /// The secret key is encrypted, and nobody can enter its passphrase.
+    #[error("the key {} needs a passphrase", file.display())]
+    KeyLocked { file: PathBuf },
+    /// ssh refuses a secret key that other users can read.
+    #[error("ssh refuses the key {}: other users can read it", file.display())]
+    KeyUnprotected { file: PathBuf },
+    /// The host refused further keys before the right one.
+    #[error("too many keys were offered before the right one")]
+    TooManyKeys,
+    /// The login must change its password first.
+    #[error("the user's password on the host has expired")]
+    PasswordExpired,
+    /// The session ended before raptor's command started.
+    #[error("the login cannot run commands: it ended with status {status}{}", and_said(said))]
+    NoShell { status: i32, said: String },
+    /// The login shell does not start raptor's command.
+    #[error("the login shell does not start a command within {} s{}", after.as_secs(), and_said(said))]
+    ShellStuck {
+        after: Duration,
+        /// The first line that it printed.
+        said: String,
+    },
+    /// The program behind a stream failed.
+    #[error("it ended with status {status}{}", and_said(said))]
+    Ended {
+        status: i32,
+        /// The end of its error output.
+        said: String,
+    },
+    /// `sudo` is missing, and the login is not root.
+    #[error("the login is not root and sudo is not installed")]
+    SudoMissing,
+    /// `sudo` needs a password, and none was given.
+    #[error("sudo needs a password ({detail})")]
+    SudoNeedsPassword { detail: String },
+    /// `sudo` did not accept the password.
+    #[error("sudo refused the password")]
+    SudoRefused,
+    /// `sudo` only works on a terminal.
+    #[error("sudo requires a terminal (requiretty)")]
+    SudoNeedsTerminal,
+    /// The login may not use `sudo` for this.
+    #[error("sudo does not allow the login to become root: {detail}")]
+    SudoForbidden { detail: String },
+    /// `sudo` failed for another reason.
+    #[error("sudo failed: {detail}")]
+    SudoFailed { detail: String },
+    /// The command took too long and was stopped on the host.
+    #[error("stopped after the time limit of {} s", after.as_secs())]
+    CommandTimeout { after: Duration },
+    /// The command printed too much.
+    #[error("the output is longer than {limit} bytes")]
+    OutputTooLong { limit: usize },
+    /// No space left for a file.
+    #[error("the disk is full: cannot write {path}")]
+    DiskFull {
+        /// The file on the host.
+        path: String,
+    },
+    /// A file cannot be written.
+    #[error("cannot write {path}: {detail}")]
+    NotWritable {
+        /// The file on the host.
+        path: String,
+        detail: String,
+    },
+    /// The file on the host differs from the sent one.
+    #[error("{path} was damaged during the transfer")]
+    Damaged {
+        /// The file on the host.
+        path: String,
+    },
+    /// The request is invalid for any host.
+    #[error("{detail}")]
+    Invalid { detail: String },
+    /// A file on this computer cannot be read or written.
+    #[error("cannot use {}", path.display())]
+    LocalFile {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    /// Another error, with ssh's or the host's message.
+    #[error("{detail}")]
+    Other { detail: String },
+}
+
+/// The host's message as the end of a sentence; empty if there is none.
+fn and_said(said: &str) -> String {
+    if said.is_empty() { String::new() } else { format!(", and said: {said}") }
+}
+
+impl SshCause {
+    /// Whether no key was accepted, by the host or a jump host.
+    pub(crate) fn is_refusal(&self) -> bool {
+        match self {
+            Self::LoginRefused { .. } => true,
+            Self::JumpHost { cause, .. } => cause.is_refusal(),
+            _ => false,
+        }
+    }
+
+    /// Whether a jump host has a key that ssh may not record.
+    pub(crate) fn is_unknown_jump(&self) -> bool {
+        matches!(self, Self::JumpHost { cause, .. } if matches!(**cause, Self::HostKeyUnknown))
+    }
+
+    /// Whether every other session on the host would fail for the same reason.
+    pub fn is_lasting(&self) -> bool {
+        match self {
+            // The shell's status for a program that it cannot run or find.
+            Self::Ended { status, .. } => matches!(status, 126 | 127),
+            Self::NoShell { .. }
+            | Self::PasswordExpired
+            | Self::SudoMissing
+            | Self::SudoNeedsPassword { .. }
+            | Self::SudoRefused
+            | Self::SudoNeedsTerminal
+            | Self::SudoForbidden { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Whether another try may succeed: the host or a jump host was temporarily busy.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Self::TurnedAway { .. } => true,
+            Self::JumpHost { cause, .. } => cause.is_temporary(),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The interface of a host.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+
+use crate::ssh::error::HostError;
+use crate::ssh::failed_login::last_lines;
+
+/// Default time limit of a command.
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+
+/// A host that can run commands. Every error names the machine and the step.
+///
+/// Dropping a call, or its time limit, also ends what it started on the host.
+pub trait Host: Send + Sync {
+    /// The user's name for the machine.
+    fn name(&self) -> &str;
+
+    /// Announces that so many calls follow soon. A remote host then opens their sessions in the background.
+    fn prewarm(&self, _sessions: usize) {}
+
+    /// Runs one program. A status other than 0 is not an error: it is in the output.
+    fn run(&self, command: Command) -> BoxFuture<'_, Result<CommandOutput, HostError>>;
+
+    /// Runs a shell script in one session. It starts only after all of it has arrived.
+    fn script(&self, script: Script) -> BoxFuture<'_, Result<CommandOutput, HostError>>;
+
+    /// Opens a second, completely new connection and closes it: tests whether a new login would work.
+    fn reconnect(&self) -> BoxFuture<'_, Result<(), HostError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Copies a file to the host: writes it under another name, verifies it, then renames it.
+    fn upload(&self, upload: Upload) -> BoxFuture<'_, Result<Uploaded, HostError>>;
+
+    /// Runs one program and connects its standard input and output to the returned stream.
+    fn bridge(
+        &self,
+        argv: Vec<String>,
+        sudo: bool,
+    ) -> BoxFuture<'_, Result<BoxedStream, HostError>>;
+}
+
+/// A stream to a program on the host.
+pub type BoxedStream = Box<dyn Stream>;
+
+/// Bytes in both directions.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<Any: AsyncRead + AsyncWrite + Send + Unpin> Stream for Any {}
+
+/// One program to run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Command {
+    /// The program and its arguments; they are quoted automatically.
+    pub argv: Vec<String>,
+    /// Its input; no NUL bytes.
+    pub stdin: Vec<u8>,
+    /// Whether it must run as root.
+    pub sudo: bool,
+    /// Its time limit.
+    pub timeout: Duration,
+}
+
+impl Command {
+    /// A program without input, run as the login user.
+    pub fn new<Word: Into<String>>(argv: impl IntoIterator<Item = Word>) -> Self {
+        Self {
+            argv: argv.into_iter().map(Into::into).collect(),
+            stdin: Vec::new(),
+            sudo: false,
+            timeout: TIMEOUT_DEFAULT,
+        }
+    }
+}
+
+/// Called with every line of a script's standard output, as it arrives.
+pub type LineObserver = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// A shell script to run.
+#[derive(Clone)]
+pub struct Script {
+    /// What it does, for messages: `probing`.
+    pub name: String,
+    /// Its text, for the POSIX shell; no NUL bytes.
+    pub text: String,
+    /// Whether it must run as root.
+    pub sudo: bool,
+    /// Its time limit.
+    pub timeout: Duration,
+    /// Receives its output.
+    pub observer: Option<LineObserver>,
+}
+
+impl Script {
+    /// A script that runs as the login user.
+    pub fn new(name: impl Into<String>, text: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            text: text.into(),
+            sudo: false,
+            timeout: TIMEOUT_DEFAULT,
+            observer: None,
+        }
+    }
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct CommandOutput {
+    /// Exit status; 128 + N when signal N ended it.
+    pub status: i32,
+    /// Standard output.
+    pub stdout: Vec<u8>,
+    /// Standard error.
+    pub stderr: Vec<u8>,
+}
+
+impl CommandOutput {
+    /// The last lines of standard error on one line, without control characters.
+    pub fn last_words(&self) -> String {
+        last_lines(&String::from_utf8_lossy(&self.stderr))
+    }
+}
+
+/// The source of a file's bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FileContent {
+    /// A file on this computer.
+    File(PathBuf),
+    /// Bytes in memory.
+    Bytes(Arc<[u8]>),
+}
+
+/// Called with the number of bytes sent so far.
+pub type ProgressObserver = Arc<dyn Fn(u64) + Send + Sync>;
+
+/// A file to copy to a host.
+#[derive(Clone)]
+pub struct Upload {
+    /// Its bytes.
+    pub source: FileContent,
+    /// Its absolute path on the host.
+    pub destination: String,
+    /// Its mode, such as `0o755`.
+    pub mode: u32,
+    /// SHA-256 of the bytes in hexadecimal, if the caller knows it; otherwise it is computed.
+    pub sha256: Option<String>,
+    /// Whether only root may write there.
+    pub sudo: bool,
+    /// Receives the progress.
+    pub observer: Option<ProgressObserver>,
+    /// If set, nothing changes on the host before it is notified. Until then, the call can be dropped without
+    /// effect.
+    pub permission: Option<Arc<Notify>>,
+}
+
+/// The result of an upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Uploaded {
+    /// The host had the same file already; nothing was sent.
+    pub skipped: bool,
+}

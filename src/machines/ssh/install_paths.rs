@@ -1,0 +1,70 @@
+//! The paths of raptor's files on a machine. Pure.
+
+use crate::ssh::host::Command;
+
+/// All paths are below one root, so that tests never touch the real ones.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct InstallPaths {
+    root: String,
+}
+
+impl InstallPaths {
+    /// Paths below `root`; empty for the real ones.
+    pub fn below(root: impl Into<String>) -> Self {
+        let root: String = root.into();
+        Self { root: root.trim_end_matches('/').to_owned() }
+    }
+
+    /// True if these are the real paths, which init systems read.
+    pub fn is_real(&self) -> bool {
+        self.root.is_empty()
+    }
+
+    /// The prefix of every path; empty for the real ones.
+    pub fn root(&self) -> &str {
+        &self.root
+    }
+
+    /// The command `raptor agent VERB` for the machine's own home.
+    pub fn agent_command(&self, verb: &str, needs_sudo: bool) -> Command {
+        let (program, home) = (self.program(), self.home());
+        let mut command = Command::new([program.as_str(), "--home", home.as_str(), "agent", verb]);
+        command.sudo = needs_sudo;
+        command
+    }
+
+    /// The folder of the releases, `current` and the boot script.
+    pub fn library(&self) -> String {
+        self.path("/usr/local/lib/raptor")
+    }
+
+    /// The `raptor` command in the `PATH`.
+    pub fn command(&self) -> String {
+        self.path("/usr/local/bin/raptor")
+    }
+
+    /// The active program.
+    pub fn program(&self) -> String {
+        format!("{}/current/raptor", self.library())
+    }
+
+    /// The program of one release.
+    pub fn release(&self, release: &str) -> String {
+        format!("{}/releases/{release}/raptor", self.library())
+    }
+
+    /// The agent's home.
+    pub fn home(&self) -> String {
+        self.path("/var/lib/raptor")
+    }
+
+    /// The log of provisioning.
+    pub fn log(&self) -> String {
+        self.path("/var/log/raptor/provision.log")
+    }
+
+    /// An absolute path below the root.
+    pub fn path(&self, path: &str) -> String {
+        format!("{}{path}", self.root)
+    }
+}

@@ -1,0 +1,260 @@
+//! A host through the system's `ssh`, with the user's configuration, keys, agent and jump hosts.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use openssh::{Session, Stdio};
+use raptor_sys::sync::lock;
+use tokio::io::AsyncWriteExt;
+use tokio::task::JoinHandle;
+
+use crate::ssh::error::{HostError, SshCause};
+use crate::ssh::host_key_lookup::{jumps_to_record, lookup};
+use crate::ssh::known_hosts::KnownHosts;
+use crate::ssh::limits::{SessionLimit, handshake};
+use crate::ssh::master::Master;
+use crate::ssh::pipe;
+use crate::ssh::session::lost;
+use crate::ssh::session_runner::{SessionHost, SessionRunner};
+use crate::ssh::shell::{line_for_waiting, waiting};
+use crate::ssh::target::SshTarget;
+use crate::ssh::transport::{Channel, Input, Transport};
+use crate::ssh::unlock::{unlock, unlocked};
+
+/// A connected host. Dropping it (and its streams) closes the connection and ends its commands.
+pub struct OpenSshHost {
+    target: SshTarget,
+    connection: Connection,
+}
+
+impl OpenSshHost {
+    /// Connects. Waits while too many connections are being made.
+    ///
+    /// # Errors
+    /// [`HostError`] with the cause that ssh reported.
+    pub async fn connect(mut target: SshTarget) -> Result<Self, HostError> {
+        let mut tries = 0;
+        if target.secret_key.is_none() {
+            target.secret_key = unlocked(target.identity_file.as_deref()).await;
+        }
+        loop {
+            let cause = match Connection::open(&target).await {
+                Ok(connection) => return Ok(Self { target, connection }),
+                Err(cause) => cause,
+            };
+            match &cause {
+                // The host is busy; the next try may succeed.
+                cause if cause.is_temporary() && tries < TRIES_MAX => {
+                    tries += 1;
+                    target.is_verbose = true;
+                    tokio::time::sleep(pause(tries)).await;
+                }
+                // ssh does not apply our options to the jump hosts in `ssh_config`.
+                _ if cause.is_unknown_jump() && target.via.is_empty() => {
+                    target.via = jumps_to_record(&target).await;
+                    if target.via.is_empty() {
+                        return Err(HostError::new(&target.name, "connecting", cause));
+                    }
+                }
+                SshCause::KeyLocked { file } if target.secret_key.is_none() => {
+                    target.secret_key = unlock(file).await;
+                    if target.secret_key.is_none() {
+                        return Err(HostError::new(&target.name, "connecting", cause));
+                    }
+                }
+                _ => return Err(HostError::new(&target.name, "connecting", cause)),
+            }
+        }
+    }
+
+    /// The host's keys as ssh knows them, from raptor's file or the user's own. Empty if a certificate
+    /// authority verifies the host.
+    pub async fn host_keys(&self) -> Vec<String> {
+        lookup(&self.target).await
+    }
+}
+
+impl SessionHost for OpenSshHost {
+    fn runner(&self) -> SessionRunner<'_> {
+        SessionRunner {
+            machine: &self.target.name,
+            transport: &self.connection,
+            sudo_password: self.target.sudo_password.as_ref(),
+        }
+    }
+
+    fn connect_anew(&self) -> BoxFuture<'_, Result<(), HostError>> {
+        Box::pin(async { Self::connect(self.target.clone()).await.map(drop) })
+    }
+}
+
+/// Most tries when a host is temporarily busy.
+const TRIES_MAX: u32 = 5;
+
+/// The longest pause before the second try; it grows by this for each further one.
+const PAUSE: Duration = Duration::from_millis(800);
+
+/// The pause before the next try. It is random, since other connections were refused at the same moment.
+fn pause(tries: u32) -> Duration {
+    let mut random = [0u8; 1];
+    // Without randomness, all wait equally long.
+    let _all_wait_equally = getrandom::fill(&mut random);
+    (PAUSE * tries).mul_f64(0.25 + 0.75 * f64::from(random[0]) / 255.0)
+}
+
+/// A session that is being opened, or is ready.
+type SpareSession = JoinHandle<Result<Channel, SshCause>>;
+
+/// The master and its sessions. Dropping it closes the unused ones.
+struct Connection {
+    opener: SessionFactory,
+    spares: Mutex<Vec<SpareSession>>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.spares().iter().for_each(JoinHandle::abort);
+    }
+}
+
+impl Connection {
+    async fn open(target: &SshTarget) -> Result<Self, SshCause> {
+        let known = KnownHosts::new(&target.known_hosts);
+        let prepared = match target.host_keys.as_slice() {
+            [] => known.prepare(),
+            keys => known.set(&target.key_name(), keys),
+        };
+        prepared
+            .map_err(|source| SshCause::LocalFile { path: target.known_hosts.clone(), source })?;
+        let master = connected(target).await.map_err(|cause| match cause {
+            // The line that ssh found was just written: there is no old key to remove.
+            SshCause::HostKeyChanged { .. } | SshCause::HostKeyUnknown
+                if !target.host_keys.is_empty() =>
+            {
+                SshCause::HostKeyNotRecorded
+            }
+            other => other,
+        })?;
+        let opener = SessionFactory::new(master, Arc::new(target.clone()));
+        Ok(Self { opener, spares: Mutex::default() })
+    }
+
+    /// The streams of a session that is ready, or else of a new one.
+    async fn any_session(&self) -> Result<Channel, SshCause> {
+        let spare = self.spares().pop();
+        if let Some(spare) = spare
+            && let Ok(Ok(channel)) = spare.await
+        {
+            return Ok(channel);
+        }
+        self.opener.clone().open(waiting()).await
+    }
+
+    fn spares(&self) -> MutexGuard<'_, Vec<SpareSession>> {
+        lock(&self.spares)
+    }
+}
+
+/// Logs in as soon as the limits allow it.
+async fn connected(target: &SshTarget) -> Result<Master, SshCause> {
+    let _turn = handshake(&target.via).await;
+    Master::start(target).await
+}
+
+/// Opens sessions. `session` only talks to the master's socket.
+#[derive(Clone)]
+struct SessionFactory {
+    session: Arc<Session>,
+    sessions: SessionLimit,
+    master: Arc<Master>,
+    target: Arc<SshTarget>,
+}
+
+impl SessionFactory {
+    fn new(master: Master, target: Arc<SshTarget>) -> Self {
+        let socket: Box<Path> = master.socket().into();
+        let session = Arc::new(Session::resume_mux(socket, None));
+        Self { session, sessions: SessionLimit::new(), master: Arc::new(master), target }
+    }
+
+    /// Opens a session; on a new connection if the host allows no more on this one.
+    async fn open(self, command_line: String) -> Result<Channel, SshCause> {
+        let target = Arc::clone(&self.target);
+        match self.open_here(command_line.clone()).await {
+            Err(SshCause::SessionRefused) => {
+                let further = Self::new(connected(&target).await?, target);
+                further.open_here(command_line).await
+            }
+            opened => opened,
+        }
+    }
+
+    async fn open_here(self, command_line: String) -> Result<Channel, SshCause> {
+        let turn = self.sessions.acquire().await;
+        let (pipe, reader) = pipe::new().map_err(lost)?;
+        let mut command = Arc::clone(&self.session).arc_raw_command(command_line);
+        command.stdin(Stdio::from(reader)).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = match command.spawn().await {
+            Ok(child) => child,
+            Err(error) => return Err(failure(&self.master, error).await),
+        };
+        let (Some(stdout), Some(stderr)) = (child.stdout().take(), child.stderr().take()) else {
+            return Err(SshCause::Other { detail: "the session has no streams".to_owned() });
+        };
+        // The master must live as long as any stream of its sessions.
+        let master = self.master;
+        let status = async move {
+            let _turn = turn;
+            match child.wait().await {
+                Ok(status) => Ok(status.code().unwrap_or(255)),
+                // The crate's error for status 127.
+                Err(openssh::Error::Remote(_)) => Ok(127),
+                Err(error) => Err(failure(&master, error).await),
+            }
+        };
+        Ok(Channel {
+            stdin: Input::Pipe(pipe),
+            stdout: Box::new(stdout),
+            stderr: Box::new(stderr),
+            status: Box::pin(status),
+        })
+    }
+}
+
+impl Transport for Connection {
+    fn open(&self, command_line: String) -> BoxFuture<'_, Result<Channel, SshCause>> {
+        Box::pin(async move {
+            let Some(line) = line_for_waiting(&command_line) else {
+                return self.opener.clone().open(command_line).await;
+            };
+            let mut channel = self.any_session().await?;
+            // A shell that has ended already reports the reason on its outputs.
+            let _ended = channel.stdin.write_all(line.as_bytes()).await;
+            Ok(channel)
+        })
+    }
+
+    fn prewarm(&self, sessions: usize) {
+        let opened = (0..sessions).map(|_| tokio::spawn(self.opener.clone().open(waiting())));
+        self.spares().extend(opened);
+    }
+}
+
+async fn failure(master: &Master, error: openssh::Error) -> SshCause {
+    let reason = std::error::Error::source(&error).map(|source| format!(": {source}"));
+    let detail = format!("{error}{}", reason.unwrap_or_default());
+    if detail.contains("Session open refused") {
+        return SshCause::SessionRefused;
+    }
+    match error {
+        openssh::Error::Disconnected => master.disconnected().await,
+        _ if !master.stays_alive().await => master.disconnected().await,
+        openssh::Error::RemoteProcessTerminated => {
+            SshCause::Other { detail: "the host ended the session's shell".to_owned() }
+        }
+        openssh::Error::ChildIo(error) => lost(error),
+        _ => SshCause::Other { detail },
+    }
+}

@@ -1,0 +1,331 @@
+//! Turns the error output of `ssh` into a [`SshCause`]. Pure.
+//!
+//! The messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`); unknown ones are
+//! shown unchanged.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raptor_model::SshDestination;
+
+use crate::ssh::error::SshCause;
+
+/// Longest part of ssh's message in an error.
+const DETAIL_LENGTH_MAX: usize = 600;
+
+/// Longest greeting of another server to show.
+const GREETING_LENGTH_MAX: usize = 100;
+
+/// The parts of the connection attempt that matter for the meaning of a message.
+#[derive(Debug, Clone)]
+pub struct SshAttempt {
+    /// The jump hosts, the first one first.
+    pub jumps: Vec<String>,
+    /// ssh's own time limit for connecting.
+    pub connect_timeout: Duration,
+}
+
+/// Finds the cause when `ssh` ended before it was connected.
+pub fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
+    // With a jump host, ssh only sees a pipe. The messages of the inner ssh, which come first, say which host
+    // failed.
+    if let Some(last) = attempt.jumps.last() {
+        if stderr.contains("open failed: administratively prohibited") {
+            return SshCause::ForwardingForbidden { jump: last.clone() };
+        }
+        let inner = words_of_jumps(stderr);
+        if inner.is_empty() && stderr.contains("timed out") {
+            let (jump, after) = (last.clone(), attempt.connect_timeout);
+            return SshCause::SilentBehind { jump, after };
+        }
+        if !inner.is_empty() && !stderr.contains("open failed:") && names_the_pipe(stderr) {
+            let jump = attempt.jumps.iter().find(|jump| is_named(jump, &inner)).unwrap_or(last);
+            let cause = direct(&inner, attempt.connect_timeout);
+            return SshCause::JumpHost { jump: jump.clone(), cause: Box::new(cause) };
+        }
+    }
+    direct(stderr, attempt.connect_timeout)
+}
+
+/// Whether the message is about a host behind a pipe.
+pub(crate) fn names_the_pipe(stderr: &str) -> bool {
+    ["by UNKNOWN", "to UNKNOWN", "exchange_identification:"].iter().any(|it| stderr.contains(it))
+}
+
+/// The message without the lines about the end of the pipe.
+fn words_of_jumps(stderr: &str) -> String {
+    let mut lines: Vec<&str> =
+        meaningful_lines(stderr).filter(|line| !line.contains(" UNKNOWN port")).collect();
+    let is_of_pipe = |line: &&str| {
+        line.contains("exchange_identification:") || line.contains("during banner exchange")
+    };
+    let last = lines.iter().rposition(is_of_pipe);
+    last.map(|last| lines.remove(last));
+    lines.join("\n")
+}
+
+/// Whether the message names this host, ignoring login and port.
+fn is_named(jump: &str, words: &str) -> bool {
+    let host = jump.parse().map_or_else(|_| jump.to_owned(), |jump: SshDestination| jump.host);
+    words.split([' ', ':', '@', '\n']).any(|word| word == host)
+}
+
+/// The lines that describe a failure.
+fn meaningful_lines(stderr: &str) -> impl Iterator<Item = &str> {
+    let lines = stderr.lines().map(str::trim);
+    let is_aside =
+        |line: &str| line.starts_with("Warning: Permanently added") || line.starts_with("debug");
+    lines.filter(move |line| !line.is_empty() && !is_aside(line))
+}
+
+fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
+    let greeting = between(stderr, "banner line 0: ", "\n").map(str::trim);
+    let words = meaningful_lines(stderr).collect::<Vec<_>>().join("\n");
+    let has = |part: &str| words.contains(part);
+    let detail = || detail_of(&words);
+    if let Some(cause) = refusal_of_key(&words) {
+        return cause;
+    }
+    if let Some(host) = between(&words, "Could not resolve hostname ", ":") {
+        return SshCause::UnknownHost { host: host.to_owned() };
+    }
+    if has("Name or service not known") {
+        return SshCause::UnknownHost { host: "(according to the jump host)".to_owned() };
+    }
+    if has("timed out") {
+        return SshCause::ConnectTimeout { after: connect_timeout };
+    }
+    if has("Connection refused") {
+        return SshCause::Refused { detail: detail() };
+    }
+    if has("No route to host") || has("Network is unreachable") || has("Host is down") {
+        return SshCause::Unreachable { detail: detail() };
+    }
+    if has("Bad configuration option")
+        || has("Bad owner or permissions")
+        || has("Can't open user config file")
+        || has("command-line line 0")
+        || has("terminating,")
+    {
+        return SshCause::Client { detail: detail() };
+    }
+    let is_closed = has("Connection closed by") || has("Connection reset by");
+    if has("exchange_identification:") || is_closed {
+        // sshd's messages for connections that it drops, in all its versions.
+        let is_sshds =
+            |said: &&str| ["Not allowed at this time", "Exceeded MaxStartups"].contains(said);
+        return match greeting.filter(|said| !is_sshds(said)) {
+            Some(said) => {
+                SshCause::NotSsh { said: said.chars().take(GREETING_LENGTH_MAX).collect() }
+            }
+            None if has("invalid characters") => SshCause::NotSsh { said: String::new() },
+            None => SshCause::TurnedAway { detail: detail() },
+        };
+    }
+    if has("Broken pipe") {
+        return SshCause::Disconnected { detail: detail() };
+    }
+    SshCause::Other { detail: detail() }
+}
+
+/// What is wrong with a key of the host or the user.
+fn refusal_of_key(words: &str) -> Option<SshCause> {
+    if words.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
+        return Some(changed_key(words));
+    }
+    if words.contains("Host key verification failed") || words.contains("host key is known for") {
+        return Some(SshCause::HostKeyUnknown);
+    }
+    if words.contains("Too many authentication failures") {
+        return Some(SshCause::TooManyKeys);
+    }
+    // "Permissions 0644 for '/home/me/key' are too open."
+    let file = || between(words, " for '", "' are too open").map(PathBuf::from);
+    if words.contains("UNPROTECTED PRIVATE KEY FILE")
+        && let Some(file) = file()
+    {
+        return Some(SshCause::KeyUnprotected { file });
+    }
+    let methods = between(words, "Permission denied (", ")")?;
+    Some(SshCause::LoginRefused { methods: methods.to_owned() })
+}
+
+fn changed_key(stderr: &str) -> SshCause {
+    // "Offending ED25519 key in /home/me/.ssh/known_hosts:3"
+    let offending = between(stderr, "Offending ", "\n").unwrap_or_default();
+    let (key_type, place) = offending.split_once(" key in ").unwrap_or((offending, ""));
+    let (file, line) = place.trim().rsplit_once(':').unwrap_or((place.trim(), "0"));
+    SshCause::HostKeyChanged {
+        file: PathBuf::from(file),
+        line: line.parse().unwrap_or_default(),
+        key_type: key_type.to_owned(),
+    }
+}
+
+/// The text between the first `start` and the next `end` (or the text's end).
+fn between<'text>(text: &'text str, start: &str, end: &str) -> Option<&'text str> {
+    let (_, rest) = text.split_once(start)?;
+    Some(rest.split_once(end).map_or(rest, |(inner, _)| inner))
+}
+
+/// ssh's message on one line, shortened.
+pub(crate) fn detail_of(stderr: &str) -> String {
+    let text = meaningful_lines(stderr).collect::<Vec<_>>().join("; ");
+    let text = text.strip_prefix("ssh: ").unwrap_or(&text);
+    match text.char_indices().nth(DETAIL_LENGTH_MAX) {
+        _ if text.is_empty() => "ssh gave no reason".to_owned(),
+        Some((end, _)) => format!("{} ...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn attempt(jump: Option<&str>) -> SshAttempt {
+        let jumps = jump.iter().flat_map(|jumps| jumps.split(',')).map(str::to_owned).collect();
+        SshAttempt { jumps, connect_timeout: Duration::from_secs(10) }
+    }
+
+    fn shown(stderr: &str, jump: Option<&str>) -> String {
+        classify(stderr, &attempt(jump)).to_string()
+    }
+
+    #[test]
+    fn ssh_error_messages_are_mapped_to_causes() {
+        for (stderr, expected) in [
+            (
+                "ssh: connect to host db1 port 22: Connection refused\r\n",
+                "the connection was refused (connect to host db1 port 22: Connection refused)",
+            ),
+            (
+                "ssh: Could not resolve hostname nope: Name or service not known\r\n",
+                "cannot resolve the host name nope",
+            ),
+            ("ssh: connect to host db1 port 22: Connection timed out\r\n", "no answer within 10 s"),
+            (
+                "root@db1: Permission denied (publickey,password).\r\n",
+                "the login was refused; the host accepts: publickey,password",
+            ),
+            (
+                "ssh: connect to host db1 port 22: No route to host\r\n",
+                "cannot reach the host (connect to host db1 port 22: No route to host)",
+            ),
+            (
+                "command-line: line 0: Bad configuration option: nonsense\r\n",
+                "cannot start ssh: command-line: line 0: Bad configuration option: nonsense",
+            ),
+            ("Host key verification failed.\r\n", "the host key is not known yet"),
+            (
+                "Connection closed by 10.0.0.1 port 22\r\n",
+                "the host's sshd temporarily refuses connections (Connection closed by 10.0.0.1 port 22)",
+            ),
+            ("", "ssh gave no reason"),
+        ] {
+            assert_eq!(shown(stderr, None), expected);
+        }
+    }
+
+    #[test]
+    fn changed_host_key_error_names_the_known_hosts_line() {
+        let stderr = "@@@@@\r\n@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n\
+            Offending ED25519 key in /home/me/.ssh/known_hosts:3\r\n\
+            Host key for db1 has changed.\r\nHost key verification failed.\r\n";
+        let cause = classify(stderr, &attempt(None));
+        assert_eq!(
+            cause.to_string(),
+            "the host key has changed: /home/me/.ssh/known_hosts line 3 has another ED25519 key"
+        );
+        assert!(cause.hint("db1").contains("remove line 3 of /home/me/.ssh/known_hosts"));
+    }
+
+    #[test]
+    fn failure_of_the_jump_host_is_distinguished_from_the_target() {
+        let jump_down = "ssh: connect to host hop port 22: Connection refused\r\n\
+            kex_exchange_identification: Connection closed by remote host\r\n\
+            Connection closed by UNKNOWN port 65535\r\n";
+        let cause = classify(jump_down, &attempt(Some("hop")));
+        assert_eq!(cause.to_string(), "the jump host hop failed");
+        assert!(matches!(cause, SshCause::JumpHost { cause, .. }
+            if matches!(*cause, SshCause::Refused { .. })));
+
+        let target_down = "channel 0: open failed: connect failed: Connection refused\r\n\
+            stdio forwarding failed\r\nConnection closed by UNKNOWN port 65535\r\n";
+        assert!(matches!(classify(target_down, &attempt(Some("hop"))), SshCause::Refused { .. }));
+    }
+
+    #[test]
+    fn unknown_key_of_a_jump_host_is_distinguished_from_a_changed_one() {
+        let end = "Host key verification failed.\r\nkex_exchange_identification: Connection closed by \
+            remote host\r\nConnection closed by UNKNOWN port 65535\r\n";
+        let unknown = classify(end, &attempt(Some("root@jump")));
+        assert!(unknown.is_unknown_jump(), "{unknown:?}");
+        assert!(!unknown.hint("box").contains("pretending"), "{}", unknown.hint("box"));
+        let changed = format!(
+            "@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n\
+             Offending ED25519 key in /k:3\r\n{end}"
+        );
+        let changed = classify(&changed, &attempt(Some("root@jump")));
+        assert!(!changed.is_unknown_jump() && changed.hint("box").contains("pretending"));
+    }
+
+    #[test]
+    fn ssh_error_names_the_jump_host_that_failed() {
+        let end = "kex_exchange_identification: Connection closed by remote host\r\n\
+            Connection closed by UNKNOWN port 65535\r\n";
+        let down = format!("ssh: connect to host hop1 port 22: Connection timed out\r\n{end}{end}");
+        assert_eq!(shown(&down, Some("me@hop1:22,hop2")), "the jump host me@hop1:22 failed");
+        let full = "kex_exchange_identification: read: Connection reset by peer\r\n\
+            Connection reset by 10.0.0.9 port 22\r\n";
+        let cause = classify(&format!("{full}{end}"), &attempt(Some("hop")));
+        assert!(matches!(&cause, SshCause::JumpHost { .. }) && cause.is_temporary(), "{cause:?}");
+        assert!(matches!(classify(end, &attempt(Some("hop"))), SshCause::TurnedAway { .. }));
+        let silent = "Connection timed out during banner exchange\r\n\
+            Connection to UNKNOWN port 65535 timed out\r\n";
+        assert_eq!(shown(silent, Some("hop")), "no answer within 10 s through the jump host hop");
+        let closed = format!(
+            "channel 0: open failed: administratively prohibited: open failed\r\n\
+             stdio forwarding failed\r\n{end}"
+        );
+        let cause = classify(&closed, &attempt(Some("hop")));
+        assert!(matches!(cause, SshCause::ForwardingForbidden { jump } if jump == "hop"));
+    }
+
+    #[test]
+    fn busy_sshd_is_distinguished_from_a_server_that_is_not_ssh() {
+        let banner = |line: &str| {
+            format!(
+                "debug1: Connecting to db1 port 80.\r\ndebug1: kex_exchange_identification: banner \
+                 line 0: {line}\r\nkex_exchange_identification: Connection closed by remote host\r\n\
+                 Connection closed by 10.0.0.1 port 80\r\n"
+            )
+        };
+        let turned_away = classify(&banner("Not allowed at this time"), &attempt(None));
+        assert!(turned_away.is_temporary() && !turned_away.to_string().contains("debug"));
+        assert_eq!(
+            shown(&banner("HTTP/1.1 400 Bad Request"), None),
+            "the server on this port is not an SSH server: it sent \"HTTP/1.1 400 Bad Request\""
+        );
+    }
+
+    #[test]
+    fn unprotected_key_file_and_too_many_keys_have_separate_causes() {
+        let open = "@  WARNING: UNPROTECTED PRIVATE KEY FILE!  @\r\nPermissions 0644 for '/k/id' are \
+            too open.\r\nLoad key \"/k/id\": bad permissions\r\nroot@b: Permission denied (publickey).";
+        assert!(matches!(classify(open, &attempt(None)), SshCause::KeyUnprotected { file }
+            if file.as_os_str() == "/k/id"));
+        let many = "Received disconnect from 10.0.0.1 port 22:2: Too many authentication failures\r\n\
+            Disconnected from 10.0.0.1 port 22\r\n";
+        assert!(matches!(classify(many, &attempt(None)), SshCause::TooManyKeys));
+    }
+
+    #[test]
+    fn arbitrary_ssh_errors_are_classified_without_panic() {
+        bolero::check!().with_iterations(2000).with_type::<Vec<u8>>().for_each(|bytes| {
+            let text = String::from_utf8_lossy(bytes);
+            let _cause = classify(&text, &attempt(Some("hop"))).to_string();
+            let _cause = changed_key(&text).to_string();
+        });
+    }
+}

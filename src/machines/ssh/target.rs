@@ -1,0 +1,254 @@
+//! Where and how to connect, and the resulting `ssh` command line. Pure.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_model::SshDestination;
+
+use crate::ssh::quote::quote_all;
+use crate::ssh::secret_file::SecretFile;
+use crate::ssh::sudo::SudoPassword;
+
+/// Default time limit for connecting.
+pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
+
+/// A host to connect to. The user's `ssh_config`, agent and keys apply, too.
+#[derive(Debug, Clone)]
+pub struct SshTarget {
+    /// The user's name for the machine, for all messages.
+    pub name: String,
+    /// Login, host and port.
+    pub destination: SshDestination,
+    /// Jump hosts, the first one first.
+    pub via: Vec<SshDestination>,
+    /// The secret key to use.
+    pub identity_file: Option<PathBuf>,
+    /// Another secret key, which exists only in memory.
+    pub secret_key: Option<Arc<SecretFile>>,
+    /// Replaces the user's `ssh_config` (`-F`).
+    pub config_file: Option<PathBuf>,
+    /// More options, in the format of `-o`.
+    pub options: Vec<String>,
+    /// raptor's own file of known host keys.
+    pub known_hosts: PathBuf,
+    /// The name under which the host's key is known. It distinguishes two machines that used the same address
+    /// one after the other.
+    pub host_key_alias: Option<String>,
+    /// Keys (`TYPE BASE64`) known beforehand: if there are any, no other is accepted.
+    pub host_keys: Vec<String>,
+    /// Time limit for connecting.
+    pub connect_timeout: Duration,
+    pub sudo_password: Option<SudoPassword>,
+    /// Whether ssh prints the messages of a host that refuses the login.
+    pub is_verbose: bool,
+}
+
+impl SshTarget {
+    /// A target with the defaults of the user's configuration.
+    pub fn new(destination: SshDestination, known_hosts: PathBuf) -> Self {
+        Self {
+            name: destination.to_string(),
+            destination,
+            via: Vec::new(),
+            identity_file: None,
+            secret_key: None,
+            config_file: None,
+            options: Vec::new(),
+            known_hosts,
+            host_key_alias: None,
+            host_keys: Vec::new(),
+            connect_timeout: CONNECT_TIMEOUT_DEFAULT,
+            sudo_password: None,
+            is_verbose: false,
+        }
+    }
+
+    /// The name of the host's key in a known-hosts file.
+    pub fn key_name(&self) -> String {
+        let host = &self.destination.host;
+        match (&self.host_key_alias, self.destination.port) {
+            (Some(alias), _) => alias.clone(),
+            (None, Some(port)) if port != 22 => format!("[{host}]:{port}"),
+            (None, _) => host.clone(),
+        }
+    }
+
+    /// Arguments of the `ssh` that keeps the connection open and serves sessions on `socket`.
+    pub fn master_arguments(&self, socket: &Path) -> Vec<OsString> {
+        let mut arguments = vec!["-M".into(), "-N".into(), "-T".into(), "-S".into()];
+        // ssh expands percent signs in the path of a socket.
+        arguments.push(OsString::from(escape_percent(&socket.to_string_lossy())));
+        let mut options = self.common_options(&self.host_keys);
+        options.extend(
+            ["ControlPersist=no", "ClearAllForwardings=yes", "RemoteCommand=none"]
+                .map(str::to_owned),
+        );
+        options.extend(self.own_options());
+        // ssh uses the first value of an option. So the options for safety and non-interactive use come
+        // before the caller's, and all of them before the user's files.
+        let mut words = self.file_arguments();
+        words.extend(as_arguments(&options));
+        words.extend(destination_arguments(&self.destination));
+        arguments.extend(words.into_iter().map(OsString::from));
+        arguments
+    }
+
+    /// Arguments that make `ssh` print its configuration for this target.
+    pub(crate) fn query_arguments(&self) -> Vec<String> {
+        let mut words = vec!["-G".to_owned()];
+        words.extend(self.file_arguments());
+        words.extend(as_arguments(&self.options));
+        words.extend(destination_arguments(&self.destination));
+        words
+    }
+
+    /// Options for this target only, not for jump hosts.
+    fn own_options(&self) -> Vec<String> {
+        let alias = self.host_key_alias.as_ref().map(|alias| format!("HostKeyAlias={alias}"));
+        let only = self.identity_file.as_ref().map(|_| "IdentitiesOnly=yes".to_owned());
+        let proxy = self.proxy_command(&self.via).map(|proxy| format!("ProxyCommand={proxy}"));
+        [alias, only, proxy].into_iter().flatten().collect()
+    }
+
+    fn file_arguments(&self) -> Vec<String> {
+        let mut words = Vec::new();
+        if let Some(file) = &self.config_file {
+            words.extend(["-F".to_owned(), file.display().to_string()]);
+        }
+        if let Some(file) = &self.identity_file {
+            words.extend(["-i".to_owned(), file.display().to_string()]);
+        }
+        if let Some(key) = &self.secret_key {
+            words.extend(["-i".to_owned(), key.path().display().to_string()]);
+        }
+        words
+    }
+
+    fn common_options(&self, host_keys: &[String]) -> Vec<String> {
+        let mut options = vec![
+            "BatchMode=yes".to_owned(),
+            "ForwardAgent=no".to_owned(),
+            "ForwardX11=no".to_owned(),
+            "PermitLocalCommand=no".to_owned(),
+            format!("LogLevel={}", if self.is_verbose { "DEBUG1" } else { "INFO" }),
+            known_hosts_option(&self.known_hosts, host_keys.is_empty()),
+            strictness(host_keys),
+            "HashKnownHosts=no".to_owned(),
+            "UpdateHostKeys=no".to_owned(),
+            "CheckHostIP=no".to_owned(),
+            format!("ConnectTimeout={}", self.connect_timeout.as_secs().max(1)),
+        ];
+        options.extend(self.options.iter().cloned());
+        options.extend(["ServerAliveInterval=5", "ServerAliveCountMax=3"].map(str::to_owned));
+        options
+    }
+
+    /// The command that connects through the last of `hops`. `ProxyJump` would be shorter, but does not apply
+    /// our known hosts and our key to jump hosts.
+    fn proxy_command(&self, hops: &[SshDestination]) -> Option<String> {
+        let (last, earlier) = hops.split_last()?;
+        let mut options = self.common_options(&[]);
+        options.extend(
+            ["ControlMaster=no", "ControlPath=none", "RemoteCommand=none"].map(str::to_owned),
+        );
+        if let Some(proxy) = self.proxy_command(earlier) {
+            options.push(format!("ProxyCommand={proxy}"));
+        }
+        let mut words = vec!["ssh".to_owned()];
+        words.extend(self.file_arguments());
+        words.extend(as_arguments(&options));
+        let (before, after) = (quote_all(&words), quote_all(&destination_arguments(last)));
+        Some(format!("{} -W '[%h]:%p' {}", escape_percent(&before), escape_percent(&after)))
+    }
+}
+
+fn known_hosts_option(own: &Path, with_the_users: bool) -> String {
+    let own = escape_percent(&own.to_string_lossy());
+    let users = if with_the_users { " ~/.ssh/known_hosts ~/.ssh/known_hosts2" } else { "" };
+    format!("UserKnownHostsFile=\"{own}\"{users}")
+}
+
+fn strictness(host_keys: &[String]) -> String {
+    let mode = if host_keys.is_empty() { "accept-new" } else { "yes" };
+    format!("StrictHostKeyChecking={mode}")
+}
+
+fn escape_percent(text: &str) -> String {
+    text.replace('%', "%%")
+}
+
+fn as_arguments(options: &[String]) -> Vec<String> {
+    options.iter().flat_map(|option| ["-o".to_owned(), option.clone()]).collect()
+}
+
+fn destination_arguments(destination: &SshDestination) -> Vec<String> {
+    let mut words = Vec::new();
+    if let Some(port) = destination.port {
+        words.extend(["-p".to_owned(), port.to_string()]);
+    }
+    if let Some(user) = &destination.user {
+        words.extend(["-l".to_owned(), user.clone()]);
+    }
+    words.extend(["--".to_owned(), destination.host.clone()]);
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(text: &str) -> SshTarget {
+        SshTarget::new(text.parse().unwrap(), PathBuf::from("/h/known_hosts"))
+    }
+
+    fn arguments(target: &SshTarget) -> String {
+        let words = target.master_arguments(Path::new("/run/x"));
+        words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn ssh_is_always_called_with_the_safe_options() {
+        let text = arguments(&target("me@box:2222"));
+        for option in [
+            "-M -N -T -S /run/x",
+            "BatchMode=yes",
+            "ForwardAgent=no",
+            "StrictHostKeyChecking=accept-new",
+            "ControlPersist=no",
+            "-p 2222 -l me -- box",
+        ] {
+            assert!(text.contains(option), "{option} in {text}");
+        }
+    }
+
+    #[test]
+    fn known_host_keys_enable_strict_host_key_checking() {
+        let mut target = target("box");
+        target.host_keys = vec!["ssh-ed25519 AAAA".to_owned()];
+        let text = arguments(&target);
+        assert!(text.contains("StrictHostKeyChecking=yes"), "{text}");
+        assert!(!text.contains("~/.ssh"), "{text}");
+    }
+
+    #[test]
+    fn jump_hosts_are_nested_and_percent_signs_escaped() {
+        let mut target = target("box");
+        target.known_hosts = PathBuf::from("/h%/known hosts");
+        target.via = vec!["a".parse().unwrap(), "me@b:23".parse().unwrap()];
+        let text = arguments(&target);
+        assert!(text.contains("-W '[%h]:%p' -p 23 -l me -- b"), "{text}");
+        assert!(text.contains("[%%h]:%%p"), "{text}");
+    }
+
+    #[test]
+    fn host_key_names_follow_the_format_of_ssh() {
+        assert_eq!(target("box").key_name(), "box");
+        assert_eq!(target("box:22").key_name(), "box");
+        assert_eq!(target("[::1]:23").key_name(), "[::1]:23");
+        let mut named = target("box:23");
+        named.host_key_alias = Some("web".to_owned());
+        assert_eq!(named.key_name(), "web");
+    }
+}

@@ -1,0 +1,351 @@
+//! Membership and facts of one agent, without sockets or clocks.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::Ipv6Addr;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use raptor_model::{Facts, Moment, NodeId, SignedFacts, Status, Timestamp};
+
+use crate::gossip::broadcast::{Broadcast, BroadcastQueue};
+use crate::gossip::digest::StateDigest;
+use crate::gossip::facts::{EncodedFacts, FactsStore};
+use crate::gossip::identity::MemberIdentity;
+use crate::gossip::member_list::MemberList;
+use crate::gossip::packet::{GossipPacket, SwimPacket};
+use crate::gossip::settings::{GossipSettings, transmissions};
+use crate::gossip::swim::Swim;
+use crate::gossip::timers::{GossipTimer, Timers};
+
+/// Members contacted at once while some are not alive.
+const GREETINGS: usize = 3;
+/// Shortest and longest time between two such contacts. The last applies while no other member is alive.
+const REACH_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const REACH_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
+/// How often a suspected member is notified again.
+const NOTICE_REPEATS: u8 = 2;
+/// Members that a leaving member notifies.
+const GOODBYES: usize = 16;
+
+/// What the agent must do or may want to know.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GossipOutput {
+    /// Send `packet` to a member through the mesh. It may be lost.
+    Send {
+        /// The member.
+        to: NodeId,
+        /// At most 1,300 bytes.
+        packet: Vec<u8>,
+    },
+    /// Open a stream to a member for a state exchange. Send [`Gossip::exchange_request`], pass the answer to
+    /// [`Gossip::handle_exchange_response`] and send what it returns. Repeat this until it returns nothing.
+    WantExchange {
+        /// The member.
+        with: NodeId,
+    },
+    /// The status of a member has changed.
+    StatusChanged {
+        /// The member.
+        node: NodeId,
+        /// The new status.
+        status: Status,
+    },
+    /// A member has new facts.
+    FactsChanged {
+        /// The member.
+        node: NodeId,
+    },
+    /// Facts of this member that differ from those it published last: from an earlier run, or from another
+    /// machine with the same key. If they are newer, sign the own facts again with a version above theirs, or
+    /// nobody will accept them.
+    OwnFacts(Box<Facts>),
+}
+
+/// One agent's view of the members.
+///
+/// Pass it packets, exchanges and the time. After every call, drain [`Gossip::poll_output`] and set a timer
+/// for [`Gossip::poll_timeout`]. Handle waiting packets before the timeout.
+pub struct Gossip {
+    pub(super) me: NodeId,
+    pub(super) address: Ipv6Addr,
+    pub(super) settings: GossipSettings,
+    pub(super) swim: Swim,
+    pub(super) members: MemberList,
+    pub(super) facts: FactsStore,
+    pub(super) state_digest: StateDigest,
+    pub(super) broadcasts: BroadcastQueue,
+    pub(super) timers: Timers,
+    pub(super) outputs: VecDeque<GossipOutput>,
+    pub(super) exchange_interval: Duration,
+    pub(super) partner: Option<NodeId>,
+    pub(super) has_left: bool,
+    random: SmallRng,
+    reach_interval: Duration,
+    was_connected: bool,
+}
+
+impl Gossip {
+    /// An agent that knows no other member. `started_at` distinguishes this run from earlier ones with the
+    /// same key. `seed` should differ between agents.
+    pub fn new(me: NodeId, started_at: Timestamp, settings: GossipSettings, seed: u64) -> Self {
+        let settings = settings.clamped();
+        let address = me.address();
+        let identity = MemberIdentity { address, generation: started_at.as_millis() };
+        let mut random = SmallRng::seed_from_u64(seed);
+        let swim = Swim::new(identity, settings.foca(1), SmallRng::seed_from_u64(random.random()));
+        Self {
+            me,
+            address,
+            swim,
+            members: MemberList::default(),
+            facts: FactsStore::default(),
+            state_digest: StateDigest::default(),
+            broadcasts: BroadcastQueue::default(),
+            timers: Timers::default(),
+            outputs: VecDeque::new(),
+            exchange_interval: settings.exchange_interval,
+            partner: None,
+            has_left: false,
+            random,
+            reach_interval: REACH_INTERVAL_MIN,
+            was_connected: false,
+            settings,
+        }
+    }
+
+    /// Sets the members, with or without this one. New members are contacted, removed ones are forgotten, and
+    /// packets from all others are dropped.
+    pub fn set_members(&mut self, now: Moment, members: &BTreeSet<NodeId>) {
+        let mut others = members.clone();
+        others.remove(&self.me);
+        let change = self.members.set(now, &others);
+        for address in &change.added {
+            self.state_digest.touch(*address);
+        }
+        for address in change.removed {
+            self.state_digest.touch(address);
+            self.swim.forget(address);
+            self.facts.remove(address);
+            self.broadcasts.forget(address);
+        }
+        self.swim.configure(self.settings.foca(self.members.len() + 1));
+        if !change.added.is_empty() && !self.has_left {
+            self.reach_interval = REACH_INTERVAL_MIN;
+            self.timers.replace(now, GossipTimer::ReachOut);
+        }
+        self.settle(now);
+    }
+
+    /// Contacts a member at once because it has become reachable.
+    pub fn announce(&mut self, now: Moment, node: NodeId) {
+        let Some((address, status)) = self.members.address(node).zip(self.status(node)) else {
+            return;
+        };
+        if !self.has_left && !matches!(status, Status::Alive | Status::Suspect) {
+            self.swim.announce(address);
+            self.settle(now);
+        }
+    }
+
+    /// Sets this member's own facts and sends them to the others. Older facts and those of another member are
+    /// ignored.
+    pub fn set_own_facts(&mut self, now: Moment, signed: &SignedFacts) {
+        let Some(encoded) = EncodedFacts::pack(signed) else { return };
+        if encoded.address == self.address && self.facts.accept(&encoded) {
+            self.spread(now, &Broadcast::Facts(encoded));
+        }
+    }
+
+    /// The status of a member; None if the document does not name it.
+    pub fn status(&self, node: NodeId) -> Option<Status> {
+        if node == self.me {
+            return Some(if self.has_left { Status::Left } else { Status::Alive });
+        }
+        let address = self.members.address(node)?;
+        self.members.get(address).map(|entry| entry.status)
+    }
+
+    /// The status of every other member, and since when it has it.
+    pub fn statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
+        self.members.iter().map(|(_, entry)| (entry.node, (entry.status, entry.since))).collect()
+    }
+
+    /// A member's latest facts.
+    pub fn facts(&self, node: NodeId) -> Option<&Facts> {
+        let address = if node == self.me { self.address } else { self.members.address(node)? };
+        self.facts.get(address)
+    }
+
+    /// Leaves the cluster gracefully. Afterwards only the queued packets have to be sent.
+    pub fn leave(&mut self, now: Moment) {
+        if self.has_left {
+            return;
+        }
+        self.settle(now);
+        let identity = self.swim.me();
+        let goodbye =
+            Broadcast::Left { address: identity.address, generation: identity.generation };
+        self.broadcasts = BroadcastQueue::default();
+        self.broadcasts.add(&goodbye, u8::MAX);
+        self.send_broadcasts(GOODBYES);
+        self.has_left = true;
+        self.timers.clear();
+    }
+
+    /// The next output.
+    pub fn poll_output(&mut self) -> Option<GossipOutput> {
+        self.outputs.pop_front()
+    }
+
+    /// When to call [`Gossip::handle_timeout`] next.
+    pub fn poll_timeout(&self) -> Option<Moment> {
+        self.timers.next_due(self.swim.has_news())
+    }
+
+    /// Runs all timers that are due.
+    pub fn handle_timeout(&mut self, now: Moment) {
+        self.timers.notice_pause(now);
+        while let Some(event) = self.timers.pop_due(now) {
+            match event {
+                GossipTimer::Swim(timer) => self.swim.handle_timer(timer),
+                GossipTimer::Broadcasts => self.pass_on(now),
+                GossipTimer::ReachOut => self.reach_out(now),
+                GossipTimer::Exchange => self.begin_exchange(now),
+                GossipTimer::Notice { identity, incarnation, repeats } => {
+                    self.give_notice(now, identity, incarnation, repeats);
+                }
+            }
+            self.settle(now);
+        }
+    }
+
+    fn pass_on(&mut self, now: Moment) {
+        self.send_broadcasts(self.settings.gossip_fanout);
+        if !self.broadcasts.is_empty() {
+            self.timers.insert(now + self.settings.gossip_interval, GossipTimer::Broadcasts);
+        }
+    }
+
+    fn send_broadcasts(&mut self, count: usize) {
+        for address in self.pick_random(count, &[Status::Alive, Status::Suspect]) {
+            let Some(packet) = self.broadcasts.next_packet() else { return };
+            self.send(address, packet);
+        }
+    }
+
+    fn reach_out(&mut self, now: Moment) {
+        let unseen = self.pick_random(GREETINGS, &[Status::Booting, Status::Failed, Status::Left]);
+        if unseen.is_empty() {
+            return;
+        }
+        for address in unseen {
+            self.swim.announce(address);
+        }
+        let longest =
+            if self.swim.is_connected() { REACH_INTERVAL_MAX } else { REACH_INTERVAL_ALONE };
+        self.reach_interval = (self.reach_interval * 2).min(longest);
+        self.timers.insert(now + self.reach_interval, GossipTimer::ReachOut);
+    }
+
+    fn begin_exchange(&mut self, now: Moment) {
+        let drawn = self.pick_random(1, &[Status::Alive]).pop();
+        let drawn = drawn.and_then(|address| self.members.get(address)).map(|entry| entry.node);
+        if let Some(with) = self.partner.take().or(drawn) {
+            self.outputs.push_back(GossipOutput::WantExchange { with });
+        }
+        let jitter = self.random.random_range(0.8..1.2);
+        self.timers.replace(now + self.exchange_interval.mul_f64(jitter), GossipTimer::Exchange);
+    }
+
+    fn give_notice(
+        &mut self,
+        now: Moment,
+        identity: MemberIdentity,
+        incarnation: u16,
+        repeats: u8,
+    ) {
+        if self.swim.suspicion(identity.address) == Some((identity, incarnation)) {
+            self.send(
+                identity.address,
+                GossipPacket::frame_suspected(identity.generation, incarnation),
+            );
+            if repeats > 0 {
+                let due = now + self.settings.suspicion / u32::from(NOTICE_REPEATS + 1);
+                self.timers.insert(
+                    due,
+                    GossipTimer::Notice { identity, incarnation, repeats: repeats - 1 },
+                );
+            }
+        }
+    }
+
+    /// Sends an update at once, and repeats it at every interval.
+    pub(super) fn spread(&mut self, now: Moment, broadcast: &Broadcast) {
+        self.broadcasts.add(broadcast, transmissions(self.members.len() + 1).get());
+        if !self.timers.contains(&GossipTimer::Broadcasts) {
+            self.timers.insert(now, GossipTimer::Broadcasts);
+        }
+    }
+
+    /// Up to `count` random members with one of the `wanted` statuses.
+    fn pick_random(&mut self, count: usize, wanted: &[Status]) -> Vec<Ipv6Addr> {
+        let total = wanted.iter().map(|status| self.members.seen_as(*status).len()).sum();
+        let places = rand::seq::index::sample(&mut self.random, total, count.min(total));
+        let seen = || wanted.iter().flat_map(|status| self.members.seen_as(*status));
+        places.iter().filter_map(|place| seen().nth(place).copied()).collect()
+    }
+
+    /// Queues a packet for the member at `address`, if the document names it.
+    pub(super) fn send(&mut self, address: Ipv6Addr, packet: Vec<u8>) {
+        if let Some(entry) = self.members.get(address) {
+            self.outputs.push_back(GossipOutput::Send { to: entry.node, packet });
+        }
+    }
+
+    /// Processes foca's outputs and reports changes.
+    pub(super) fn settle(&mut self, now: Moment) {
+        for address in self.swim.refresh() {
+            self.report(now, address);
+        }
+        let effects = self.swim.take_effects();
+        for (timer, after) in effects.timers {
+            self.timers.insert(now + after, GossipTimer::Swim(timer));
+        }
+        let is_anybody_suspected = !self.members.seen_as(Status::Suspect).is_empty();
+        for (address, body) in effects.sends {
+            // A member that probes a suspected one tells it about the suspicion (Lifeguard's buddy system,
+            // section IV-C). An answer alone refutes nothing, and an update about a suspicion can be lost.
+            // Without this a suspicion could stay for ever.
+            if is_anybody_suspected
+                && let Some((identity, incarnation)) = self.swim.suspicion(address)
+                && SwimPacket::is_probe(&body)
+            {
+                self.send(address, GossipPacket::frame_suspected(identity.generation, incarnation));
+            }
+            self.send(address, GossipPacket::frame_swim(&body));
+        }
+        for (identity, incarnation) in effects.suspected {
+            self.give_notice(now, identity, incarnation, NOTICE_REPEATS);
+        }
+        let is_connected = self.swim.is_connected();
+        if is_connected && !self.was_connected {
+            self.timers.replace(now, GossipTimer::Exchange);
+        }
+        self.was_connected = is_connected;
+    }
+
+    /// Reports the status of the member at `address` if it has changed.
+    pub(super) fn report(&mut self, now: Moment, address: Ipv6Addr) {
+        self.state_digest.touch(address);
+        let Some(member) = self.swim.get(address) else { return };
+        if let Some((node, status)) = self.members.see(now, member) {
+            self.outputs.push_back(GossipOutput::StatusChanged { node, status });
+            let is_gone = matches!(status, Status::Failed | Status::Left);
+            if is_gone && !self.timers.contains(&GossipTimer::ReachOut) {
+                self.timers.insert(now + REACH_INTERVAL_MAX, GossipTimer::ReachOut);
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The members that the document names, with the status of each.
+
+use std::collections::BTreeSet;
+use std::net::Ipv6Addr;
+
+use foca::{Member, State};
+use raptor_model::{Moment, NodeId, Status};
+
+use crate::gossip::identity::MemberIdentity;
+use crate::gossip::member_table::MemberTable;
+
+/// One member.
+#[derive(Debug, Clone)]
+pub(super) struct ListedMember {
+    pub(super) node: NodeId,
+    pub(super) status: Status,
+    pub(super) since: Moment,
+    /// The last generation that left gracefully. SWIM does not distinguish that from a failure.
+    goodbye: Option<u64>,
+    /// Its position in the list of members with the same status.
+    place: usize,
+}
+
+/// The added and removed members.
+#[derive(Debug, Default)]
+pub(super) struct MemberListChange {
+    pub(super) added: Vec<Ipv6Addr>,
+    pub(super) removed: Vec<Ipv6Addr>,
+}
+
+/// All members except this one, by address.
+#[derive(Debug, Default)]
+pub(super) struct MemberList {
+    entries: MemberTable<Ipv6Addr, ListedMember>,
+    addresses: MemberTable<NodeId, Ipv6Addr>,
+    /// The members of each status, without order, so that random ones can be picked quickly.
+    seen: [Vec<Ipv6Addr>; Status::ALL.len()],
+}
+
+impl MemberList {
+    /// Sets the members.
+    pub(super) fn set(&mut self, now: Moment, nodes: &BTreeSet<NodeId>) -> MemberListChange {
+        let mut change = MemberListChange::default();
+        for node in nodes {
+            if !self.addresses.contains_key(node) {
+                let address = node.address();
+                let (status, goodbye) = (Status::Booting, None);
+                let place = self.enlist(address, status);
+                let entry = ListedMember { node: *node, status, since: now, goodbye, place };
+                self.addresses.insert(*node, address);
+                self.entries.insert(address, entry);
+                change.added.push(address);
+            }
+        }
+        let known = self.addresses.keys().copied();
+        let gone: Vec<NodeId> = known.filter(|node| !nodes.contains(node)).collect();
+        for node in gone {
+            let Some(address) = self.addresses.swap_remove(&node) else { continue };
+            if let Some(entry) = self.entries.swap_remove(&address) {
+                self.strike(entry.status, entry.place);
+            }
+            change.removed.push(address);
+        }
+        change
+    }
+
+    /// Adds a member to the list for `status`. Returns its position.
+    fn enlist(&mut self, address: Ipv6Addr, status: Status) -> usize {
+        let alike = &mut self.seen[status as usize];
+        alike.push(address);
+        alike.len() - 1
+    }
+
+    /// Removes the member at `place` from the list for `status`. The last one moves to its position.
+    fn strike(&mut self, status: Status, place: usize) {
+        let alike = &mut self.seen[status as usize];
+        if place < alike.len() {
+            alike.swap_remove(place);
+        }
+        if let Some(moved) = alike.get(place).and_then(|moved| self.entries.get_mut(moved)) {
+            moved.place = place;
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn address(&self, node: NodeId) -> Option<Ipv6Addr> {
+        self.addresses.get(&node).copied()
+    }
+
+    pub(super) fn get(&self, address: Ipv6Addr) -> Option<&ListedMember> {
+        self.entries.get(&address)
+    }
+
+    pub(super) fn contains(&self, address: Ipv6Addr) -> bool {
+        self.entries.contains_key(&address)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Ipv6Addr, &ListedMember)> {
+        self.entries.iter().map(|(address, entry)| (*address, entry))
+    }
+
+    /// The addresses of the members with this status.
+    pub(super) fn seen_as(&self, status: Status) -> &[Ipv6Addr] {
+        &self.seen[status as usize]
+    }
+
+    /// Records that a generation has left gracefully. Returns whether that is new.
+    pub(super) fn say_goodbye(&mut self, identity: MemberIdentity) -> bool {
+        let Some(entry) = self.entries.get_mut(&identity.address) else { return false };
+        let is_news = entry.goodbye.is_none_or(|known| known < identity.generation);
+        if is_news {
+            entry.goodbye = Some(identity.generation);
+        }
+        is_news
+    }
+
+    /// Whether this generation has left gracefully.
+    pub(super) fn has_left(&self, identity: MemberIdentity) -> bool {
+        self.get(identity.address)
+            .and_then(|entry| entry.goodbye)
+            .is_some_and(|generation| generation >= identity.generation)
+    }
+
+    /// Updates a member's status from its SWIM state. Returns the new status if it has changed.
+    pub(super) fn see(
+        &mut self,
+        now: Moment,
+        member: &Member<MemberIdentity>,
+    ) -> Option<(NodeId, Status)> {
+        let status = match member.state() {
+            State::Alive => Status::Alive,
+            State::Suspect => Status::Suspect,
+            State::Down if self.has_left(*member.id()) => Status::Left,
+            State::Down => Status::Failed,
+        };
+        let address = member.id().address;
+        let before = self.get(address).filter(|entry| entry.status != status)?;
+        let (earlier, place) = (before.status, before.place);
+        self.strike(earlier, place);
+        let place = self.enlist(address, status);
+        let entry = self.entries.get_mut(&address)?;
+        (entry.status, entry.since, entry.place) = (status, now, place);
+        Some((entry.node, status))
+    }
+}

@@ -1,0 +1,295 @@
+//! The guarantees of gossip, tested on the simulated network.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use foca::{Member, State};
+use raptor_model::{Moment, Status, Timestamp};
+
+use crate::gossip::core::{Gossip, GossipOutput};
+use crate::gossip::error::GossipError;
+use crate::gossip::settings::GossipSettings;
+use crate::gossip::sim::{EPOCH_MILLIS, FaultProfile, GossipSimulation, facts, key};
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// How long each of the others takes to detect a machine that was killed.
+fn detection(count: usize, seed: u64) -> Duration {
+    let mut world = GossipSimulation::settled(count, FaultProfile::default(), seed);
+    world.run(Duration::from_millis(seed * 137 % 1_000));
+    let killed_at = world.now;
+    world.kill(0);
+    assert!(world.run_until(seconds(60), |world| world.all_see(0, Status::Failed)));
+    world.now.since(killed_at)
+}
+
+#[test]
+fn killed_member_is_seen_as_failed_within_six_seconds_in_the_median() {
+    let mut times: Vec<Duration> = (0..31).map(|seed| detection(10, seed)).collect();
+    times.sort();
+    assert!(times[15] < Duration::from_millis(5_500), "median {:?}", times[15]);
+    assert!(times[30] < seconds(9), "longest {:?}", times[30]);
+}
+
+#[test]
+fn no_running_member_is_reported_as_failed_on_overloaded_machines() {
+    // Agents run for a third of the time, and pause for up to two seconds.
+    let weather = FaultProfile { delay_ms: 1..40, loss: 0.01, starvation_ms: Some((2_000, 1_000)) };
+    for seed in 0..3 {
+        let mut world = GossipSimulation::settled(10, weather.clone(), seed);
+        world.run(seconds(600));
+        let histories = world.machines.iter().flat_map(|machine| &machine.history);
+        let failed: Vec<_> =
+            histories.clone().filter(|(_, _, status)| *status == Status::Failed).collect();
+        let suspected = histories.filter(|(_, _, status)| *status == Status::Suspect).count();
+        // If the timers did not stop while an agent is paused, there would be over 3,000 suspicions.
+        assert!((1..1_000).contains(&suspected), "seed {seed}: {suspected} suspicions");
+        assert!(failed.is_empty(), "seed {seed}: {failed:?}");
+    }
+}
+
+fn joining(count: usize) -> Duration {
+    let mut world = GossipSimulation::new(count, FaultProfile::default(), 1);
+    for number in 0..count {
+        world.start(number);
+    }
+    assert!(world.run_until(seconds(60), GossipSimulation::all_alive));
+    world.now.since(Moment::START)
+}
+
+#[test]
+fn a_hundred_members_that_start_at_once_find_each_other() {
+    let took = joining(100);
+    assert!(took < seconds(10), "{took:?}");
+}
+
+#[test]
+#[ignore = "a minute of simulation: cargo test --profile simulation -- --ignored thousand"]
+fn a_thousand_members_that_start_at_once_find_each_other() {
+    let took = joining(1_000);
+    assert!(took < seconds(20), "{took:?}");
+}
+
+#[test]
+fn three_members_that_start_at_once_find_each_other_within_half_a_second() {
+    assert!(joining(3) < Duration::from_millis(500));
+}
+
+#[test]
+fn an_idle_member_sends_less_than_two_hundred_bytes_a_second() {
+    let mut world = GossipSimulation::settled(10, FaultProfile::default(), 1);
+    world.run(seconds(60));
+    let before: usize = world.machines.iter().map(|machine| machine.bytes_sent).sum();
+    world.run(seconds(100));
+    let after: usize = world.machines.iter().map(|machine| machine.bytes_sent).sum();
+    let rate = (after - before) / 1_000;
+    assert!(rate < 200, "{rate} bytes/s");
+}
+
+#[test]
+fn new_member_learns_which_members_left_and_which_failed() {
+    let mut world = GossipSimulation::new(8, FaultProfile::default(), 3);
+    for number in 0..7 {
+        world.start(number);
+    }
+    world.run(seconds(10));
+    world.act(0, Gossip::leave);
+    assert!(world.run_until(seconds(1), |world| world.all_see(0, Status::Left)));
+    world.kill(0);
+    world.kill(1);
+    assert!(world.run_until(seconds(15), |world| world.all_see(1, Status::Failed)));
+    assert_eq!(world.status(2, 7), Some(Status::Booting), "named and never seen");
+    world.start(7);
+    let informed = |world: &GossipSimulation| {
+        world.status(7, 0) == Some(Status::Left) && world.status(7, 1) == Some(Status::Failed)
+    };
+    assert!(world.run_until(seconds(5), informed));
+    assert!(world.run_until(seconds(5), GossipSimulation::all_alive));
+    world.start(0);
+    world.start(1);
+    assert!(world.run_until(seconds(5), GossipSimulation::all_alive), "both came back");
+}
+
+#[test]
+fn member_that_restarts_with_its_clock_set_back_is_seen_as_alive() {
+    let mut world = GossipSimulation::settled(5, FaultProfile::default(), 4);
+    world.kill(0);
+    world.run(Duration::from_millis(300));
+    world.start_at(0, EPOCH_MILLIS - 3_600_000);
+    assert!(world.run_until(seconds(5), GossipSimulation::all_alive));
+    world.kill(0);
+    assert!(world.run_until(seconds(15), |world| world.all_see(0, Status::Failed)));
+    world.start_at(0, EPOCH_MILLIS - 7_200_000);
+    assert!(world.run_until(seconds(5), GossipSimulation::all_alive));
+    world.run(seconds(30));
+    assert!(world.all_alive());
+}
+
+#[test]
+fn member_refutes_a_suspicion_that_was_not_broadcast() {
+    let mut world = GossipSimulation::settled(4, FaultProfile::default(), 7);
+    let suspect = world.id(1).address();
+    // This is the state after a partition: the source of the updates is gone, and no suspicion times out.
+    world.act(0, |gossip, now| {
+        let identity = *gossip.swim.get(suspect).unwrap().id();
+        gossip.swim.apply(vec![Member::new(identity, 0, State::Suspect)], false);
+        gossip.settle(now);
+    });
+    assert_eq!(world.status(0, 1), Some(Status::Suspect));
+    assert!(world.run_until(seconds(10), GossipSimulation::all_alive), "suspected for ever");
+}
+
+#[test]
+fn members_reconnect_after_a_long_network_partition() {
+    let mut world = GossipSimulation::settled(10, FaultProfile::default(), 5);
+    world.cut(0..4, 1);
+    assert!(world.run_until(seconds(60), |world| {
+        (0..4).all(|left| {
+            (4..10).all(|right| {
+                world.status(left, right) == Some(Status::Failed)
+                    && world.status(right, left) == Some(Status::Failed)
+            })
+        })
+    }));
+    world.cut(0..4, 0);
+    assert!(world.run_until(seconds(20), GossipSimulation::all_alive));
+    world.run(seconds(30));
+    assert!(world.all_alive());
+}
+
+#[test]
+fn single_remaining_member_sees_the_other_one_return() {
+    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 6);
+    world.kill(0);
+    assert!(world.run_until(seconds(15), |world| world.all_see(0, Status::Failed)));
+    world.run(seconds(120));
+    world.start(0);
+    assert!(world.run_until(seconds(3), GossipSimulation::all_alive));
+}
+
+#[test]
+fn changed_facts_reach_everybody_within_a_second() {
+    for padding in [0, 8_000] {
+        let mut world = GossipSimulation::settled(
+            10,
+            FaultProfile { loss: 0.01, ..FaultProfile::default() },
+            7,
+        );
+        let signed = facts(world.key(3), EPOCH_MILLIS, padding);
+        world.act(3, |gossip, now| gossip.set_own_facts(now, &signed));
+        let began = world.now;
+        assert!(world.run_until(seconds(20), |world| world.all_hold(3, EPOCH_MILLIS)));
+        let took = world.now.since(began);
+        assert!(took < seconds(if padding == 0 { 1 } else { 4 }), "{took:?}");
+    }
+}
+
+#[test]
+fn new_member_receives_all_facts_by_push_pull() {
+    let mut world = GossipSimulation::new(6, FaultProfile::default(), 8);
+    for number in 0..5 {
+        world.start(number);
+        let signed = facts(world.key(number), EPOCH_MILLIS, 0);
+        world.act(number, |gossip, now| gossip.set_own_facts(now, &signed));
+    }
+    world.run(seconds(20));
+    world.start(5);
+    let informed =
+        |world: &GossipSimulation| (0..5).all(|number| world.all_hold(number, EPOCH_MILLIS));
+    assert!(world.run_until(seconds(3), informed));
+}
+
+#[test]
+fn push_pull_between_members_in_sync_takes_at_most_forty_bytes() {
+    let mut world = GossipSimulation::settled(10, FaultProfile::default(), 9);
+    let request = world.machines[0].gossip.as_mut().unwrap().exchange_request();
+    let (now, source) = (world.now, world.id(0));
+    let gossip = world.machines[1].gossip.as_mut().unwrap();
+    let response = gossip.handle_exchange_request(now, source, &request).unwrap();
+    assert!(request.len() + response.len() <= 40, "{} bytes", request.len() + response.len());
+}
+
+#[test]
+fn removed_member_is_forgotten_and_its_messages_are_refused() {
+    let mut world = GossipSimulation::settled(3, FaultProfile::default(), 10);
+    let (first, second, third) = (world.id(0), world.id(1), world.id(2));
+    let signed = facts(world.key(2), EPOCH_MILLIS, 0);
+    world.act(2, |gossip, now| gossip.set_own_facts(now, &signed));
+    world.run(seconds(2));
+    for number in [0, 1] {
+        let members = BTreeSet::from([first, second]);
+        world.act(number, |gossip, now| gossip.set_members(now, &members));
+    }
+    world.run(seconds(20));
+    assert_eq!(world.status(0, 2), None);
+    assert_eq!(world.status(0, 1), Some(Status::Alive));
+    let now = world.now;
+    let gossip = world.machines[0].gossip.as_mut().unwrap();
+    assert!(gossip.facts(third).is_none() && !gossip.statuses().contains_key(&third));
+    let request = gossip.exchange_request();
+    let refused = gossip.handle_exchange_request(now, third, &request);
+    assert_eq!(refused, Err(GossipError::NotAMember(third)));
+}
+
+#[test]
+fn forged_facts_are_not_kept() {
+    let mut world = GossipSimulation::settled(3, FaultProfile::default(), 11);
+    let victim = key(1);
+    let forged = facts(&key(0), EPOCH_MILLIS, 0);
+    let mut bytes = postcard::to_allocvec(&forged).unwrap();
+    bytes[..32].copy_from_slice(victim.node_id().as_bytes());
+    let forged = postcard::from_bytes(&bytes).unwrap();
+    world.act(0, |gossip, now| gossip.set_own_facts(now, &forged));
+    world.act(1, |gossip, now| gossip.set_own_facts(now, &forged));
+    world.run(seconds(20));
+    assert!(world.machines[2].gossip.as_ref().unwrap().facts(victim.node_id()).is_none());
+    assert!(world.machines[1].gossip.as_ref().unwrap().facts(victim.node_id()).is_none());
+}
+
+#[test]
+fn member_with_outdated_facts_receives_the_newer_ones() {
+    let mut world = GossipSimulation::settled(3, FaultProfile::default(), 12);
+    let later = facts(world.key(0), EPOCH_MILLIS + 5, 0);
+    world.act(0, |gossip, now| gossip.set_own_facts(now, &later));
+    world.run(seconds(2));
+    let (me, peer, now) = (world.id(0), world.id(1), world.now);
+    let started_at = Timestamp::from_millis(EPOCH_MILLIS);
+    let mut restarted = Gossip::new(me, started_at, GossipSettings::default(), 1);
+    restarted.set_members(now, &BTreeSet::from([peer]));
+    restarted.set_own_facts(now, &facts(&key(0), EPOCH_MILLIS, 0));
+    let other = world.machines[1].gossip.as_mut().unwrap();
+    let digest = other.handle_exchange_request(now, me, &restarted.exchange_request()).unwrap();
+    let request = restarted.handle_exchange_response(now, peer, &digest).unwrap().unwrap();
+    // Another machine with its key may have published them: also facts that it overtakes are reported.
+    for version in [EPOCH_MILLIS, EPOCH_MILLIS + 9] {
+        restarted.set_own_facts(now, &facts(&key(0), version, 0));
+        let answer = other.handle_exchange_request(now, me, &request).unwrap();
+        restarted.handle_exchange_response(now, peer, &answer).unwrap();
+        let mut outputs = std::iter::from_fn(|| restarted.poll_output());
+        let expected = EPOCH_MILLIS + 5;
+        let is_sent =
+            |output| matches!(output, GossipOutput::OwnFacts(facts) if facts.version == expected);
+        assert!(outputs.any(is_sent), "{version}");
+    }
+}
+
+#[test]
+fn simulation_is_deterministic_for_a_given_seed() {
+    let run = || {
+        let weather = FaultProfile { loss: 0.1, ..FaultProfile::default() };
+        let mut world = GossipSimulation::settled(6, weather, 13);
+        world.kill(2);
+        world.run(seconds(20));
+        let machines = world.machines.iter();
+        machines.map(|machine| (machine.bytes_sent, machine.history.clone())).collect::<Vec<_>>()
+    };
+    assert_eq!(run(), run());
+}
+
+#[test]
+fn gossip_state_can_move_between_threads() {
+    fn assert_send<T: Send>() {}
+    assert_send::<Gossip>();
+}

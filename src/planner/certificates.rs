@@ -1,0 +1,197 @@
+//! Decides when a certificate is ordered, and whether a host leads to the cluster. Pure.
+
+mod reachability;
+mod validity;
+
+use std::time::Duration;
+
+use raptor_model::{CertificateRecord, Timestamp};
+use sha2::{Digest, Sha256};
+
+pub use reachability::{HostAnswer, MemberAddresses, reachability_problem};
+pub use validity::Validity;
+
+/// The issuer that is the cluster's own certificate authority.
+pub const INTERNAL: &str = "internal";
+
+/// Pauses after the first failed orders. Let's Encrypt accepts five failures an hour for each host.
+const PAUSES: [Duration; 6] = [
+    Duration::from_secs(2 * 60),
+    Duration::from_secs(10 * 60),
+    Duration::from_secs(30 * 60),
+    Duration::from_secs(2 * 3600),
+    Duration::from_secs(6 * 3600),
+    Duration::from_secs(12 * 3600),
+];
+
+/// Pause after more of them.
+const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// Minimum age of a certificate that is replaced because an evicted member knows its key. Let's Encrypt
+/// issues the same one five times a week.
+const EXPOSED_AGE: Duration = Duration::from_secs(48 * 3600);
+
+/// The jitter is this part of a certificate's life.
+const JITTER_PART: u32 = 30;
+
+/// Top-level domains that no public authority certifies.
+const PRIVATE_DOMAINS: [&str; 8] =
+    ["home.arpa", "internal", "invalid", "lan", "local", "localhost", "raptor", "test"];
+
+/// The certificate that a host has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeldCertificate {
+    /// When it is valid.
+    pub validity: Validity,
+    /// When it was stored.
+    pub set_at: Timestamp,
+    /// Whether a machine that is not a member any more knows its key.
+    pub is_exposed: bool,
+}
+
+/// When the next certificate of a host must be ordered from `issuer`. A time in the past: now.
+pub fn due_at(
+    host: &str,
+    held: Option<&HeldCertificate>,
+    record: &CertificateRecord,
+    issuer: &str,
+) -> Timestamp {
+    let needed = held.map_or(Timestamp::default(), |held| {
+        let is_unwanted = record.replace_before.is_some_and(|time| held.set_at < time);
+        let renewal = renewal_at(host, held.validity);
+        if record.issuer != issuer || is_unwanted {
+            Timestamp::default()
+        } else if held.is_exposed {
+            renewal.min(held.set_at.after(EXPOSED_AGE))
+        } else {
+            renewal
+        }
+    });
+    match record.tried_at {
+        // Another issuer has nothing to do with the failures.
+        Some(tried_at) if record.failures > 0 && record.asked == issuer => {
+            needed.max(tried_at.after(pause(record.failures)))
+        }
+        _ => needed,
+    }
+}
+
+/// Two thirds of the certificate's life, and a little more that differs between hosts.
+pub fn renewal_at(host: &str, validity: Validity) -> Timestamp {
+    let life = validity.until.since(validity.from);
+    let digest =
+        Sha256::digest([host.as_bytes(), &validity.from.as_millis().to_le_bytes()].concat());
+    let share = u32::from(u16::from_le_bytes([digest[0], digest[1]]));
+    let jitter = life / JITTER_PART * share / u32::from(u16::MAX);
+    validity.from.after(life / 3 * 2 + jitter)
+}
+
+fn pause(failures: u32) -> Duration {
+    let index = usize::try_from(failures).unwrap_or(usize::MAX).saturating_sub(1);
+    PAUSES.get(index).copied().unwrap_or(PAUSE_MAX)
+}
+
+/// Whether only the cluster's own authority can certify a host: its name means something else elsewhere.
+pub fn is_private_host(host: &str) -> bool {
+    let ends_with = |domain: &&str| {
+        host.strip_suffix(*domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
+    !host.contains('.') || PRIVATE_DOMAINS.iter().any(ends_with)
+}
+
+/// Why an ACME server can never certify a host by HTTP-01.
+pub fn unsupported_by_acme(host: &str) -> Option<String> {
+    host.contains('*').then(|| {
+        "a wildcard needs a proof by DNS, which raptor does not do: publish each host, or set \
+         certificates.issuer to internal"
+            .to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+    const START: Timestamp = Timestamp::from_millis(1_000_000_000_000);
+
+    fn held(days: u32) -> HeldCertificate {
+        let validity = Validity { from: START, until: START.after(DAY * days) };
+        HeldCertificate { validity, set_at: START, is_exposed: false }
+    }
+
+    fn record(failures: u32) -> CertificateRecord {
+        let issuer = "acme".to_owned();
+        let tried_at = Some(START);
+        CertificateRecord {
+            issuer: issuer.clone(),
+            asked: issuer,
+            tried_at,
+            failures,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn certificate_is_renewed_at_two_thirds_of_its_life_and_hosts_take_turns() {
+        let mut times = std::collections::BTreeSet::new();
+        for days in [6, 90] {
+            for number in 0..20 {
+                let due = due_at(&format!("a{number}.org"), Some(&held(days)), &record(0), "acme");
+                let age = due.since(START);
+                assert!(age >= DAY * days / 3 * 2 && age <= DAY * days / 10 * 7, "{age:?}");
+                times.insert(due);
+            }
+        }
+        assert!(times.len() > 35, "{times:?}");
+    }
+
+    #[test]
+    fn missing_unwanted_and_foreign_certificates_are_due_at_once() {
+        let now = Timestamp::default();
+        assert_eq!(due_at("a.org", None, &CertificateRecord::default(), "acme"), now);
+        assert_eq!(due_at("a.org", Some(&held(90)), &record(0), "other"), now);
+        let later = Some(START.after(DAY));
+        let unwanted = CertificateRecord { replace_before: later, ..record(0) };
+        assert_eq!(due_at("a.org", Some(&held(90)), &unwanted, "acme"), now);
+        let newer = HeldCertificate { set_at: START.after(DAY * 2), ..held(90) };
+        assert!(due_at("a.org", Some(&newer), &unwanted, "acme") > START.after(DAY * 59));
+    }
+
+    #[test]
+    fn key_that_an_evicted_member_knows_is_replaced_but_not_too_often() {
+        let exposed = HeldCertificate { is_exposed: true, ..held(90) };
+        assert_eq!(due_at("a.org", Some(&exposed), &record(0), "acme"), START.after(DAY * 2));
+    }
+
+    #[test]
+    fn pauses_after_failures_grow_and_stay_below_the_limit_of_lets_encrypt() {
+        let mut now = START;
+        let mut orders = vec![now];
+        for failures in 1..12 {
+            let record = CertificateRecord { tried_at: Some(now), ..record(failures) };
+            let due = due_at("a.org", None, &record, "acme");
+            assert!(due > now);
+            now = due;
+            orders.push(now);
+        }
+        for (index, first) in orders.iter().enumerate() {
+            let hour = first.after(Duration::from_secs(3600));
+            let in_hour = orders[index..].iter().filter(|order| **order < hour).count();
+            assert!(in_hour < 5, "{in_hour} orders in an hour");
+        }
+        assert_eq!(orders[11].since(orders[10]), PAUSE_MAX);
+        let elsewhere = due_at("a.org", None, &record(9), "another directory");
+        assert_eq!(elsewhere, Timestamp::default());
+    }
+
+    #[test]
+    fn names_that_only_mean_something_here_need_the_own_authority() {
+        for host in ["localhost", "nas", "shop.local", "a.b.home.arpa", "web-1.raptor"] {
+            assert!(is_private_host(host), "{host}");
+        }
+        for host in ["shop.example.org", "mylocal.org", "xlocal.com", "lan.net"] {
+            assert!(!is_private_host(host), "{host}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Decides what should happen next: which machines to create or destroy, where tasks run, how an update
+//! proceeds, when a certificate is renewed. The same plans serve `--dry-run` and the agents.
+//!
+//! It must stay pure: state and time come in as arguments, and a plan comes out as data.
+
+pub mod certificates;
+pub mod machines;
+pub mod secret_recipients;
+pub mod services;

@@ -1,0 +1,229 @@
+//! Changes to the document about the fleet.
+
+use raptor_model::{
+    CreationLease, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
+    Timestamp,
+};
+use serde_json::{Value, json};
+
+use crate::machines::fleet::plan::{FleetAction, MachineRequest};
+use crate::machines::fleet::view::FleetView;
+
+/// Top-level key of the machine records.
+const MACHINES: &str = "machines";
+/// Top-level key of the tombstones.
+const RETIRED: &str = "retired";
+
+/// Changes that are written together.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ChangeSet {
+    /// The reason, for the history.
+    pub note: String,
+    /// The changes.
+    pub edits: Vec<DocumentEdit>,
+}
+
+/// One change of the document.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DocumentEdit {
+    /// The keys from the root down.
+    pub path: Vec<String>,
+    /// The new value; none removes the old one.
+    pub value: Option<Value>,
+}
+
+impl DocumentEdit {
+    fn machine(request_id: RequestId, keys: &[&str], value: Option<Value>) -> Self {
+        let path = [MACHINES.to_owned(), request_id.to_string()];
+        let path = path.into_iter().chain(keys.iter().map(|key| (*key).to_owned()));
+        Self { path: path.collect(), value }
+    }
+
+    /// Records under `key` why a machine is removed.
+    fn ending(
+        request_id: RequestId,
+        key: &str,
+        reason: &str,
+        failed: bool,
+        now: Timestamp,
+    ) -> Self {
+        let retirement = RemovalMark { reason: reason.to_owned(), at: now, failed };
+        Self::machine(request_id, &[key], Some(json!(retirement)))
+    }
+
+    /// The record of a new request.
+    pub(super) fn request(request: &MachineRequest, now: Timestamp) -> Self {
+        let record = MachineRecord {
+            name: request.name.clone(),
+            compute_type: request.compute_type.clone(),
+            server_type: request.server_type.clone(),
+            labels: request.labels.clone(),
+            created_at: now,
+            machine: None,
+            access: None,
+            node: None,
+            lifecycle: Lifecycle {
+                rule: Some(request.rule.clone()),
+                lease: Some(CreationLease { holder: request.holder, at: now, attempt: 0 }),
+                driver_scope: Some(request.scope.clone()),
+                expires_at: request.expires_at,
+                ..Lifecycle::default()
+            },
+            rest: serde_json::Map::new(),
+        };
+        Self::machine(request.request_id, &[], Some(json!(record)))
+    }
+}
+
+impl ChangeSet {
+    pub(super) fn new(note: &str) -> Self {
+        Self { note: note.to_owned(), edits: Vec::new() }
+    }
+
+    fn one(note: String, edit: DocumentEdit) -> Self {
+        Self { note, edits: vec![edit] }
+    }
+
+    pub(super) fn push(&mut self, edit: DocumentEdit) {
+        self.edits.push(edit);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.edits.is_empty()
+    }
+
+    /// The changes for an action that only writes; none when there is nothing to write.
+    pub(super) fn of(act: &FleetAction, reason: &str, view: &FleetView) -> Option<Self> {
+        let now = view.now;
+        Some(match act {
+            FleetAction::RenewLease { request_id, name } => {
+                let lease = view.machines.get(request_id)?.lifecycle.lease.as_ref()?;
+                lease_edits(
+                    *request_id,
+                    &CreationLease { at: now, ..lease.clone() },
+                    format!("still creating {name}"),
+                )
+            }
+            FleetAction::AcquireLease { request_id, name, attempt } => {
+                let lease = CreationLease { holder: view.me, at: now, attempt: *attempt };
+                lease_edits(*request_id, &lease, format!("take over the creation of {name}"))
+            }
+            FleetAction::ReleaseLease { request_id, name } => Self::release(*request_id, name),
+            FleetAction::RecordPowerState { request_id, name, stopped } => {
+                let value = stopped.then(|| json!(now));
+                let what = if *stopped { "is stopped" } else { "is running" };
+                let edit = DocumentEdit::machine(*request_id, &["stopped_at"], value);
+                Self::one(format!("{name} {what}"), edit)
+            }
+            FleetAction::AnnounceExpiry { request_id, name, expires_at } => {
+                let edit = DocumentEdit::machine(*request_id, &["warned_at"], Some(json!(now)));
+                Self::one(format!("{name} expires at {expires_at}"), edit)
+            }
+            FleetAction::MarkForRemoval { request_id, name, failed } => {
+                Self::retire(*request_id, name, reason, *failed, now)
+            }
+            FleetAction::CancelRemoval { request_id, name } => {
+                let edit = DocumentEdit::machine(*request_id, &["removal"], None);
+                Self::one(format!("keep {name} after all"), edit)
+            }
+            FleetAction::Machine(PlanAction::Forget { request_id, .. }) => Self::write_tombstone(
+                *request_id,
+                view.machines.get(request_id)?,
+                reason,
+                false,
+                now,
+            ),
+            FleetAction::Adopt { request_id, name, compute_type } => {
+                adopt(*request_id, name, compute_type, view)?
+            }
+            _ => return None,
+        })
+    }
+
+    /// A machine is created.
+    pub(super) fn release(request_id: RequestId, name: &Name) -> Self {
+        let edit = DocumentEdit::machine(request_id, &["lease"], None);
+        Self::one(format!("machine {name} is created"), edit)
+    }
+
+    /// A machine whose member failed has answered.
+    pub(super) fn answered(request_id: RequestId, name: &Name, now: Timestamp) -> Self {
+        let edit = DocumentEdit::machine(request_id, &["answered_at"], Some(json!(now)));
+        Self::one(format!("{name} answers a direct check"), edit)
+    }
+
+    /// Marks a machine for removal.
+    pub fn retire(
+        request_id: RequestId,
+        name: &Name,
+        reason: &str,
+        failed: bool,
+        now: Timestamp,
+    ) -> Self {
+        let edit = DocumentEdit::ending(request_id, "removal", reason, failed, now);
+        Self::one(format!("remove {name}: {reason}"), edit)
+    }
+
+    /// The member of a machine that is to be removed was evicted.
+    pub(super) fn evicted_for(
+        request_id: RequestId,
+        name: &Name,
+        reason: &str,
+        failed: bool,
+        now: Timestamp,
+    ) -> Self {
+        let edit = DocumentEdit::ending(request_id, "evicted_for", reason, failed, now);
+        Self::one(format!("{name} was evicted: {reason}"), edit)
+    }
+
+    /// Replaces a machine's record by a tombstone.
+    pub fn write_tombstone(
+        request_id: RequestId,
+        record: &MachineRecord,
+        reason: &str,
+        failed: bool,
+        now: Timestamp,
+    ) -> Self {
+        let tombstone = json!(record.tombstone(now, reason, failed));
+        let path = vec![RETIRED.to_owned(), request_id.to_string()];
+        Self {
+            note: format!("machine {} is destroyed: {reason}", record.name),
+            edits: vec![
+                DocumentEdit { path, value: Some(tombstone) },
+                DocumentEdit::machine(request_id, &[], None),
+            ],
+        }
+    }
+}
+
+fn lease_edits(request_id: RequestId, lease: &CreationLease, note: String) -> ChangeSet {
+    ChangeSet::one(note, DocumentEdit::machine(request_id, &["lease"], Some(json!(lease))))
+}
+
+/// The record of a machine that only a compute type knows; the member that found it creates its member.
+fn adopt(
+    request_id: RequestId,
+    name: &Name,
+    compute_type: &str,
+    view: &FleetView,
+) -> Option<ChangeSet> {
+    let scope = view.members.get(&view.me)?.scope(compute_type)?.to_owned();
+    let record = MachineRecord {
+        name: name.clone(),
+        compute_type: compute_type.to_owned(),
+        server_type: view.default_server_type.clone(),
+        labels: Labels::new(),
+        created_at: view.now,
+        machine: None,
+        access: None,
+        node: None,
+        lifecycle: Lifecycle {
+            lease: Some(CreationLease { holder: view.me, at: view.now, attempt: 0 }),
+            driver_scope: Some(scope),
+            ..Lifecycle::default()
+        },
+        rest: serde_json::Map::new(),
+    };
+    let edit = DocumentEdit::machine(request_id, &[], Some(json!(record)));
+    Some(ChangeSet::one(format!("adopt {name}"), edit))
+}

@@ -1,0 +1,180 @@
+//! Leases of machine requests: who creates a machine, for how long, and who takes over.
+
+use std::time::Duration;
+
+use raptor_model::{CreationLease, MachineRecord, RequestId, Status};
+
+use crate::machines::fleet::inventory::{MachinePhase, MachineState};
+use crate::machines::fleet::plan::{BlockReason, FleetAction};
+use crate::machines::fleet::plan_builder::PlanBuilder;
+use crate::machines::fleet::requests;
+
+/// Members that may try to create one machine, one after the other.
+const ATTEMPTS_MAX: u32 = 4;
+
+/// Plans the next action for every open request, and for those just fulfilled.
+pub(super) fn tend(builder: &mut PlanBuilder<'_>) {
+    let surplus = requests::surplus(builder);
+    for unit in builder.units.clone() {
+        let Some((request_id, record)) = unit.ours() else { continue };
+        match (&record.lifecycle.lease, unit.state) {
+            (Some(lease), MachinePhase::Alive) => release(builder, &unit, request_id, lease),
+            (Some(_), MachinePhase::Creating)
+                if surplus.contains(&request_id) && is_unbegun(builder, &unit) =>
+            {
+                withdraw(builder, &unit, request_id);
+            }
+            (Some(lease), MachinePhase::Creating) => {
+                make(builder, &unit, request_id, record, lease);
+            }
+            (None, MachinePhase::Creating) => wait_for(builder, &unit, request_id, record),
+            _ => {}
+        }
+    }
+}
+
+/// Handles a machine in creation that no member works on: a person creates it, or it joined and this member
+/// has not seen it. If that lasts, another member lets it join again, since the members that it knew may have
+/// died.
+fn wait_for(
+    builder: &mut PlanBuilder<'_>,
+    unit: &MachineState<'_>,
+    request_id: RequestId,
+    record: &MachineRecord,
+) {
+    let name = unit.name.clone();
+    let (Some(rule), Some(member)) = (record.lifecycle.rule.as_deref(), unit.member) else {
+        let message = format!("{name} is being created by a command");
+        return builder.wait(None, BlockReason::HeldByPerson, message);
+    };
+    let lease_time = Duration::from_millis(builder.view.limits.lease_ms);
+    let scope = record.lifecycle.driver_scope.as_deref();
+    let by = builder.chosen_driver(&request_id.to_string(), &record.compute_type, scope, unit.node);
+    if let Some(by) = by.filter(|_| member.status_for >= lease_time) {
+        let act = FleetAction::AcquireLease { request_id, name, attempt: 1 };
+        builder.push(by, act, Some(rule), "it was created, but does not answer");
+    } else {
+        let message = format!("{name} was created, and has not answered yet");
+        builder.wait(Some(rule), BlockReason::AwaitingRecovery, message);
+    }
+}
+
+/// Whether this member holds a request and has not started to create its machine or let it join.
+fn is_unbegun(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
+    let (view, record) = (builder.view, unit.record);
+    let holder =
+        record.and_then(|record| record.lifecycle.lease.as_ref()).map(|lease| lease.holder);
+    let is_busy = unit.request_id.is_some_and(|request_id| view.busy.contains(&request_id));
+    holder == Some(view.me) && unit.node.is_none() && !is_busy
+}
+
+/// Withdraws a request that no rule needs.
+fn withdraw(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) {
+    let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
+    let act = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: false };
+    builder.push(builder.view.me, act, rule, "enough machines run or were requested before it");
+}
+
+/// Handles a fulfilled request.
+fn release(
+    builder: &mut PlanBuilder<'_>,
+    unit: &MachineState<'_>,
+    request_id: RequestId,
+    lease: &CreationLease,
+) {
+    let view = builder.view;
+    let holder = view.members.get(&lease.holder).filter(|holder| holder.can_act());
+    // Its creator releases the lease itself while it still works on it.
+    let by = match holder {
+        Some(_) if lease.holder == view.me && view.busy.contains(&request_id) => return,
+        Some(_) => Some(lease.holder),
+        None => builder.chosen(&request_id.to_string(), None),
+    };
+    let act = FleetAction::ReleaseLease { request_id, name: unit.name.clone() };
+    if let Some(by) = by {
+        builder.push(by, act, None, "it is a running member");
+    }
+}
+
+/// Handles an open request.
+fn make(
+    builder: &mut PlanBuilder<'_>,
+    unit: &MachineState<'_>,
+    request_id: RequestId,
+    record: &MachineRecord,
+    lease: &CreationLease,
+) {
+    let view = builder.view;
+    let (name, rule) = (unit.name.clone(), record.lifecycle.rule.as_deref());
+    let known_for = view.lease_known_for.get(&request_id).copied().unwrap_or_default();
+    let lease_time = Duration::from_millis(view.limits.lease_ms);
+    if lease.holder == view.me {
+        if view.busy.contains(&request_id) {
+            if known_for * 2 >= lease_time {
+                builder.push(
+                    view.me,
+                    FleetAction::RenewLease { request_id, name },
+                    rule,
+                    "it is still being created",
+                );
+            }
+        } else if known_for >= lease_time * ATTEMPTS_MAX {
+            give_up(builder, unit, request_id, rule, "its compute type does not answer");
+        } else if rule.is_some() && lease.attempt == 0 && !requests::has_met(view, known_for) {
+            let message = format!("{name} is created once the other members know of it");
+            builder.wait(rule, BlockReason::Stabilizing, message);
+        } else {
+            builder.push(
+                view.me,
+                FleetAction::CreateMachine { request_id, name },
+                rule,
+                "it is assigned to this member",
+            );
+        }
+        return;
+    }
+    let holder = view.members.get(&lease.holder);
+    let holder_name = view.name_of(lease.holder);
+    let gone = match holder.map(|holder| holder.status) {
+        Some(Status::Alive | Status::Booting) if known_for < lease_time => {
+            let message = format!("{name} is being created by {holder_name}");
+            builder.wait(rule, BlockReason::HeldByOther, message);
+            return;
+        }
+        Some(Status::Suspect) => {
+            let message =
+                format!("{name} is being created by {holder_name}, which does not respond");
+            builder.wait(rule, BlockReason::Suspect, message);
+            return;
+        }
+        Some(Status::Alive | Status::Booting) => "reports no progress",
+        Some(Status::Failed | Status::Left) => "is gone",
+        None => "was evicted",
+    };
+    let attempt = lease.attempt + 1;
+    let subject = format!("{request_id} {attempt}");
+    let scope = record.lifecycle.driver_scope.as_deref();
+    let next = builder.chosen_driver(&subject, &record.compute_type, scope, Some(lease.holder));
+    match next.filter(|_| attempt < ATTEMPTS_MAX) {
+        Some(by) => {
+            let reason = format!("{holder_name} {gone}");
+            builder.push(by, FleetAction::AcquireLease { request_id, name, attempt }, rule, reason);
+        }
+        None => give_up(builder, unit, request_id, rule, &format!("{holder_name} {gone}")),
+    }
+}
+
+/// No other member can take over: withdraws the request, and a new one replaces it.
+fn give_up(
+    builder: &mut PlanBuilder<'_>,
+    unit: &MachineState<'_>,
+    request_id: RequestId,
+    rule: Option<&str>,
+    why: &str,
+) {
+    let by = builder.chosen(&request_id.to_string(), unit.node);
+    let act = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: true };
+    if let Some(by) = by {
+        builder.push(by, act, rule, format!("{why}, and no other member can create it"));
+    }
+}

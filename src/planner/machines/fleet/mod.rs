@@ -1,0 +1,58 @@
+//! The rules about the fleet, and what each member does to keep them: a pure function of what the member
+//! knows. One file for each concern.
+//!
+//! Every action is recorded first: a request before a machine is created, a mark before one is destroyed. So
+//! another member can continue when one dies in between.
+
+pub mod assign;
+pub mod change_set;
+pub(crate) mod eligibility;
+pub mod executor;
+pub(crate) mod instance_health;
+pub(crate) mod inventory;
+pub(crate) mod leases;
+pub(crate) mod limits;
+pub(crate) mod operation;
+mod orphans;
+pub mod plan;
+pub(crate) mod plan_builder;
+pub(crate) mod removal;
+mod requests;
+pub(crate) mod scale_down;
+pub(crate) mod scale_up;
+pub(crate) mod ttl;
+pub mod view;
+
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
+
+use crate::machines::fleet::plan::{BlockReason, FleetPlan};
+use crate::machines::fleet::plan_builder::PlanBuilder;
+use crate::machines::fleet::view::FleetView;
+
+/// Plans what the members do about the fleet as `view` shows it. The same view gives the same plan.
+pub fn reconcile(view: &FleetView) -> FleetPlan {
+    let mut builder = PlanBuilder::new(view);
+    if view.has_nothing_to_tend() {
+        return builder.finish();
+    }
+    if let Some(why) = &view.half_knowledge {
+        builder.wait(None, BlockReason::NotSynced, why.clone());
+        return builder.finish();
+    }
+    removal::carry_out(&mut builder);
+    if view.limits.paused {
+        builder.wait(None, BlockReason::Paused, "the fleet is paused (fleet.paused)".to_owned());
+        return builder.finish();
+    }
+    leases::tend(&mut builder);
+    instance_health::gather(&mut builder);
+    ttl::end(&mut builder);
+    removal::decide(&mut builder);
+    orphans::handle(&mut builder);
+    scale_up::plan(&mut builder);
+    scale_down::plan(&mut builder);
+    builder.finish()
+}

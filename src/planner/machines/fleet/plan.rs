@@ -1,0 +1,344 @@
+//! What the members will do about the fleet, and what is waiting and why: plain data, printed as it is.
+
+use std::fmt;
+
+use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// An action about one machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "action", rename_all = "snake_case")]
+pub enum FleetAction {
+    /// Request a machine, and say which member creates it.
+    RequestMachine(Box<MachineRequest>),
+    /// Create the machine of a request that this member holds.
+    CreateMachine {
+        /// Id of the request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+    },
+    /// Renew the lease of a request: the member is still creating the machine.
+    RenewLease {
+        /// Id of the request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+    },
+    /// Take over a request whose member is gone or silent.
+    AcquireLease {
+        /// Id of the request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+        /// How many members tried before.
+        attempt: u32,
+    },
+    /// Release the lease of a fulfilled request.
+    ReleaseLease {
+        /// Id of the request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+    },
+    /// List the machines of a compute type.
+    ListInstances {
+        /// The compute type.
+        compute_type: String,
+    },
+    /// Check a machine directly: its agent may answer although the mesh does not reach it.
+    Probe {
+        /// Id of its request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+    },
+    /// Record whether the compute type lists a machine as stopped.
+    RecordPowerState {
+        /// Id of its request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+        /// Whether it is stopped; `false` removes the record.
+        stopped: bool,
+    },
+    /// Announce that a machine expires.
+    AnnounceExpiry {
+        /// Id of its request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+        /// When it expires.
+        expires_at: Timestamp,
+    },
+    /// Mark a machine for removal.
+    MarkForRemoval {
+        /// Id of its request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+        /// Whether its creation failed.
+        failed: bool,
+    },
+    /// Cancel the removal of a machine: it is needed after all.
+    CancelRemoval {
+        /// Id of its request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+    },
+    /// Destroy this member's own machine: it has expired, and no other member is left.
+    DestroySelf {
+        /// Id of its request.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+    },
+    /// Add a machine to the document that a compute type lists and the document does not know.
+    Adopt {
+        /// Id of the request that its tags name.
+        request_id: RequestId,
+        /// Its name.
+        name: Name,
+        /// Its compute type.
+        compute_type: String,
+    },
+    /// Evict a member, destroy a machine with its member, or forget its record, as a person does.
+    #[serde(untagged)]
+    Machine(PlanAction),
+}
+
+/// A request for a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineRequest {
+    /// Its id.
+    pub request_id: RequestId,
+    /// The machine's name.
+    pub name: Name,
+    /// Its compute type.
+    pub compute_type: String,
+    /// Its server type.
+    pub server_type: String,
+    /// Its labels.
+    pub labels: Labels,
+    /// The rule that needs it. JSON output puts these fields beside those of [`PlannedAction`], which has a
+    /// rule, too.
+    #[serde(rename = "for_rule")]
+    pub rule: String,
+    /// The member that creates it.
+    pub holder: NodeId,
+    /// The scope in which that member uses the compute type.
+    pub scope: String,
+    /// When it expires.
+    pub expires_at: Option<Timestamp>,
+}
+
+impl fmt::Display for FleetAction {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::RequestMachine(request) => {
+                write!(
+                    formatter,
+                    "create {} on {} as {}",
+                    request.name, request.compute_type, request.server_type
+                )
+            }
+            Self::CreateMachine { name, .. } => write!(formatter, "create {name}"),
+            Self::RenewLease { name, .. } => write!(formatter, "continue to create {name}"),
+            Self::AcquireLease { name, .. } => {
+                write!(formatter, "take over the creation of {name}")
+            }
+            Self::ReleaseLease { name, .. } => write!(formatter, "note that {name} is created"),
+            Self::ListInstances { compute_type } => {
+                write!(formatter, "list the machines of {compute_type}")
+            }
+            Self::Probe { name, .. } => write!(formatter, "check {name} directly"),
+            Self::RecordPowerState { name, stopped: true, .. } => {
+                write!(formatter, "note that {name} is stopped")
+            }
+            Self::RecordPowerState { name, .. } => write!(formatter, "note that {name} is running"),
+            Self::AnnounceExpiry { name, expires_at, .. } => {
+                write!(formatter, "announce that {name} expires at {expires_at}")
+            }
+            Self::MarkForRemoval { name, .. } => write!(formatter, "remove {name}"),
+            Self::CancelRemoval { name, .. } => write!(formatter, "keep {name} after all"),
+            Self::DestroySelf { name, .. } => write!(formatter, "destroy {name}, the last member"),
+            Self::Adopt { name, compute_type, .. } => {
+                write!(formatter, "adopt {name} on {compute_type}")
+            }
+            Self::Machine(action) => write!(formatter, "{action}"),
+        }
+    }
+}
+
+/// One action, with its member, rule and reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedAction {
+    /// The action.
+    #[serde(flatten)]
+    pub action: FleetAction,
+    /// The member that does it.
+    pub by: NodeId,
+    /// That member's name.
+    pub by_name: String,
+    /// The rule that it serves, if any.
+    pub rule: Option<String>,
+    /// The reason.
+    pub reason: String,
+}
+
+/// Why something is not done yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "code", rename_all = "snake_case")]
+pub enum BlockReason {
+    /// Automatic changes are paused.
+    Paused,
+    /// The planning member does not know enough.
+    NotSynced,
+    /// No running member can use any of the compute types.
+    NoDriver,
+    /// The compute type failed and is tried again later.
+    BackOff,
+    /// A machine was requested a moment ago.
+    Cooldown,
+    /// The limit of requests in one hour is reached.
+    RateLimited,
+    /// The limit of machines is reached.
+    FleetMaximum,
+    /// A suspected member may still answer.
+    Suspect,
+    /// A failed member may still come back.
+    AwaitingRecovery,
+    /// A member announced a restart and is expected back.
+    Restarting,
+    /// Half of the members or more have failed: this one may be cut off.
+    TooManyUnhealthy,
+    /// Another member is creating it.
+    HeldByOther,
+    /// A command is creating it.
+    HeldByPerson,
+    /// The members changed a moment ago.
+    Stabilizing,
+    /// No compute type of ours created it.
+    Unmanaged,
+    /// Another rule needs it.
+    NeededElsewhere,
+    /// It has data of a service. Only a person decides to delete that.
+    HasData,
+    /// It expires soon.
+    Expiring,
+    /// It expires later; nothing to do for a long time.
+    NotExpiring,
+    /// It removes the others first.
+    WaitsForOthers,
+}
+
+/// Something that is not done yet, and why.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedAction {
+    /// The rule that it would serve, if any.
+    pub rule: Option<String>,
+    /// The reason, for programs.
+    #[serde(flatten)]
+    pub why: BlockReason,
+    /// What and why, for people.
+    pub message: String,
+}
+
+/// State of a rule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleState {
+    /// The rule.
+    pub rule: String,
+    /// Running members, including suspected ones.
+    pub alive: u32,
+    /// Machines that are being created.
+    pub coming: u32,
+    /// Fewest running members.
+    pub min: u32,
+    /// Most running members.
+    pub max: Option<u32>,
+    /// The rule's note.
+    pub note: String,
+}
+
+impl RuleState {
+    /// Whether the number of members is right.
+    pub fn holds(&self) -> bool {
+        self.alive >= self.min && self.max.is_none_or(|max| self.alive <= max)
+    }
+}
+
+/// What the members will do about the fleet, as one of them sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FleetPlan {
+    /// State of the rules.
+    pub rules: Vec<RuleState>,
+    /// The actions.
+    pub actions: Vec<PlannedAction>,
+    /// What is not done yet.
+    pub waits: Vec<BlockedAction>,
+}
+
+impl fmt::Display for RuleState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { rule, alive, coming, min, max, note } = self;
+        write!(formatter, "rule {rule}: {alive} running, ")?;
+        match max {
+            Some(max) if max == min => write!(formatter, "{min} wanted")?,
+            Some(max) => write!(formatter, "{min} to {max} wanted")?,
+            None => write!(formatter, "at least {min} wanted")?,
+        }
+        if *coming > 0 {
+            write!(formatter, ", {coming} being created")?;
+        }
+        let most = max.unwrap_or(u32::MAX);
+        if alive < min {
+            write!(formatter, ": {} missing", min - alive)?;
+        } else if *alive > most {
+            write!(formatter, ": {} too many", alive - most)?;
+        } else {
+            write!(formatter, ": ok")?;
+        }
+        if note.is_empty() { Ok(()) } else { write!(formatter, " ({note})") }
+    }
+}
+
+impl FleetPlan {
+    /// Whether there is nothing to do, now or soon.
+    pub fn is_calm(&self) -> bool {
+        self.actions.is_empty()
+            && self.waits.iter().all(|wait| wait.why == BlockReason::NotExpiring)
+    }
+
+    /// Whether everything requested is done.
+    pub fn is_settled(&self) -> bool {
+        let is_asked_for = |wait: &BlockedAction| {
+            matches!(wait.why, BlockReason::NotExpiring | BlockReason::Expiring)
+        };
+        // Without rules nobody asked for what is waiting.
+        self.rules.is_empty()
+            || self.waits.iter().all(is_asked_for) && self.rules.iter().all(RuleState::holds)
+    }
+}
+
+impl fmt::Display for FleetPlan {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for state in &self.rules {
+            writeln!(formatter, "{state}")?;
+        }
+        for PlannedAction { action: act, by_name, rule, reason, .. } in &self.actions {
+            match rule {
+                Some(rule) => writeln!(formatter, "{by_name}: {act} (rule {rule}: {reason})")?,
+                None => writeln!(formatter, "{by_name}: {act} ({reason})")?,
+            }
+        }
+        for BlockedAction { rule, message, .. } in &self.waits {
+            match rule {
+                Some(rule) => writeln!(formatter, "waiting: {message} (rule {rule})")?,
+                None => writeln!(formatter, "waiting: {message}")?,
+            }
+        }
+        Ok(())
+    }
+}

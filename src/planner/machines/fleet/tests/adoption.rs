@@ -1,0 +1,22 @@
+//! Machines that a compute type lists and this member does not know.
+
+use serde_json::Value;
+
+use super::*;
+use crate::machines::fleet::change_set::ChangeSet;
+use crate::machines::fleet::plan::FleetAction;
+
+#[test]
+fn adopting_a_machine_does_not_overwrite_fields_set_by_others() {
+    let story = FleetScenario::of(1);
+    let (name, compute_type) = ("local-9".parse().unwrap(), "local".to_owned());
+    let adopt = FleetAction::Adopt { request_id: request_id(9), name, compute_type };
+    let edits = ChangeSet::of(&adopt, "nobody knows it", &story.0).unwrap().edits;
+    let [edit] = &edits[..] else { panic!("one record: {edits:?}") };
+    let record = edit.value.as_ref().and_then(Value::as_object).unwrap();
+    assert!(record.contains_key("lease"), "{record:?}");
+    for unknown in ["node", "machine", "access"] {
+        assert!(!record.contains_key(unknown), "{unknown} is another's to say: {record:?}");
+    }
+    assert!(record.values().all(|value| !value.is_null()), "{record:?}");
+}

@@ -1,0 +1,188 @@
+//! What one member knows when it plans: the document, the state of the other members, and the machines that
+//! its own compute types list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::{
+    FleetLimits, Labels, MachineRecord, MachineRecords, Name, NodeId, RequestId, Role,
+    ScalingRules, Status, Timestamp, Tombstones, is_mass_failure,
+};
+
+/// The fleet as one member sees it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct FleetView {
+    /// The member that plans.
+    pub me: NodeId,
+    /// The wall clock.
+    pub now: Timestamp,
+    /// The rules about the fleet.
+    pub rules: ScalingRules,
+    /// The limits of automatic changes.
+    pub limits: FleetLimits,
+    /// Compute type for rules without one.
+    pub default_compute_type: String,
+    /// Server type for rules without one.
+    pub default_server_type: String,
+    /// The machines in the document.
+    pub machines: MachineRecords,
+    /// The tombstones of destroyed machines.
+    pub tombstones: Tombstones,
+    /// The members in the document, without evicted ones.
+    pub members: BTreeMap<NodeId, SeenMember>,
+    /// How long this member has known the current lease of each request, by its own clock: a wrong clock
+    /// elsewhere must not cause an early takeover.
+    pub lease_known_for: BTreeMap<RequestId, Duration>,
+    /// How long this member has known, by its own clock, that a machine is marked for removal.
+    pub mark_known_for: BTreeMap<RequestId, Duration>,
+    /// Remaining lifetime of machines with a time to live. For a machine that is missing here, the wall
+    /// clock decides.
+    pub time_left: BTreeMap<RequestId, Duration>,
+    /// Latest list of each compute type that this member can use.
+    pub listings: BTreeMap<String, DriverListing>,
+    /// Requests that this member is working on.
+    pub busy: BTreeSet<RequestId>,
+    /// The members that have data of services, and the name of some of it.
+    pub data: BTreeMap<NodeId, String>,
+    /// Time since the members last changed.
+    pub settled_for: Duration,
+    /// How long this member has known that there is something to manage.
+    pub tended_for: Duration,
+    /// Why this member does not know enough to act; none when it does.
+    pub half_knowledge: Option<String>,
+}
+
+/// A member as this one sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SeenMember {
+    /// Its name.
+    pub name: Name,
+    /// Its role.
+    pub role: Role,
+    /// Its status.
+    pub status: Status,
+    /// Time since its status changed.
+    pub status_for: Duration,
+    /// When it joined.
+    pub added_at: Timestamp,
+    /// Id of its machine's request, if it joined with one.
+    pub request_id: Option<RequestId>,
+    /// The compute type that it reports.
+    pub compute_type: String,
+    /// The server type that it reports.
+    pub server_type: String,
+    /// The labels that it reports.
+    pub labels: Labels,
+    /// The compute types that it can use, and the scope of each; none from a member that does not manage the
+    /// fleet.
+    pub drives: Option<BTreeMap<String, String>>,
+    /// Whether it announced a restart: its machine reboots, or its service was stopped.
+    pub is_restarting: bool,
+}
+
+impl SeenMember {
+    /// Whether it can act: it answers, may write, and manages the fleet.
+    pub fn can_act(&self) -> bool {
+        self.status == Status::Alive && self.role == Role::Full && self.drives.is_some()
+    }
+
+    /// The scope in which it can use `compute_type`, if it can.
+    pub fn scope(&self, compute_type: &str) -> Option<&str> {
+        self.drives.as_ref()?.get(compute_type).map(String::as_str)
+    }
+}
+
+/// What a compute type listed.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DriverListing {
+    /// Age of the list.
+    pub age: Duration,
+    /// The cluster's machines on it.
+    pub machines: BTreeMap<RequestId, ListedMachine>,
+}
+
+/// One machine on the list of a compute type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedMachine {
+    /// Its name.
+    pub name: Name,
+    /// Whether it runs.
+    pub running: bool,
+    /// How long this member's lists have contained it.
+    pub listed_for: Duration,
+}
+
+impl FleetView {
+    /// Whether there are no rules, no machine to remove, and none that expires.
+    pub fn has_nothing_to_tend(&self) -> bool {
+        let is_left_alone = |one: &MachineRecord| {
+            one.lifecycle.removal.is_none() && one.lifecycle.expires_at.is_none()
+        };
+        self.rules.is_empty() && self.machines.values().all(is_left_alone)
+    }
+
+    /// Time since `time`. A time in the future, beyond normal clock differences, counts as long ago: a wrong
+    /// clock must not block the fleet for ever.
+    pub fn since(&self, time: Timestamp) -> Duration {
+        const SKEW_MAX: Duration = Duration::from_secs(300);
+        if time.since(self.now) > SKEW_MAX { Duration::MAX } else { self.now.since(time) }
+    }
+
+    /// The members that can act and satisfy `wanted`.
+    pub fn actors<'v>(
+        &'v self,
+        wanted: impl Fn(NodeId, &SeenMember) -> bool + 'v,
+    ) -> impl Iterator<Item = NodeId> + 'v {
+        let able =
+            self.members.iter().filter(move |(node, seen)| seen.can_act() && wanted(**node, seen));
+        able.map(|(node, _)| *node)
+    }
+
+    /// The members that can act and use `compute_type`, in `scope` when it is known.
+    pub fn drivers<'v>(
+        &'v self,
+        compute_type: &'v str,
+        scope: Option<&'v str>,
+    ) -> impl Iterator<Item = NodeId> + 'v {
+        self.actors(move |_, seen| {
+            let drives = seen.scope(compute_type);
+            drives.is_some_and(|drives| scope.is_none_or(|scope| scope == drives))
+        })
+    }
+
+    /// Name of a member.
+    pub fn name_of(&self, node: NodeId) -> String {
+        self.members.get(&node).map_or_else(|| node.short(), |seen| seen.name.to_string())
+    }
+
+    /// Whether a member is missing: it failed, or it was there before this member started and has not been
+    /// seen since.
+    pub fn is_missing(&self, member: &SeenMember) -> bool {
+        match member.status {
+            Status::Failed | Status::Left => true,
+            Status::Booting => {
+                let boot_timeout = Duration::from_millis(self.limits.node_startup_timeout_ms);
+                self.since(member.added_at) >= boot_timeout
+            }
+            Status::Alive | Status::Suspect => false,
+        }
+    }
+
+    /// How much longer to wait for a member that announced a restart; none without an announcement, after its
+    /// return, or after too long.
+    pub fn restarts_within(&self, member: &SeenMember) -> Option<Duration> {
+        let limit = Duration::from_millis(self.limits.replace_stopped_after_ms);
+        let left = limit.checked_sub(member.status_for).filter(|left| !left.is_zero());
+        left.filter(|_| member.is_restarting && member.status != Status::Alive)
+    }
+
+    /// Whether half of the members or more are missing: then this member may be the one that is cut off.
+    /// Members that announced a shutdown or a restart do not count.
+    pub fn is_mass_failure(&self) -> bool {
+        let dead = |seen: &&SeenMember| {
+            seen.status != Status::Left && !seen.is_restarting && self.is_missing(seen)
+        };
+        let dead = self.members.values().filter(dead).count();
+        is_mass_failure(dead, self.members.len())
+    }
+}

@@ -1,0 +1,428 @@
+//! Tests the plans for requests, as `--dry-run` prints them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::identity::testing::key;
+use raptor_model::{MachineAccess, MachineRecord, NodeId, Plan, RequestId, Status, Timestamp};
+
+use crate::machines::cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
+use crate::machines::destroy::{DestroyRequest, plan_destroy};
+use crate::machines::evict::plan_evict;
+use crate::machines::prune::{PruneRequest, plan_prune};
+use crate::machines::slave::{SlaveRequest, SlaveTarget, plan_slave};
+use crate::machines::spawn::{SpawnRequest, plan_spawn};
+
+const DAY: Duration = Duration::from_secs(86_400);
+const NOW: Timestamp = Timestamp::from_millis(1_795_246_200_000);
+
+fn node(number: u8) -> NodeId {
+    key(u64::from(number)).node_id()
+}
+
+fn request_ids() -> impl Iterator<Item = RequestId> {
+    (100..).map(|number| RequestId::from_bytes([number; 10]))
+}
+
+/// A cluster state under construction.
+#[derive(Default)]
+struct Story(ClusterState);
+
+impl Story {
+    fn founded() -> Self {
+        Self(ClusterState { is_founded: true, ..ClusterState::default() })
+    }
+
+    fn member(mut self, number: u8, name: &str, status: Status, status_for: Duration) -> Self {
+        let member = KnownMember {
+            name: name.parse().unwrap(),
+            status,
+            status_for: Some(status_for),
+            restarting_for: None,
+            checked: Checked::Unknown,
+        };
+        self.0.members.insert(node(number), member);
+        self
+    }
+
+    fn seen(&mut self, number: u8) -> &mut KnownMember {
+        self.0.members.get_mut(&node(number)).unwrap()
+    }
+
+    /// A machine that is one day old. The member with that number runs on it if the document names it.
+    fn machine(mut self, number: u8, name: &str, compute_type: &str) -> Self {
+        let record = MachineRecord {
+            name: name.parse().unwrap(),
+            compute_type: compute_type.to_owned(),
+            server_type: "headless".to_owned(),
+            labels: BTreeMap::new(),
+            created_at: Timestamp::from_millis(NOW.as_millis() - 86_400_000),
+            machine: None,
+            access: None,
+            node: self.0.members.contains_key(&node(number)).then(|| node(number)),
+            lifecycle: raptor_model::Lifecycle::default(),
+            rest: serde_json::Map::new(),
+        };
+        self.0.machines.insert(RequestId::from_bytes([number; 10]), record);
+        self
+    }
+
+    fn record(&mut self, number: u8) -> &mut MachineRecord {
+        self.0.machines.get_mut(&RequestId::from_bytes([number; 10])).unwrap()
+    }
+}
+
+fn spawn_request() -> SpawnRequest {
+    SpawnRequest {
+        ttl_ms: None,
+        compute_type: "local".to_owned(),
+        server_type: "headless".to_owned(),
+        count: 2,
+        count_max: 100,
+        name: None,
+        labels: BTreeMap::new(),
+        provision: true,
+        join: true,
+        cluster: "default".parse().unwrap(),
+    }
+}
+
+fn slave_request(destinations: &[&str]) -> SlaveRequest {
+    let targets = destinations.iter().map(|text| SlaveTarget {
+        destination: text.parse().unwrap(),
+        via: None,
+        name: None,
+        server_type: None,
+        labels: BTreeMap::new(),
+    });
+    SlaveRequest {
+        targets: targets.collect(),
+        server_type: "headless".to_owned(),
+        provision: true,
+        join: true,
+        cluster: "default".parse().unwrap(),
+    }
+}
+
+/// Compares a plan with the expected lines.
+fn assert_plan(plan: &Plan, expected: &[&str]) {
+    let text = plan.to_string();
+    assert_eq!(text.lines().collect::<Vec<_>>(), expected);
+}
+
+fn spawned(request: &SpawnRequest, cluster: &ClusterState) -> Result<Plan, String> {
+    plan_spawn(request, cluster, &mut request_ids()).map_err(|error| error.to_string())
+}
+
+fn slaved(request: &SlaveRequest, cluster: &ClusterState) -> Result<Plan, String> {
+    plan_slave(request, cluster, &mut request_ids()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn first_spawn_creates_the_cluster() {
+    let plan = spawned(&spawn_request(), &ClusterState::default()).unwrap();
+    assert_plan(
+        &plan,
+        &[
+            "create cluster default (there is no cluster yet)",
+            "create machine local-1 on local as headless (machine 1 of 2 requested)",
+            "slave local-1: provision headless, join (machine 1 of 2 requested)",
+            "create machine local-2 on local as headless (machine 2 of 2 requested)",
+            "slave local-2: provision headless, join (machine 2 of 2 requested)",
+        ],
+    );
+}
+
+#[test]
+fn later_machines_take_the_lowest_free_names() {
+    let story =
+        Story::founded().machine(1, "local-1", "local").member(3, "local-3", Status::Alive, DAY);
+    let plan = spawned(&spawn_request(), &story.0).unwrap();
+    let text = plan.to_string();
+    assert!(text.starts_with("create machine local-2 ") && text.contains("machine local-4 "));
+}
+
+#[test]
+fn given_name_is_used_for_one_machine_and_numbered_for_several() {
+    let name = Some("web".parse().unwrap());
+    let one = SpawnRequest { name, count: 1, join: false, ..spawn_request() };
+    assert_plan(
+        &spawned(&one, &ClusterState::default()).unwrap(),
+        &[
+            "create machine web on local as headless (machine 1 of 1 requested)",
+            "slave web: provision headless (machine 1 of 1 requested)",
+        ],
+    );
+    let two = SpawnRequest { count: 2, ..one };
+    let text = spawned(&two, &ClusterState::default()).unwrap().to_string();
+    assert!(text.contains("machine web-1 ") && text.contains("machine web-2 "));
+}
+
+#[test]
+fn invalid_spawn_requests_are_rejected() {
+    let story = Story::founded().member(1, "web", Status::Alive, DAY);
+    let request = spawn_request();
+    let none = SpawnRequest { count: 0, ..request.clone() };
+    assert!(spawned(&none, &story.0).unwrap_err().starts_with("0 machines requested"));
+    let many = SpawnRequest { count: 101, ..request.clone() };
+    let error = spawned(&many, &story.0).unwrap_err();
+    assert_eq!(error, "101 machines requested; the limit is 100 at once");
+    let taken = SpawnRequest { count: 1, name: Some("web".parse().unwrap()), ..request.clone() };
+    let error = spawned(&taken, &story.0).unwrap_err();
+    assert_eq!(error, "the name web is taken; choose another, or leave it out");
+    let error = plan_spawn(&request, &story.0, &mut std::iter::empty()).unwrap_err();
+    assert_eq!(error.to_string(), "2 machine request ids are missing");
+}
+
+#[test]
+fn a_machine_named_twice_is_slaved_once() {
+    let request = slave_request(&["root@a", "b:2222", "root@a"]);
+    assert_plan(
+        &slaved(&request, &ClusterState::default()).unwrap(),
+        &[
+            "create cluster default (there is no cluster yet)",
+            "slave root@a: provision headless, join (not yet in the cluster)",
+            "slave b:2222: provision headless, join (not yet in the cluster)",
+        ],
+    );
+    let error = slaved(&slave_request(&["root@a", "me@a"]), &ClusterState::default()).unwrap_err();
+    assert_eq!(error, "me@a is named twice with different settings");
+    let error = slaved(&slave_request(&[]), &ClusterState::default()).unwrap_err();
+    assert!(error.starts_with("no machine was named"));
+}
+
+#[test]
+fn slaving_a_known_machine_repairs_it_under_its_existing_request() {
+    let mut story =
+        Story::founded().member(1, "old", Status::Alive, DAY).machine(1, "old", ADOPTED);
+    story.record(1).access = Some(MachineAccess::Ssh {
+        destination: "root@a".parse().unwrap(),
+        via: None,
+        identity_file: None,
+        host_keys: Vec::new(),
+    });
+    let mut request = slave_request(&["root@a"]);
+    request.targets[0].via = Some("jump".parse().unwrap());
+    let plan = plan_slave(&request, &story.0, &mut std::iter::empty()).unwrap();
+    assert_plan(
+        &plan,
+        &[
+            "slave root@a as old through jump: provision headless, join (already in the cluster: repair it)",
+        ],
+    );
+    let mut other = slave_request(&["root@b"]);
+    other.targets[0].name = Some("old".parse().unwrap());
+    assert_eq!(slaved(&other, &story.0).unwrap_err(), "the name old for root@b is taken");
+}
+
+#[test]
+fn destroy_evicts_first_and_keeps_machines_raptor_did_not_create() {
+    let mut story = Story::founded()
+        .member(1, "web-1", Status::Alive, DAY)
+        .member(2, "desk", Status::Alive, DAY)
+        .member(3, "guest", Status::Alive, DAY)
+        .machine(1, "web-1", "docker")
+        .machine(2, "desk", ADOPTED)
+        .machine(4, "half-made", "docker");
+    let expected = [
+        "evict desk (destroy requested)",
+        "forget machine desk (destroy requested; raptor did not create the machine, so it stays)",
+        "evict guest (destroy requested)",
+        "destroy half-made on docker (destroy requested)",
+        "evict web-1 (destroy requested)",
+        "destroy web-1 on docker (destroy requested)",
+    ];
+    assert_plan(&plan_destroy(&DestroyRequest::All, &story.0).unwrap(), &expected);
+    story.0.executor = Some(node(2));
+    let text = plan_destroy(&DestroyRequest::All, &story.0).unwrap().to_string();
+    assert!(text.lines().last().unwrap().starts_with("forget machine desk"), "{text}");
+    let prefix = node(1).to_string()[..8].to_owned();
+    let named = DestroyRequest::Named(vec!["web-1".to_owned(), prefix]);
+    assert_plan(
+        &plan_destroy(&named, &story.0).unwrap(),
+        &["evict web-1 (destroy requested)", "destroy web-1 on docker (destroy requested)"],
+    );
+}
+
+#[test]
+fn unknown_machine_name_suggests_similar_names() {
+    let story = Story::founded()
+        .member(1, "web-1", Status::Alive, DAY)
+        .member(2, "web-2", Status::Alive, DAY)
+        .member(3, "desk", Status::Alive, DAY);
+    let named = DestroyRequest::Named(vec!["web1".to_owned()]);
+    let error = plan_destroy(&named, &story.0).unwrap_err().to_string();
+    assert_eq!(error, "no machine or member is called \"web1\"; similar: web-1, web-2");
+    let named = DestroyRequest::Named(vec!["zzz".to_owned()]);
+    let error = plan_destroy(&named, &story.0).unwrap_err().to_string();
+    assert_eq!(error, "no machine or member is called \"zzz\"");
+}
+
+#[test]
+fn ambiguous_machine_name_is_rejected_and_its_id_is_accepted() {
+    let story =
+        Story::founded().member(1, "box", Status::Alive, DAY).member(2, "box", Status::Alive, DAY);
+    let named = DestroyRequest::Named(vec!["box".to_owned()]);
+    let error = plan_destroy(&named, &story.0).unwrap_err().to_string();
+    assert!(error.contains(&node(1).to_string()) && error.contains(&node(2).to_string()));
+    let named = DestroyRequest::Named(vec![node(2).to_string()]);
+    assert_eq!(plan_destroy(&named, &story.0).unwrap().steps.len(), 1);
+}
+
+#[test]
+fn evict_keeps_the_machine_and_refuses_to_remove_the_last_member() {
+    let story = Story::founded()
+        .member(1, "web-1", Status::Alive, DAY)
+        .member(2, "web-2", Status::Alive, DAY)
+        .machine(1, "web-1", "docker")
+        .machine(4, "half-made", "docker");
+    let evict = |names: &[&str]| {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        plan_evict(&names, &story.0).map_err(|error| error.to_string())
+    };
+    assert_plan(
+        &evict(&["web-1", "web-1"]).unwrap(),
+        &["evict web-1 (eviction requested; the machine stays)"],
+    );
+    assert!(
+        evict(&["half-made"]).unwrap_err().starts_with("half-made is a machine but not a member")
+    );
+    assert!(evict(&["web-1", "web-2"]).unwrap_err().starts_with("that would leave no member"));
+}
+
+#[test]
+fn prune_removes_only_dead_members_and_abandoned_machines() {
+    let minute = Duration::from_secs(60);
+    let mut story = Story::founded()
+        .member(1, "alive", Status::Alive, DAY)
+        .member(2, "dead", Status::Failed, DAY)
+        .member(3, "fresh-dead", Status::Failed, minute)
+        .member(4, "gone", Status::Left, 2 * DAY)
+        .member(5, "never-came", Status::Booting, DAY)
+        .member(6, "doubted", Status::Suspect, DAY)
+        .machine(1, "alive", "docker")
+        .machine(2, "dead", "docker")
+        .machine(4, "gone", ADOPTED)
+        .machine(7, "half-made", "docker")
+        .machine(8, "loner", "docker")
+        .machine(9, "put-out", "docker");
+    story.record(8).set_meant_to_join(false);
+    story.record(9).node = Some(node(9));
+    let request = PruneRequest { dead_for: 60 * minute, now: NOW, ..PruneRequest::default() };
+    assert_plan(
+        &plan_prune(&request, &story.0).unwrap().plan,
+        &[
+            "evict dead (failed 1day ago)",
+            "destroy dead on docker (failed 1day ago)",
+            "evict gone (left 2days ago)",
+            "forget machine gone (left 2days ago; raptor did not create the machine, so it stays)",
+            "destroy half-made on docker (requested 1day ago and never a member)",
+            "evict never-came (joined 1day ago and never seen)",
+            "destroy put-out on docker (its member was evicted)",
+        ],
+    );
+    let later = PruneRequest { dead_for: 3 * DAY, ..request };
+    assert_plan(&plan_prune(&later, &story.0).unwrap().plan, &[]);
+}
+
+fn prune(names: &[&str], force: bool) -> PruneRequest {
+    PruneRequest {
+        names: names.iter().map(|name| (*name).to_owned()).collect(),
+        force,
+        restart_timeout: Duration::from_secs(600),
+        now: NOW,
+        ..PruneRequest::default()
+    }
+}
+
+#[test]
+fn prune_refuses_the_view_of_a_member_that_may_be_cut_off() {
+    let mut story = Story::founded()
+        .member(1, "a", Status::Alive, DAY)
+        .member(2, "b", Status::Failed, DAY)
+        .member(3, "c", Status::Failed, DAY);
+    story.0.executor = Some(node(1));
+    for request in [prune(&[], false), prune(&[], true), prune(&["b"], false)] {
+        let error = plan_prune(&request, &story.0).unwrap_err();
+        assert!(error.to_string().starts_with("a does not reach 2 of the 3 members"), "{error}");
+    }
+    let forced = plan_prune(&prune(&["b"], true), &story.0).unwrap();
+    assert_plan(&forced.plan, &["evict b (failed 1day ago)"]);
+    // The compute type has another view than the network.
+    story.seen(2).checked = Checked::NotRunning;
+    story.seen(3).checked = Checked::NotRunning;
+    assert_eq!(plan_prune(&prune(&[], false), &story.0).unwrap().plan.steps.len(), 2);
+}
+
+#[test]
+fn prune_keeps_members_that_may_return_unless_they_are_named() {
+    let mut story = Story::founded()
+        .member(1, "a", Status::Alive, DAY)
+        .member(2, "b", Status::Left, DAY)
+        .member(3, "c", Status::Failed, DAY)
+        .member(4, "d", Status::Alive, DAY)
+        .member(5, "e", Status::Alive, DAY);
+    story.0.executor = Some(node(1));
+    story.seen(2).status_for = None;
+    story.seen(2).restarting_for = Some(Duration::from_secs(5));
+    story.seen(3).checked = Checked::Answers;
+    let pruned = plan_prune(&prune(&[], false), &story.0).unwrap();
+    assert_plan(&pruned.plan, &[]);
+    assert_eq!(
+        pruned.kept,
+        [
+            "b stays: it was shut down 5s ago and may be restarting; `raptor prune b` removes it now",
+            "c stays: its agent answers this computer, but not the other members; `raptor prune c` removes \
+             it now",
+        ]
+    );
+    let named = plan_prune(&prune(&["b"], false), &story.0).unwrap();
+    assert_plan(&named.plan, &["evict b (left 5s ago)"]);
+    assert_eq!(plan_prune(&prune(&[], true), &story.0).unwrap().plan.steps.len(), 2);
+    let error = plan_prune(&prune(&["d"], false), &story.0).unwrap_err().to_string();
+    assert_eq!(error, "d is alive; `raptor destroy d` removes it");
+
+    story.seen(2).restarting_for = Some(Duration::from_secs(601));
+    let late = plan_prune(&prune(&[], false), &story.0).unwrap();
+    assert_plan(&late.plan, &["evict b (left 10m 1s ago)"]);
+}
+
+#[test]
+fn member_with_two_records_is_one_machine() {
+    let mut story = Story::founded()
+        .member(1, "a", Status::Alive, DAY)
+        .member(2, "b", Status::Alive, DAY)
+        .machine(1, "a", ADOPTED)
+        .machine(3, "a", ADOPTED);
+    story.record(3).node = Some(node(1));
+    let expected = [
+        "evict a (destroy requested)",
+        "forget machine a (destroy requested; raptor did not create the machine, so it stays)",
+        "forget machine a (destroy requested; raptor did not create the machine, so it stays)",
+    ];
+    let request_id = RequestId::from_bytes([3; 10]).to_string();
+    for text in ["a".to_owned(), node(1).to_string(), request_id] {
+        let named = DestroyRequest::Named(vec![text]);
+        assert_plan(&plan_destroy(&named, &story.0).unwrap(), &expected);
+    }
+}
+
+#[test]
+fn the_name_of_a_machine_that_left_is_free_for_an_added_one() {
+    let story = Story::founded()
+        .member(1, "here", Status::Alive, DAY)
+        .member(2, "left", Status::Left, DAY)
+        .member(3, "dead", Status::Failed, DAY)
+        .machine(2, "left", ADOPTED)
+        .machine(3, "dead", ADOPTED);
+    let named = |name: &str| {
+        let mut request = slave_request(&["root@c"]);
+        request.targets[0].name = Some(name.parse().unwrap());
+        slaved(&request, &story.0)
+    };
+    assert_eq!(named("left").unwrap().steps.len(), 1);
+    for taken in ["here", "dead"] {
+        let expected = format!("the name {taken} for root@c is taken");
+        assert_eq!(named(taken).unwrap_err(), expected);
+    }
+}

@@ -1,0 +1,353 @@
+//! Decides which members may read which secret, and what to write when the encrypted copies differ from that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::{
+    EncryptedValue, Member, Moment, Name, NodeId, Role, SecretRecord, SecretRecords, Selector,
+};
+
+/// Why an evicted member may not read a secret.
+pub const EVICTED: &str = "it is not a member any more";
+
+/// Why a member may not read a secret that it could read before.
+pub const NOT_SELECTED: &str = "the secret does not select it any more";
+
+/// Why a machine may not read a secret that it could read before, although nobody evicted it.
+pub const UNKNOWN: &str = "the cluster has no record of it";
+
+/// How long the record of a new member may take to arrive after a secret that it can read.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What matters here about a member.
+#[derive(Debug, Clone)]
+pub struct RecipientCandidate<'a> {
+    /// Its name.
+    pub name: &'a Name,
+    /// Its role: only full members read secrets.
+    pub role: Role,
+    /// What it reported about itself; none before its first report.
+    pub seen: Option<&'a Member>,
+}
+
+impl RecipientCandidate<'_> {
+    /// Whether it may read a secret for `select`; none while that is not known.
+    pub fn may_hold(&self, select: &Selector) -> Option<bool> {
+        match (self.role, self.seen) {
+            (Role::Worker, _) => Some(false),
+            (Role::Full, _) if select.is_empty() => Some(true),
+            (Role::Full, seen) => seen.map(|member| select.matches(member)),
+        }
+    }
+}
+
+/// The members and the recovery keys.
+#[derive(Debug, Clone, Default)]
+pub struct Recipients<'a> {
+    /// The members.
+    pub members: BTreeMap<NodeId, RecipientCandidate<'a>>,
+    /// Names of evicted members.
+    pub gone: BTreeMap<NodeId, &'a Name>,
+    /// Machines whose record is lost.
+    pub lost: BTreeSet<NodeId>,
+    /// Public recovery keys.
+    pub recovery: BTreeSet<String>,
+}
+
+/// Machines that can read a secret although the document has no record of them. Either the record is still on
+/// its way, or it was lost together with the only members that had it.
+#[derive(Debug, Clone, Default)]
+pub struct UnknownHolders {
+    since: BTreeMap<NodeId, Moment>,
+}
+
+impl UnknownHolders {
+    /// Compares them with the document's secrets and members. Returns those whose record is lost.
+    pub fn update(
+        &mut self,
+        now: Moment,
+        secrets: &SecretRecords,
+        has_record: impl Fn(&NodeId) -> bool,
+    ) -> BTreeSet<NodeId> {
+        let values = secrets.values().filter_map(SecretRecord::current);
+        let holders = values.flat_map(|(_, value)| value.keys.keys());
+        let unknown = holders.filter(|node| !has_record(node));
+        self.since =
+            unknown.map(|node| (*node, self.since.get(node).copied().unwrap_or(now))).collect();
+        let is_lost = |since: Moment| since + RECORD_TIMEOUT <= now;
+        self.since.iter().filter(|(_, since)| is_lost(**since)).map(|(node, _)| *node).collect()
+    }
+
+    /// When the next record counts as lost.
+    pub fn next_timeout(&self, now: Moment) -> Option<Moment> {
+        self.since.values().map(|since| *since + RECORD_TIMEOUT).filter(|due| *due > now).min()
+    }
+}
+
+/// Changes to one secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rewrap {
+    /// The secret.
+    pub secret: Name,
+    /// Its current value.
+    pub value: String,
+    /// Members to encrypt its key for.
+    pub add: Vec<NodeId>,
+    /// Recovery keys to encrypt its key for.
+    pub add_recovery: Vec<String>,
+    /// Members that may not read it any more: name and reason.
+    pub remove: BTreeMap<NodeId, (Name, &'static str)>,
+    /// Recovery keys that are not valid any more.
+    pub remove_recovery: Vec<String>,
+    /// Outdated values to delete.
+    pub forget: Vec<String>,
+}
+
+impl Rewrap {
+    /// Whether the changes need the decrypted value.
+    pub fn needs_opening(&self) -> bool {
+        !self.add.is_empty() || !self.add_recovery.is_empty()
+    }
+
+    /// Whether there are changes that any full member can write.
+    pub fn is_more_than_opening(&self) -> bool {
+        !self.remove.is_empty() || !self.remove_recovery.is_empty() || !self.forget.is_empty()
+    }
+
+    fn is_nothing(&self) -> bool {
+        !self.needs_opening() && !self.is_more_than_opening()
+    }
+}
+
+/// The changes that make each secret readable by exactly those who may read it.
+pub fn due_rewraps(secrets: &SecretRecords, recipients: &Recipients<'_>) -> Vec<Rewrap> {
+    let each = secrets.iter().filter_map(|(name, record)| rewrap_of(name, record, recipients));
+    each.filter(|rewrap| !rewrap.is_nothing()).collect()
+}
+
+fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) -> Option<Rewrap> {
+    let (current, value) = record.current()?;
+    let may_hold = |candidate: &RecipientCandidate<'_>| candidate.may_hold(&record.select);
+    let missing = recipients.members.iter().filter(|(node, candidate)| {
+        !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
+    });
+    // A machine without a record may come back and bring it. If it is the last reader, it keeps its access.
+    let is_readable = !value.recovery.is_empty()
+        || value.keys.keys().any(|node| recipients.members.contains_key(node));
+    let surplus = value.keys.keys().filter_map(|node| match recipients.members.get(node) {
+        Some(candidate) if may_hold(candidate) != Some(false) => None,
+        Some(candidate) => Some((*node, (candidate.name.clone(), NOT_SELECTED))),
+        None if is_readable && recipients.lost.contains(node) => {
+            Some((*node, (Name::from_hostname(&node.short()), UNKNOWN)))
+        }
+        None => Some((*node, ((*recipients.gone.get(node)?).clone(), EVICTED))),
+    });
+    let sealed = |key: &&String| value.recovery.contains_key(*key);
+    let wanted = |key: &&String| recipients.recovery.contains(*key);
+    // Old recovery keys stay until a new one can read the value: without them, it may be lost.
+    let is_replaced = value.recovery.keys().any(|key| recipients.recovery.contains(key));
+    Some(Rewrap {
+        secret: name.clone(),
+        value: current.to_owned(),
+        add: missing.map(|(node, _)| *node).collect(),
+        add_recovery: recipients.recovery.iter().filter(|key| !sealed(key)).cloned().collect(),
+        remove: surplus.collect(),
+        remove_recovery: value
+            .recovery
+            .keys()
+            .filter(|key| is_replaced && !wanted(key))
+            .cloned()
+            .collect(),
+        forget: record.values.keys().filter(|id| *id != current).cloned().collect(),
+    })
+}
+
+/// The member that writes the changes: of the running members that can, the one with the lowest key. Two
+/// members that see different members running may both write, which does no harm. When no running member can
+/// decrypt the value, any of them writes the changes that do not need it, such as removing and listing
+/// evicted members.
+pub fn assigned_member(
+    rewrap: &Rewrap,
+    value: &EncryptedValue,
+    recipients: &Recipients<'_>,
+    living: &BTreeSet<NodeId>,
+) -> Option<NodeId> {
+    let is_full =
+        |node: &&NodeId| recipients.members.get(node).is_some_and(|it| it.role == Role::Full);
+    let mut full = living.iter().filter(is_full).copied();
+    let opener = full.clone().find(|node| value.keys.contains_key(node));
+    match opener {
+        Some(opener) if rewrap.needs_opening() => Some(opener),
+        None if !rewrap.is_more_than_opening() => None,
+        _ => full.next(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Timestamp;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    fn node(number: u64) -> NodeId {
+        key(number).node_id()
+    }
+
+    fn name(text: &str) -> Name {
+        text.parse().unwrap()
+    }
+
+    fn member(number: u64, zone: &str) -> Member {
+        let json = serde_json::json!({
+            "id": node(number), "name": format!("m-{number}"), "address": "fc00::1",
+            "status": "alive", "type": "headless", "build": "1", "protocol": 1, "dc": "default",
+            "compute_type": "local", "endpoints": [], "via": null, "rtt_ms": null,
+            "joined_at": Timestamp::default(), "labels": { "zone": zone },
+        });
+        serde_json::from_value(json).unwrap()
+    }
+
+    fn record(select: &str, holders: &[u64]) -> SecretRecord {
+        let value = EncryptedValue {
+            public: None,
+            set_at: Timestamp::from_millis(2),
+            sealed: String::new(),
+            keys: holders.iter().map(|number| (node(*number), String::new())).collect(),
+            recovery: [("age1old".to_owned(), String::new())].into(),
+            exposed: BTreeMap::new(),
+            rest: serde_json::Map::new(),
+        };
+        let older = EncryptedValue { set_at: Timestamp::from_millis(1), ..value.clone() };
+        SecretRecord {
+            select: Selector::try_from(select.to_owned()).unwrap(),
+            values: [("b".to_owned(), older), ("a".to_owned(), value)].into(),
+            ..SecretRecord::default()
+        }
+    }
+
+    #[test]
+    fn secrets_are_rewrapped_for_new_members_and_without_evicted_ones() {
+        let names: Vec<Name> = (0..6).map(|number| name(&format!("m-{number}"))).collect();
+        let home = member(2, "home");
+        let away = member(3, "away");
+        let candidate =
+            |number: usize, role, seen| RecipientCandidate { name: &names[number], role, seen };
+        let recipients = Recipients {
+            members: [
+                (node(1), candidate(1, Role::Full, None)),
+                (node(2), candidate(2, Role::Full, Some(&home))),
+                (node(3), candidate(3, Role::Full, Some(&away))),
+                (node(4), candidate(4, Role::Worker, Some(&home))),
+            ]
+            .into(),
+            gone: [(node(5), &names[5])].into(),
+            lost: BTreeSet::new(),
+            recovery: ["age1new".to_owned()].into(),
+        };
+        let secrets: SecretRecords =
+            [(name("all"), record("", &[1, 5])), (name("home"), record("zone=home", &[1, 3, 4]))]
+                .into();
+        let due = due_rewraps(&secrets, &recipients);
+        let all = &due[0];
+        assert_eq!(all.add.iter().collect::<BTreeSet<_>>(), [&node(2), &node(3)].into());
+        assert_eq!(all.remove, [(node(5), (name("m-5"), EVICTED))].into());
+        assert_eq!((&all.value[..], &all.forget[..]), ("a", &["b".to_owned()][..]));
+        assert_eq!(all.add_recovery, ["age1new"]);
+        assert_eq!(all.remove_recovery, [""; 0], "the new key cannot read it yet");
+        let home = &due[1];
+        assert_eq!(home.add, [node(2)]);
+        // What the first one is, is unknown at the moment: it keeps its access.
+        let out = [(node(3), (name("m-3"), NOT_SELECTED)), (node(4), (name("m-4"), NOT_SELECTED))];
+        assert_eq!(home.remove, out.into());
+
+        let value = secrets[&name("all")].current().unwrap().1;
+        let living = [node(1), node(2), node(5)].into();
+        assert_eq!(
+            assigned_member(all, value, &recipients, &living),
+            Some(node(1)),
+            "the only reader"
+        );
+        let without = &[node(2), node(5)].into();
+        assert_eq!(
+            assigned_member(all, value, &recipients, without),
+            Some(node(2)),
+            "the evicted member is left out"
+        );
+        let only_in = Rewrap { remove: BTreeMap::new(), ..all.clone() };
+        let only_in = Rewrap { remove_recovery: Vec::new(), forget: Vec::new(), ..only_in };
+        assert_eq!(assigned_member(&only_in, value, &recipients, without), None);
+        let only_out = Rewrap { add: Vec::new(), add_recovery: Vec::new(), ..all.clone() };
+        assert_eq!(
+            assigned_member(&only_out, value, &recipients, &[node(2)].into()),
+            Some(node(2))
+        );
+    }
+
+    #[test]
+    fn old_recovery_key_is_removed_once_the_new_one_can_read_the_secret() {
+        let recovery = ["age1new".to_owned()].into();
+        let recipients = Recipients { recovery, ..Recipients::default() };
+        let mut unread = record("zone=nowhere", &[]);
+        unread.values.remove("b");
+        let due = due_rewraps(&[(name("s"), unread.clone())].into(), &recipients);
+        assert_eq!(due[0].add_recovery, ["age1new"]);
+        assert!(!due[0].is_more_than_opening(), "{due:?}");
+        let value = unread.values.get_mut("a").unwrap();
+        value.recovery.insert("age1new".to_owned(), String::new());
+        let due = due_rewraps(&[(name("s"), unread)].into(), &recipients);
+        assert_eq!(due[0].remove_recovery, ["age1old"]);
+    }
+
+    #[test]
+    fn secrets_with_the_right_recipients_are_not_rewrapped() {
+        let names = [name("m-1")];
+        let recipients = Recipients {
+            members: [(
+                node(1),
+                RecipientCandidate { name: &names[0], role: Role::Full, seen: None },
+            )]
+            .into(),
+            ..Recipients::default()
+        };
+        let mut sound = record("", &[1]);
+        sound.values.remove("b");
+        // An unknown reader stays, and so does a recovery key if the document names none.
+        sound.values.get_mut("a").unwrap().keys.insert(node(9), String::new());
+        assert_eq!(due_rewraps(&[(name("all"), sound)].into(), &recipients), []);
+    }
+
+    #[test]
+    fn machine_whose_record_is_lost_cannot_read_secrets_for_long() {
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        let names = [name("m-1")];
+        let member = RecipientCandidate { name: &names[0], role: Role::Full, seen: None };
+        let mut recipients =
+            Recipients { members: [(node(1), member)].into(), ..Recipients::default() };
+        let mut shared = record("", &[1, 9]);
+        shared.values.remove("b");
+        shared.values.get_mut("a").unwrap().recovery.clear();
+        let mut only_there = shared.clone();
+        only_there.select = Selector::try_from("zone=home".to_owned()).unwrap();
+        only_there.values.get_mut("a").unwrap().keys.remove(&node(1));
+        let secrets = [(name("only-there"), only_there), (name("shared"), shared)].into();
+
+        let mut unknown = UnknownHolders::default();
+        let is_first = |node_id: &NodeId| *node_id == node(1);
+        assert_eq!(unknown.update(at(100), &secrets, is_first), BTreeSet::new());
+        assert_eq!(unknown.next_timeout(at(100)), Some(at(160)));
+        assert_eq!(unknown.update(at(159), &secrets, is_first), BTreeSet::new());
+        recipients.lost = unknown.update(at(160), &secrets, is_first);
+        assert_eq!(recipients.lost, [node(9)].into());
+        assert_eq!(unknown.next_timeout(at(160)), None);
+
+        let due = due_rewraps(&secrets, &recipients);
+        let [only] = &due[..] else { panic!("the last reader of a secret must stay: {due:?}") };
+        assert_eq!(only.secret, name("shared"));
+        assert_eq!(only.remove[&node(9)].1, UNKNOWN);
+
+        // Its record arrives late, and is lost again later: the time starts anew.
+        assert_eq!(unknown.update(at(170), &secrets, |_| true), BTreeSet::new());
+        assert_eq!(unknown.update(at(180), &secrets, is_first), BTreeSet::new());
+    }
+}

@@ -1,0 +1,170 @@
+//! What a new revision changes, for the person who deploys it.
+
+use raptor_model::service::{Replicas, Runtime, UpdateOrder};
+use raptor_model::{AppSpec, ImageReference, ServiceSpec};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// One service of the old or the new revision.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceChange {
+    /// Its name.
+    pub service: String,
+    /// What happens to it.
+    pub change: ChangeKind,
+    /// What differs, in a few words each.
+    pub details: Vec<String>,
+    /// Its tasks after the update, as far as the file says.
+    pub replicas: u32,
+}
+
+/// What happens to a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    /// It is new.
+    Add,
+    /// It differs.
+    Update,
+    /// It stays as it is.
+    Keep,
+    /// The new revision does not have it.
+    Remove,
+}
+
+impl ChangeKind {
+    /// Its mark in the printed plan.
+    pub fn mark(self) -> char {
+        match self {
+            Self::Add => '+',
+            Self::Update => '~',
+            Self::Keep => '=',
+            Self::Remove => '-',
+        }
+    }
+}
+
+/// Compares two revisions, service by service.
+pub fn changes(old: Option<&AppSpec>, new: &AppSpec) -> Vec<ServiceChange> {
+    let before = |name: &String| old.and_then(|old| old.services.get(name));
+    let kept = new.services.iter().map(|(name, service)| {
+        let (change, details) = match before(name) {
+            None => (ChangeKind::Add, vec![what_runs(service)]),
+            Some(old) if old == service => (ChangeKind::Keep, vec!["unchanged".to_owned()]),
+            Some(old) => (ChangeKind::Update, differences(old, service)),
+        };
+        let replicas = count(service.replicas);
+        ServiceChange { service: name.clone(), change, details, replicas }
+    });
+    let removed = old.into_iter().flat_map(|old| old.services.keys());
+    let removed = removed.filter(|name| !new.services.contains_key(*name)).map(|name| {
+        let details = vec!["removed; its volumes stay".to_owned()];
+        ServiceChange { service: name.clone(), change: ChangeKind::Remove, details, replicas: 0 }
+    });
+    kept.chain(removed).collect()
+}
+
+fn count(replicas: Replicas) -> u32 {
+    match replicas {
+        Replicas::Count(count) => count,
+        Replicas::Unset | Replicas::Global => 1,
+    }
+}
+
+fn what_runs(service: &ServiceSpec) -> String {
+    match &service.runtime {
+        Runtime::Docker { image, .. } => {
+            format!("image {}", ImageReference::parse(image).short())
+        }
+        Runtime::Process => {
+            format!("process {}", service.command.clone().unwrap_or_default().join(" "))
+        }
+    }
+}
+
+fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+    let mut details = Vec::new();
+    if let (Runtime::Docker { image: old, .. }, Runtime::Docker { image: new, .. }) =
+        (&old.runtime, &new.runtime)
+        && old != new
+    {
+        let [old, new] = [old, new].map(|image| ImageReference::parse(image).short());
+        details.push(format!("image {old} -> {new}"));
+    }
+    // The values may be long or private, so that only their names are shown.
+    let to_value = |service: &ServiceSpec| serde_json::to_value(service).unwrap_or(Value::Null);
+    let (old_fields, new_fields) = (to_value(old), to_value(new));
+    let (Value::Object(old_fields), Value::Object(new_fields)) = (&old_fields, &new_fields) else {
+        return details;
+    };
+    let names: std::collections::BTreeSet<&String> =
+        old_fields.keys().chain(new_fields.keys()).collect();
+    for name in names.into_iter().filter(|name| *name != "runtime") {
+        if old_fields.get(name) == new_fields.get(name) {
+            continue;
+        }
+        details.push(match name.as_str() {
+            "environment" => {
+                let keys = old.environment.keys().chain(new.environment.keys());
+                let mut changed: Vec<&str> = keys
+                    .filter(|key| old.environment.get(*key) != new.environment.get(*key))
+                    .map(String::as_str)
+                    .collect();
+                changed.sort_unstable();
+                changed.dedup();
+                format!("environment {}", changed.join(" "))
+            }
+            "replicas" => format!("replicas {} -> {}", count(old.replicas), count(new.replicas)),
+            name => name.replace('_', " "),
+        });
+    }
+    details.push(match new.update_order() {
+        UpdateOrder::StartFirst => "new task first".to_owned(),
+        UpdateOrder::StopFirst => format!("old task stops first: {}", why_stop_first(new)),
+    });
+    details
+}
+
+/// Why two tasks of a service cannot run side by side.
+fn why_stop_first(service: &ServiceSpec) -> &'static str {
+    if service.update.order == Some(UpdateOrder::StopFirst) {
+        "`update_config` says so"
+    } else if service.exclusive {
+        "it is exclusive"
+    } else if service.has_local_data() {
+        "both would write its data"
+    } else if service.runtime == Runtime::Process {
+        "both would need its port; with `$PORT` in its command, each gets its own"
+    } else {
+        "both would need its port"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::service::PullPolicy;
+
+    use super::*;
+
+    fn app(image: &str, names: &[&str]) -> AppSpec {
+        let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
+        let service = ServiceSpec { runtime, ..ServiceSpec::default() };
+        let services = names.iter().map(|name| ((*name).to_owned(), service.clone())).collect();
+        AppSpec { services, ..AppSpec::default() }
+    }
+
+    #[test]
+    fn every_service_of_both_revisions_is_named_with_its_change() {
+        let (mut old, mut new) =
+            (app("a:1", &["db", "gone", "web"]), app("a:1", &["db", "web", "x"]));
+        let web = new.services.get_mut("web").unwrap();
+        web.runtime = Runtime::Docker { image: "a:2".to_owned(), pull: PullPolicy::Missing };
+        web.environment.insert("TZ".to_owned(), "UTC".to_owned());
+        old.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
+        let found = changes(Some(&old), &new);
+        let marks: String = found.iter().map(|change| change.change.mark()).collect();
+        assert_eq!(marks, "=~+-");
+        let details = ["image a:1 -> a:2", "environment TZ", "replicas 2 -> 1", "new task first"];
+        assert_eq!(found[1].details, details);
+    }
+}

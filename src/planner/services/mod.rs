@@ -1,0 +1,11 @@
+//! Services: from the file that a person wrote to the steps that run it. No I/O, no clock.
+
+pub mod changes;
+pub mod desired;
+pub mod plan;
+pub mod volumes;
+
+pub use changes::{ChangeKind, ServiceChange, changes};
+pub use plan::{
+    AppView, ServicePlan, ServiceTarget, Step, TaskState, TaskView, Traffic, plan, rehearse,
+};

@@ -1,0 +1,432 @@
+//! Chooses the member for a new task.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::service::{Constraint, ConstraintSubject};
+use raptor_model::{Labels, Name, NodeId};
+
+use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView, Traffic};
+
+/// A member as a place for tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberView {
+    /// Its name.
+    pub name: Name,
+    /// Its labels.
+    pub labels: Labels,
+    /// Whether it answers.
+    pub is_alive: bool,
+    /// Whether its tasks must go to other members.
+    pub is_drained: bool,
+    /// Whether it has a Docker engine.
+    pub has_docker: bool,
+    /// Its processor, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
+    pub architecture: String,
+    /// Its memory; 0 if unknown.
+    pub memory_bytes: u64,
+    /// Memory that the tasks of other apps have reserved.
+    pub reserved_bytes: u64,
+    /// Number of the tasks of other apps.
+    pub tasks: u32,
+}
+
+/// The members of the cluster.
+pub type MemberViews = BTreeMap<NodeId, MemberView>;
+
+impl MemberView {
+    fn satisfies(&self, node: NodeId, constraint: &Constraint) -> bool {
+        let value = match &constraint.subject {
+            ConstraintSubject::Name => self.name.to_string(),
+            ConstraintSubject::Id => node.to_string(),
+            ConstraintSubject::Architecture if self.architecture.is_empty() => return true,
+            ConstraintSubject::Architecture => self.architecture.clone(),
+            ConstraintSubject::OperatingSystem => "linux".to_owned(),
+            ConstraintSubject::Label(key) => self.labels.get(key).cloned().unwrap_or_default(),
+        };
+        (value == constraint.value) != constraint.negated
+    }
+
+    /// Whether the file allows tasks of the service here, and its runtime is there.
+    pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
+        let placement = &target.placement;
+        (self.has_docker || !target.needs_docker)
+            && self.can_execute(target)
+            && (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
+            && placement.constraints.iter().all(|constraint| self.satisfies(node, constraint))
+    }
+
+    /// Whether the image exists for its processor. A 64-bit one also runs the programs of its 32-bit form.
+    fn can_execute(&self, target: &ServiceTarget) -> bool {
+        let (own, wanted) = (self.architecture.as_str(), &target.placement.architectures);
+        let fits = |it: &String| {
+            it == own || matches!((own, it.as_str()), ("amd64", "386") | ("arm64", "arm"))
+        };
+        own.is_empty() || wanted.is_empty() || wanted.iter().any(fits)
+    }
+
+    /// Whether it has the memory that a task reserves, if nothing else runs.
+    fn is_large_enough(&self, target: &ServiceTarget) -> bool {
+        self.memory_bytes == 0 || target.reserved_memory_bytes <= self.memory_bytes
+    }
+
+    /// Whether new tasks may come here.
+    pub(super) fn is_open(&self) -> bool {
+        self.is_alive && !self.is_drained
+    }
+}
+
+/// Members that may run a task, while conditions are checked one after the other.
+type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
+
+/// Keeps those that meet a condition. If there is none, `why` is the error.
+fn keep(
+    candidates: &mut Candidates<'_>,
+    is_met: impl Fn(NodeId, &MemberView) -> bool,
+    why: impl FnOnce() -> String,
+) -> Result<(), String> {
+    candidates.retain(|(node, member)| is_met(*node, member));
+    if candidates.is_empty() { Err(why()) } else { Ok(()) }
+}
+
+/// The members that answer and can run a service, if nothing else runs there.
+///
+/// # Errors
+/// There is none. The text says why.
+pub(super) fn able_members<'a>(
+    members: &'a MemberViews,
+    target: &ServiceTarget,
+) -> Result<Candidates<'a>, String> {
+    let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
+    keep(&mut able, |_, it| it.is_alive, || "no member answers".to_owned())?;
+    keep(
+        &mut able,
+        |_, it| it.has_docker || !target.needs_docker,
+        || {
+            "no member has Docker; `raptor slave USER@HOST --server-type docker` adds one"
+                .to_owned()
+        },
+    )?;
+    keep(
+        &mut able,
+        |_, it| it.can_execute(target),
+        || {
+            let names: Vec<&str> =
+                target.placement.architectures.iter().map(String::as_str).collect();
+            format!(
+                "its image is for {}, and no member has such a processor; use or build an image for theirs",
+                names.join(", ")
+            )
+        },
+    )?;
+    keep(
+        &mut able,
+        |node, it| it.may_run(node, target),
+        || "no member is one that its `placement` allows".to_owned(),
+    )?;
+    let megabytes = target.reserved_memory_bytes / 1_000_000;
+    keep(
+        &mut able,
+        |_, it| it.is_large_enough(target),
+        || format!("no member has the {megabytes} MB that it reserves"),
+    )?;
+    Ok(able)
+}
+
+/// The member that runs a service with one task.
+pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
+    let mut tasks = view.tasks.iter().filter(|task| task.service == service && task.is_alive());
+    tasks.find(|task| task.traffic == Traffic::Open).map(|task| task.node)
+}
+
+/// The member that would run a service if all its members died. None if its data binds it, or nobody fits.
+pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
+    let target = view.service(service)?;
+    if !target.binds.is_empty() || target.is_global || target.beside.is_some() {
+        return None;
+    }
+    let mut others = members.clone();
+    for task in view.tasks.iter().filter(|task| task.service == service) {
+        others.remove(&task.node);
+    }
+    Placer::new(view, &others).best(service, target, &[]).ok()
+}
+
+/// The member of each replica, by service and slot. A task and its successor are one replica, so that an
+/// update needs no spare room. Tasks that the revision has no place for are about to end, and do not count.
+pub(super) fn replicas(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
+    let mut replicas = BTreeMap::new();
+    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
+        let has_place = |target: &&ServiceTarget| target.is_global || task.slot <= target.replicas;
+        let Some(target) = view.service(&task.service).filter(has_place) else { continue };
+        let node = replicas.entry((task.service.as_str(), task.slot)).or_insert(task.node);
+        if task.fingerprint == target.fingerprint {
+            *node = task.node;
+        }
+    }
+    replicas
+}
+
+/// The members for the new tasks of one plan.
+pub(super) struct Placer<'a> {
+    view: &'a AppView,
+    members: &'a MemberViews,
+    /// What this plan adds: member and service.
+    added: Vec<(NodeId, &'a str)>,
+    /// The service and slot of the [`replicas`] on each member, with those that this plan adds.
+    replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
+    /// The first service for which no member had room, as `SERVICE: WHY`.
+    pub(super) shortage: Option<String>,
+    /// Where this plan creates data.
+    pub(super) volumes: BTreeMap<String, NodeId>,
+}
+
+impl<'a> Placer<'a> {
+    pub(super) fn new(view: &'a AppView, members: &'a MemberViews) -> Self {
+        let mut by_member = BTreeMap::<NodeId, Vec<_>>::new();
+        for (replica, node) in replicas(view) {
+            by_member.entry(node).or_default().push(replica);
+        }
+        Self {
+            view,
+            members,
+            added: Vec::new(),
+            replicas: by_member,
+            shortage: None,
+            volumes: BTreeMap::new(),
+        }
+    }
+
+    /// Chooses the member for a task that takes the place of `replaced`.
+    ///
+    /// # Errors
+    /// No member can run it. The text says why.
+    pub(super) fn place(
+        &mut self,
+        (service, slot): (&'a str, u32),
+        target: &ServiceTarget,
+        replaced: &[&TaskView],
+    ) -> Result<NodeId, String> {
+        self.release((service, slot));
+        let node = match (&target.beside, self.place_of_data(target)?) {
+            (Some(other), _) => {
+                let node = member_of(self.view, other);
+                node.ok_or_else(|| format!("waits until {other} starts"))?
+            }
+            (None, Some(node)) => node,
+            (None, None) => self.best(service, target, replaced).inspect_err(|why| {
+                if !self.view.is_unchanged(service) {
+                    self.shortage.get_or_insert_with(|| format!("{service}: {why}"));
+                }
+            })?,
+        };
+        self.take((service, slot), target, node);
+        Ok(node)
+    }
+
+    /// Frees the room of a replica that gets a new task.
+    fn release(&mut self, replica: (&str, u32)) {
+        for replicas in self.replicas.values_mut() {
+            replicas.retain(|other| *other != replica);
+        }
+    }
+
+    /// Notes a task that this plan starts.
+    pub(super) fn take(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
+        self.added.push((node, replica.0));
+        let replicas = self.replicas.entry(node).or_default();
+        if !replicas.contains(&replica) {
+            replicas.push(replica);
+        }
+        // On each member, a global service has data of its own.
+        for resource in target.binds.iter().filter(|_| !target.is_global) {
+            if self.view.volumes.get(&resource.key()) != Some(&node) {
+                self.volumes.insert(resource.key(), node);
+            }
+        }
+    }
+
+    /// The member to which data binds the service; none if there is no data yet.
+    fn place_of_data(&self, target: &ServiceTarget) -> Result<Option<NodeId>, String> {
+        let mut place: Option<(NodeId, String)> = None;
+        for resource in &target.binds {
+            let key = resource.key();
+            let Some(node) = self.view.volumes.get(&key).or_else(|| self.volumes.get(&key)) else {
+                continue;
+            };
+            let member = self.members.get(node);
+            if member.is_none() && matches!(resource, HostResource::Exclusive(_)) {
+                // Its member was evicted, and has ended it.
+                continue;
+            }
+            let name = member.map_or("a member that has left", |member| member.name.as_str());
+            if !member.is_some_and(|member| member.is_alive) {
+                return Err(match resource {
+                    HostResource::Exclusive(_) => {
+                        format!(
+                            "{name} does not answer and may still run it; it must not run twice"
+                        )
+                    }
+                    HostResource::Volume(_) => format!(
+                        "{name} does not answer, and has its data ({key}); \
+                         `raptor volume restore {key} FILE --node NAME` brings a backup to another"
+                    ),
+                    _ => format!("{name} does not answer, and has its data ({key})"),
+                });
+            }
+            if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| other != node) {
+                let other = self.members.get(other).map_or("", |member| member.name.as_str());
+                return Err(format!("{other_key} is on {other}, and {key} is on {name}"));
+            }
+            place = Some((*node, key));
+        }
+        Ok(place.map(|(node, _)| node))
+    }
+
+    fn best(
+        &self,
+        service: &str,
+        target: &ServiceTarget,
+        replaced: &[&TaskView],
+    ) -> Result<NodeId, String> {
+        let mut fit = able_members(self.members, target)?;
+        keep(
+            &mut fit,
+            |_, it| !it.is_drained,
+            || {
+                "every member that could run it is drained; `raptor drain NODE --undo` ends that"
+                    .to_owned()
+            },
+        )?;
+        let megabytes = target.reserved_memory_bytes / 1_000_000;
+        keep(
+            &mut fit,
+            |node, it| self.has_room(node, it, target),
+            || format!("no member has the {megabytes} MB free that it reserves"),
+        )?;
+        keep(
+            &mut fit,
+            |node, _| self.is_port_free(node, target, replaced),
+            || "its port is in use on every member that could run it".to_owned(),
+        )?;
+        let most = target.placement.max_per_member;
+        keep(
+            &mut fit,
+            |node, _| most == 0 || self.count(node, service) < most,
+            || format!("every member that could run it has {most} of its tasks"),
+        )?;
+        let rank = |(node, member): &(NodeId, &MemberView)| {
+            self.rank(*node, member, service, target, replaced)
+        };
+        let best = fit.iter().min_by_key(|candidate| rank(candidate)).map(|(node, _)| *node);
+        best.ok_or_else(|| "no member answers".to_owned())
+    }
+
+    fn has_room(&self, node: NodeId, member: &MemberView, target: &ServiceTarget) -> bool {
+        if target.reserved_memory_bytes == 0 || member.memory_bytes == 0 {
+            return true;
+        }
+        let own = self.services_on(node).map(|service| self.view.reserved_bytes(service));
+        let reserved = own.fold(member.reserved_bytes, u64::saturating_add);
+        target.reserved_memory_bytes <= member.memory_bytes.saturating_sub(reserved)
+    }
+
+    /// The service of each replica on a member.
+    fn services_on(&self, node: NodeId) -> impl Iterator<Item = &'a str> {
+        self.replicas.get(&node).into_iter().flatten().map(|(service, _)| *service)
+    }
+
+    fn is_port_free(&self, node: NodeId, target: &ServiceTarget, replaced: &[&TaskView]) -> bool {
+        let ports: BTreeSet<&HostResource> =
+            target.holds.iter().filter(|it| matches!(it, HostResource::Port(_))).collect();
+        let others = self.view.tasks.iter().filter(|task| task.node == node && task.is_alive());
+        let mut others = others.filter(|task| !replaced.iter().any(|it| it.id == task.id));
+        ports.is_empty()
+            || (!others.any(|task| task.holds.iter().any(|it| ports.contains(it)))
+                && !self
+                    .added
+                    .iter()
+                    .any(|(other, service)| *other == node && self.uses_port(service, &ports)))
+    }
+
+    fn uses_port(&self, service: &str, ports: &BTreeSet<&HostResource>) -> bool {
+        let target = self.view.service(service);
+        target.is_some_and(|target| target.holds.iter().any(|it| ports.contains(it)))
+    }
+
+    /// Replicas of a service on a member.
+    fn count(&self, node: NodeId, service: &str) -> u32 {
+        u32::try_from(self.services_on(node).filter(|it| *it == service).count())
+            .unwrap_or(u32::MAX)
+    }
+
+    /// The least is the best: the member to which it moves; that of the replaced task; then one whose zone,
+    /// and which itself, has the fewest tasks of the service; then one with other services of the app; then
+    /// the one with the most room.
+    fn rank(
+        &self,
+        node: NodeId,
+        member: &MemberView,
+        service: &str,
+        target: &ServiceTarget,
+        replaced: &[&TaskView],
+    ) -> impl Ord + use<> {
+        let works_here = |task: &&&TaskView| task.node == node && !task.is_failing();
+        let is_same_place = replaced.iter().any(|task| works_here(&task));
+        let has_failed = replaced.iter().any(|task| task.node == node && task.is_failing());
+        let zones: Vec<u32> = target
+            .placement
+            .spread
+            .iter()
+            .map(|label| {
+                let zone = member.labels.get(label);
+                let same = self.members.iter().filter(|(_, it)| it.labels.get(label) == zone);
+                same.map(|(other, _)| self.count(*other, service)).sum()
+            })
+            .collect();
+        let others = self.view.tasks.iter().filter(|task| task.node == node && task.is_alive());
+        let neighbours = others.count() + self.added.iter().filter(|it| it.0 == node).count();
+        let has_folder = target.binds.iter().any(|it| matches!(it, HostResource::Folder(_)));
+        let is_home = self.view.home == Some(node);
+        let is_destination = self.view.moves.get(service) == Some(&node);
+        let load = (member.reserved_bytes, member.tasks);
+        (
+            (!is_destination, has_failed, !is_same_place, has_folder && !is_home),
+            zones,
+            self.count(node, service),
+            Reverse(neighbours),
+            (load, !is_home, node),
+        )
+    }
+}
+
+#[cfg(test)]
+pub(super) mod testing {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    /// The id of a member of [`members`], from 1.
+    pub(in crate::services) fn node(number: u64) -> NodeId {
+        key(number).node_id()
+    }
+
+    /// So many equal members.
+    pub(in crate::services) fn members(count: u64) -> MemberViews {
+        let member = |number: u64| MemberView {
+            name: format!("m{number}").parse().unwrap(),
+            labels: Labels::new(),
+            is_alive: true,
+            is_drained: false,
+            has_docker: true,
+            architecture: "amd64".to_owned(),
+            memory_bytes: 8_000_000_000,
+            reserved_bytes: 0,
+            tasks: 0,
+        };
+        (1..=count).map(|number| (node(number), member(number))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,288 @@
+use std::time::Duration;
+
+use super::*;
+use crate::services::plan::placement::testing::{members, node};
+use crate::services::plan::{
+    Condition, Need, ServicePlan, Step, TaskState, plan, plan_all, rehearse,
+};
+
+fn target(replicas: u32) -> ServiceTarget {
+    ServiceTarget { replicas, fingerprint: "1".to_owned(), ..ServiceTarget::default() }
+}
+
+fn volume(name: &str) -> BTreeSet<HostResource> {
+    BTreeSet::from([HostResource::Volume(name.to_owned())])
+}
+
+fn view(services: &[(&str, ServiceTarget)]) -> AppView {
+    let services = services.iter().map(|(name, it)| ((*name).to_owned(), it.clone())).collect();
+    let revisions = BTreeMap::from([("a".to_owned(), services)]);
+    AppView {
+        desired: "a".to_owned(),
+        last_good: Some("a".to_owned()),
+        revisions,
+        ..AppView::default()
+    }
+}
+
+fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
+    TaskView {
+        id: format!("{service}.{slot}"),
+        node,
+        service: service.to_owned(),
+        slot,
+        fingerprint: "1".to_owned(),
+        state: TaskState::Ready { lasted: Duration::from_secs(600) },
+        traffic: Traffic::Open,
+        restarts: 0,
+        holds: BTreeSet::new(),
+        problem: String::new(),
+    }
+}
+
+/// Where the plan starts tasks.
+fn starts(plan: &ServicePlan) -> Vec<NodeId> {
+    let node = |step: &Step| match step {
+        Step::Start { node, .. } => Some(*node),
+        _ => None,
+    };
+    plan.steps.iter().filter_map(node).collect()
+}
+
+fn distinct(nodes: &[NodeId]) -> usize {
+    nodes.iter().collect::<BTreeSet<_>>().len()
+}
+
+#[test]
+fn replicas_are_spread_and_the_other_services_of_an_app_stay_together() {
+    let replicated = plan(&view(&[("web", target(3))]), &members(3));
+    assert_eq!(distinct(&starts(&replicated)), 3);
+    let single = view(&[("api", target(1)), ("db", target(1)), ("web", target(1))]);
+    let single = plan(&single, &members(3));
+    assert_eq!((starts(&single).len(), distinct(&starts(&single))), (3, 1));
+}
+
+#[test]
+fn replicas_are_spread_over_the_values_of_a_label_first() {
+    let mut members = members(4);
+    for (member, zone) in members.values_mut().zip(["home", "home", "home", "away"]) {
+        member.labels.insert("zone".to_owned(), zone.to_owned());
+    }
+    let mut web = target(2);
+    web.placement.spread = vec!["zone".to_owned()];
+    let found = starts(&plan(&view(&[("web", web)]), &members));
+    let zones: BTreeSet<&String> = found.iter().map(|node| &members[node].labels["zone"]).collect();
+    assert_eq!(zones.len(), 2);
+}
+
+#[test]
+fn data_binds_a_service_to_its_member_even_if_that_is_dead() {
+    let db = ServiceTarget { binds: volume("db"), holds: volume("db"), ..target(1) };
+    let mut view = view(&[("db", db)]);
+    let mut members = members(3);
+    let first = plan(&view, &members);
+    assert_eq!(first.volumes, BTreeMap::from([("db".to_owned(), starts(&first)[0])]));
+    view.volumes = BTreeMap::from([("db".to_owned(), node(2))]);
+    assert_eq!(starts(&plan(&view, &members)), [node(2)]);
+    members.get_mut(&node(2)).unwrap().is_alive = false;
+    let waiting = plan(&view, &members);
+    assert_eq!(waiting.steps, []);
+    let reason = &waiting.waiting[0].reason;
+    assert!(reason.starts_with("m2 does not answer, and has its data (db); "), "{reason}");
+    assert!(!waiting.is_complete);
+}
+
+#[test]
+fn services_that_share_a_volume_run_on_one_member() {
+    let writer = ServiceTarget { binds: volume("files"), holds: volume("files"), ..target(1) };
+    let reader = ServiceTarget { binds: volume("files"), ..target(2) };
+    let found = starts(&plan(&view(&[("app", writer), ("web", reader)]), &members(3)));
+    assert_eq!((found.len(), distinct(&found)), (3, 1));
+}
+
+#[test]
+fn global_service_has_one_task_on_each_member_also_on_a_new_one() {
+    let agent = ServiceTarget { is_global: true, ..target(1) };
+    let mut view = view(&[("agent", agent)]);
+    let found = starts(&plan(&view, &members(2)));
+    assert_eq!((found.len(), distinct(&found)), (2, 2));
+    view.tasks = vec![task("agent", 1, node(1)), task("agent", 2, node(2))];
+    assert_eq!(starts(&plan(&view, &members(3))), [node(3)]);
+}
+
+#[test]
+fn task_leaves_a_drained_member_when_its_successor_is_ready() {
+    let mut members = members(2);
+    members.get_mut(&node(1)).unwrap().is_drained = true;
+    let mut view = view(&[("web", target(1))]);
+    view.tasks = vec![task("web", 1, node(1))];
+    let first = plan(&view, &members);
+    assert_eq!((starts(&first), first.steps.len()), (vec![node(2)], 1));
+    view.tasks.push(task("web", 1, node(2)));
+    let drain = Step::Drain { task: "web.1".to_owned(), node: node(1) };
+    assert_eq!(plan(&view, &members).steps, [drain]);
+    members.get_mut(&node(2)).unwrap().is_drained = true;
+    view.tasks.pop();
+    assert_eq!(plan(&view, &members).steps, [], "no other member can take it");
+}
+
+#[test]
+fn successor_is_the_member_that_takes_over() {
+    let mut members = members(3);
+    let mut view = view(&[("web", target(1))]);
+    view.tasks = vec![task("web", 1, node(1))];
+    let next = successor(&view, &members, "web").unwrap();
+    members.get_mut(&node(1)).unwrap().is_alive = false;
+    view.tasks.clear();
+    assert_eq!(starts(&plan(&view, &members)), [next]);
+}
+
+#[test]
+fn service_moves_to_the_member_that_a_person_names() {
+    let mut view = view(&[("web", target(1))]);
+    view.tasks = vec![task("web", 1, node(1))];
+    view.moves.insert("web".to_owned(), node(3));
+    assert_eq!(starts(&plan(&view, &members(3))), [node(3)]);
+    view.tasks.push(task("web", 1, node(3)));
+    let drain = Step::Drain { task: "web.1".to_owned(), node: node(1) };
+    assert_eq!(plan(&view, &members(3)).steps, [drain]);
+}
+
+#[test]
+fn task_that_cannot_run_here_is_tried_on_another_member() {
+    let mut view = view(&[("web", target(1))]);
+    let mut failing = task("web", 1, node(1));
+    let lasted = Duration::from_secs(9);
+    failing.state = TaskState::Unready { lasted, was_ready: false, is_hopeless: true };
+    view.tasks = vec![failing];
+    assert_eq!(starts(&plan(&view, &members(2))), [node(2)]);
+    assert_eq!(starts(&plan(&view, &members(1))), []);
+}
+
+#[test]
+fn reason_is_told_when_no_member_fits() {
+    type Change = (&'static str, fn(&mut ServiceTarget), fn(&mut MemberView));
+    let cases: [Change; 5] = [
+        ("is for arm64", |it| it.placement.architectures = ["arm64".to_owned()].into(), |_| {}),
+        ("Docker", |it| it.needs_docker = true, |it| it.has_docker = false),
+        ("placement", |it| it.placement.members = BTreeSet::from(["x".to_owned()]), |_| {}),
+        ("drained", |_| {}, |it| it.is_drained = true),
+        ("64000 MB", |it| it.reserved_memory_bytes = 64_000_000_000, |_| {}),
+    ];
+    for (text, change, alter) in cases {
+        let (mut web, mut members) = (target(1), members(2));
+        change(&mut web);
+        members.values_mut().for_each(alter);
+        let plan = plan(&view(&[("web", web)]), &members);
+        assert!(plan.waiting[0].reason.contains(text), "{:?}", plan.waiting);
+    }
+}
+
+/// A service of which one task fits on each member.
+fn large(replicas: u32) -> ServiceTarget {
+    ServiceTarget { reserved_memory_bytes: 5_000_000_000, ..target(replicas) }
+}
+
+/// Makes `web` the only service of a new revision.
+fn deploy(view: &mut AppView, web: ServiceTarget) {
+    view.revisions.insert("b".to_owned(), BTreeMap::from([("web".to_owned(), web)]));
+    view.desired = "b".to_owned();
+}
+
+#[test]
+fn memory_of_running_tasks_is_not_given_twice() {
+    let mut shop = view(&[("db", large(1)), ("web", large(1))]);
+    shop.tasks = vec![task("db", 1, node(1))];
+    assert_eq!(starts(&plan(&shop, &members(2))), [node(2)]);
+
+    let other = view(&[("web", large(2))]);
+    let apps = BTreeMap::from([("blog".to_owned(), other), ("shop".to_owned(), shop)]);
+    let plans = plan_all(&apps, &members(3));
+    assert_eq!(BTreeSet::from_iter(starts(&plans["blog"])), [node(2), node(3)].into());
+    assert_eq!(plans["shop"].waiting[0].reason, "no member has the 5000 MB free that it reserves");
+}
+
+#[test]
+fn apps_of_a_dead_member_do_not_all_go_to_the_same_one() {
+    let apps = (0..3).map(|number| (number.to_string(), view(&[("web", target(1))]))).collect();
+    let found: Vec<NodeId> = plan_all(&apps, &members(3)).values().flat_map(starts).collect();
+    assert_eq!(distinct(&found), 3);
+}
+
+#[test]
+fn update_needs_no_spare_room() {
+    let mut one_each = target(2);
+    one_each.placement.max_per_member = 1;
+    for old in [one_each, large(2)] {
+        for parallelism in [0, 1] {
+            let mut view = view(&[("web", old.clone())]);
+            view.tasks = vec![task("web", 1, node(1)), task("web", 2, node(2))];
+            deploy(
+                &mut view,
+                ServiceTarget { fingerprint: "2".to_owned(), parallelism, ..old.clone() },
+            );
+            let steps = rehearse(view, &members(2));
+            assert!(steps.contains(&Step::Accept { revision: "b".to_owned() }), "{steps:?}");
+        }
+    }
+}
+
+#[test]
+fn deploy_without_room_for_all_replicas_fails() {
+    for fingerprint in ["1", "2"] {
+        let mut view = view(&[("web", large(1))]);
+        view.tasks = vec![task("web", 1, node(1))];
+        deploy(&mut view, ServiceTarget { fingerprint: fingerprint.to_owned(), ..large(3) });
+        let reason = "web: no member has the 5000 MB free that it reserves".to_owned();
+        let steps = rehearse(view, &members(2));
+        assert!(
+            steps.contains(&Step::Fail { attempt: "b".to_owned(), task: None, reason }),
+            "{steps:?}"
+        );
+    }
+}
+
+#[test]
+fn image_runs_only_on_processors_that_it_exists_for() {
+    let mut members = members(2);
+    members.get_mut(&node(1)).unwrap().architecture = "arm64".to_owned();
+    for (architecture, member) in [("amd64", 2), ("386", 2), ("arm64", 1), ("arm", 1)] {
+        let mut web = target(2);
+        web.placement.architectures = [architecture.to_owned()].into();
+        assert_eq!(starts(&plan(&view(&[("web", web)]), &members)), [node(member); 2]);
+    }
+}
+
+#[test]
+fn dry_run_goes_on_after_a_service_that_must_complete() {
+    let needs = vec![Need { service: "migrate".to_owned(), condition: Condition::Completed }];
+    let view = view(&[("migrate", target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
+    assert_eq!(rehearse(view, &members(1)).len(), 2);
+}
+
+#[test]
+fn service_fails_over_without_the_job_that_ran_before_it() {
+    let job = "web.pre-start-1";
+    let needs = vec![Need { service: job.to_owned(), condition: Condition::Completed }];
+    let view = view(&[(job, target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
+    let steps = plan(&view, &members(1)).steps;
+    assert!(matches!(&steps[..], [Step::Start { service, .. }] if service == "web"), "{steps:?}");
+}
+
+#[test]
+fn restored_data_wins_over_the_member_that_comes_back() {
+    let db = ServiceTarget {
+        binds: volume("db"),
+        holds: volume("db"),
+        is_stop_first: true,
+        ..target(1)
+    };
+    let mut view = view(&[("db", db)]);
+    view.volumes = BTreeMap::from([("db".to_owned(), node(2))]);
+    let state = TaskState::Ready { lasted: Duration::from_secs(60) };
+    view.tasks = vec![task("db", 1, node(1)), TaskView { state, ..task("db", 1, node(2)) }];
+    assert_eq!(
+        plan(&view, &members(2)).steps,
+        [Step::Drain { task: "db.1".to_owned(), node: node(1) }]
+    );
+}

@@ -1,0 +1,139 @@
+//! All steps that lead to the end of an update, if nothing fails: what `--dry-run` shows.
+
+use std::time::Duration;
+
+use raptor_model::NodeId;
+
+use crate::services::desired::is_job;
+use crate::services::plan::view::{AppView, Condition, TaskState, TaskView, Traffic};
+use crate::services::plan::{MemberViews, Step, plan};
+
+/// Longer than any new task is watched.
+const LONG: Duration = Duration::from_secs(86_400);
+
+/// Most rounds. An app with a thousand tasks takes a few thousand.
+const ROUNDS_MAX: usize = 10_000;
+
+/// The steps in their order. Each new task is ready at once.
+pub fn rehearse(mut view: AppView, members: &MemberViews) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for _ in 0..ROUNDS_MAX {
+        let plan = plan(&view, members);
+        let is_idle = plan.steps.is_empty();
+        view.volumes.extend(plan.volumes);
+        for step in &plan.steps {
+            perform(&mut view, step);
+        }
+        steps.extend(plan.steps);
+        if !pass_time(&mut view) && is_idle {
+            break;
+        }
+    }
+    steps
+}
+
+fn perform(view: &mut AppView, step: &Step) {
+    let find = |view: &mut AppView, id: &str, node: NodeId, change: fn(&mut TaskView)| {
+        let tasks = view.tasks.iter_mut();
+        tasks.filter(|task| task.id == id && task.node == node).for_each(change);
+    };
+    match step {
+        Step::Start { service, slot, revision, node } => {
+            let target = view.revisions.get(revision).and_then(|it| it.get(service));
+            let Some(target) = target.cloned() else { return };
+            view.tasks.push(TaskView {
+                id: format!("{service}.{slot} of {revision}"),
+                node: *node,
+                service: service.clone(),
+                slot: *slot,
+                fingerprint: target.fingerprint,
+                state: TaskState::Ready { lasted: LONG },
+                traffic: Traffic::Open,
+                restarts: 0,
+                holds: target.holds,
+                problem: String::new(),
+            });
+        }
+        Step::Drain { task, node } => {
+            find(view, task, *node, |task| task.traffic = Traffic::Draining);
+        }
+        Step::Stop { task, node } => {
+            find(view, task, *node, |task| task.state = TaskState::Stopping);
+        }
+        Step::Accept { revision } => view.last_good = Some(revision.clone()),
+        Step::Fail { attempt, .. } => {
+            view.failed.insert(attempt.clone());
+        }
+    }
+}
+
+/// Ends what is under way. Returns false if nothing is.
+fn pass_time(view: &mut AppView) -> bool {
+    let count = view.tasks.len();
+    view.tasks.retain(|task| task.state != TaskState::Stopping);
+    let mut has_changed = view.tasks.len() < count;
+    let services = view.revisions.get(view.target()).into_iter().flat_map(|it| it.values());
+    let needs = services.flat_map(|service| &service.needs);
+    let awaited: Vec<&String> = needs
+        .filter(|need| need.condition == Condition::Completed)
+        .map(|need| &need.service)
+        .collect();
+    for task in &mut view.tasks {
+        if task.traffic == Traffic::Draining {
+            task.traffic = Traffic::Drained;
+            has_changed = true;
+        }
+        // A job that others wait for has succeeded.
+        let is_done = is_job(&task.service) || awaited.contains(&&task.service);
+        let next = if is_done {
+            TaskState::Ended { exit_code: 0 }
+        } else {
+            TaskState::Ready { lasted: LONG }
+        };
+        if matches!(task.state, TaskState::Unready { .. } | TaskState::Ready { .. })
+            && task.state != next
+        {
+            task.state = next;
+            has_changed = true;
+        }
+    }
+    has_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::services::plan::ServiceTarget;
+    use crate::services::plan::placement::testing::members;
+
+    #[test]
+    fn rehearsal_of_an_update_replaces_every_task_and_ends() {
+        let target = |fingerprint: &str| ServiceTarget {
+            replicas: 2,
+            fingerprint: fingerprint.to_owned(),
+            parallelism: 1,
+            monitor: Duration::from_secs(2),
+            ..ServiceTarget::default()
+        };
+        let services = |target| BTreeMap::from([("web".to_owned(), target)]);
+        let revisions = BTreeMap::from([
+            ("a".to_owned(), services(target("1"))),
+            ("b".to_owned(), services(target("2"))),
+        ]);
+        let mut view = AppView { desired: "a".to_owned(), revisions, ..AppView::default() };
+        let first = rehearse(view.clone(), &members(2));
+        assert_eq!(first.len(), 3, "{first:?}");
+        for step in &first {
+            perform(&mut view, step);
+        }
+        assert_eq!(rehearse(view.clone(), &members(2)), []);
+        view.desired = "b".to_owned();
+        let words = |step: &Step| serde_json::json!(step)["step"].as_str().unwrap().to_owned();
+        let update: Vec<String> = rehearse(view, &members(2)).iter().map(words).collect();
+        let order = ["start", "start", "drain", "drain", "stop", "stop", "accept"];
+        assert_eq!(update.len(), order.len(), "{update:?}");
+        assert_eq!((update[0].as_str(), update[6].as_str()), ("start", "accept"), "{update:?}");
+    }
+}

@@ -1,0 +1,363 @@
+//! Tests the HTTP backup targets against small servers that check every request.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use data_encoding::BASE64;
+use raptor_model::{ClusterId, Name, Timestamp};
+use raptor_sys::secret_string::SecretString;
+use raptor_sys::sigv4::{self, SignableRequest};
+use raptor_sys::sync::lock;
+use serde_json::{Map, Value, json};
+
+use crate::backup::archive::{AncestorClusters, ArchiveHeader};
+use crate::backup::catalog;
+use crate::backup::credentials::Credentials;
+use crate::backup::store::{self, BackupLocation, StoreAccess};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// With a login.
+    Plain,
+    /// With a token, and folders that must be created first.
+    WebDav,
+    S3,
+    Couch,
+}
+
+/// The files of a server by path, and the invalid requests that it got.
+#[derive(Debug, Default)]
+struct Held {
+    files: BTreeMap<String, Vec<u8>>,
+    revisions: BTreeMap<String, u64>,
+    wrong: Vec<String>,
+    /// Changes the files that it gets.
+    is_rotten: bool,
+    /// Refuses to delete files.
+    is_append_only: bool,
+}
+
+type Shared = (Kind, Arc<Mutex<Held>>);
+
+async fn serve(kind: Kind) -> (std::net::SocketAddr, Arc<Mutex<Held>>) {
+    let held = Arc::new(Mutex::new(Held::default()));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let router = Router::new()
+        .fallback(answer)
+        .layer(axum::extract::DefaultBodyLimit::disable())
+        .with_state((kind, Arc::clone(&held)));
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    (address, held)
+}
+
+async fn answer(
+    State((kind, held)): State<Shared>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let mut held = lock(&held);
+    if !is_authorised(kind, &method, &uri, &headers, &body) {
+        held.wrong.push(format!("{method} {uri} is not signed as it should be"));
+        return StatusCode::FORBIDDEN.into_response();
+    }
+    let path = uri.path().to_owned();
+    if is_listing(kind, &method, &uri) {
+        let paths: Vec<&str> = held.files.keys().map(String::as_str).collect();
+        return format!("<{}>", paths.join("><")).into_response();
+    }
+    if method == Method::DELETE && held.is_append_only {
+        return StatusCode::FORBIDDEN.into_response();
+    }
+    match kind {
+        Kind::Couch => couch(&mut held, &method, &uri, &body),
+        Kind::WebDav if method.as_str() == "MKCOL" => {
+            let known = held.files.insert(path, Vec::new()).is_some();
+            let status = if known { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::CREATED };
+            status.into_response()
+        }
+        _ => plain(kind, &mut held, &method, path, &body),
+    }
+}
+
+/// Whether the request asks for a list of all files, in the way of each protocol.
+fn is_listing(kind: Kind, method: &Method, uri: &Uri) -> bool {
+    match kind {
+        Kind::Plain => method == Method::GET && uri.path().ends_with('/'),
+        Kind::WebDav => method.as_str() == "PROPFIND" && uri.path() == "/dav/place/",
+        Kind::S3 => {
+            let query = "delimiter=%2F&list-type=2&prefix=place%2F";
+            method == Method::GET && uri.path() == "/bucket" && uri.query() == Some(query)
+        }
+        Kind::Couch => method == Method::GET && uri.path() == "/place/_all_docs",
+    }
+}
+
+fn is_authorised(
+    kind: Kind,
+    method: &Method,
+    uri: &Uri,
+    headers: &HeaderMap,
+    body: &Bytes,
+) -> bool {
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let basic = format!("Basic {}", BASE64.encode(b"me:pass:word"));
+    match kind {
+        Kind::Plain | Kind::Couch => header("authorization") == Some(basic.as_str()),
+        Kind::WebDav => header("authorization") == Some("Bearer t0ken"),
+        Kind::S3 => {
+            let named = ["host", "x-amz-content-sha256", "x-amz-date", "x-amz-security-token"];
+            let values: Option<Vec<(&str, &str)>> =
+                named.iter().map(|name| Some((*name, header(name)?))).collect();
+            let (Some(values), Some(date)) = (values, header("x-amz-date")) else { return false };
+            let credentials = sigv4::Credentials {
+                access_key_id: "AKID".to_owned(),
+                secret: SecretString::new("hush"),
+                session_token: None,
+            };
+            let signed = SignableRequest {
+                method: method.as_str(),
+                path: uri.path(),
+                query: uri.query().unwrap_or_default(),
+                headers: &values,
+                body,
+                region: "eu-1",
+                service: "s3",
+                date,
+            };
+            let expected = sigv4::authorization(&credentials, &signed);
+            header("authorization") == Some(expected.as_str())
+                && header("x-amz-content-sha256") == Some(sigv4::hash(body).as_str())
+        }
+    }
+}
+
+fn plain(kind: Kind, held: &mut Held, method: &Method, path: String, body: &[u8]) -> Response {
+    match *method {
+        Method::GET => match held.files.get(&path) {
+            Some(bytes) => bytes.clone().into_response(),
+            None => StatusCode::NOT_FOUND.into_response(),
+        },
+        Method::PUT => {
+            let folder = path.rsplit_once('/').map(|(folder, _)| format!("{folder}/"));
+            if kind == Kind::WebDav && !folder.is_some_and(|it| held.files.contains_key(&it)) {
+                return StatusCode::CONFLICT.into_response();
+            }
+            let mut bytes = body.to_vec();
+            if held.is_rotten {
+                bytes.pop();
+            }
+            held.files.insert(path, bytes);
+            StatusCode::CREATED.into_response()
+        }
+        Method::DELETE => {
+            held.files.remove(&path);
+            StatusCode::NO_CONTENT.into_response()
+        }
+        _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
+    }
+}
+
+/// Documents with an attachment and revisions, like `CouchDB`.
+fn couch(held: &mut Held, method: &Method, uri: &Uri, body: &[u8]) -> Response {
+    let path = uri.path();
+    if let (Some(document), &Method::GET) = (path.strip_suffix("/archive"), method) {
+        return match held.files.get(document) {
+            Some(bytes) => bytes.clone().into_response(),
+            None => StatusCode::NOT_FOUND.into_response(),
+        };
+    }
+    let revision = held.revisions.get(path).copied();
+    let revision_id = revision.map(|revision| format!("{revision}-x"));
+    match *method {
+        Method::GET => match revision_id {
+            Some(revision_id) => {
+                axum::Json(json!({ "_id": path, "_rev": revision_id })).into_response()
+            }
+            None => StatusCode::NOT_FOUND.into_response(),
+        },
+        Method::PUT => {
+            let document: Value = serde_json::from_slice(body).unwrap_or_default();
+            if document["_rev"].as_str() != revision_id.as_deref() {
+                return StatusCode::CONFLICT.into_response();
+            }
+            let data = document["_attachments"]["archive"]["data"].as_str().unwrap_or_default();
+            held.files.insert(path.to_owned(), BASE64.decode(data.as_bytes()).unwrap());
+            held.revisions.insert(path.to_owned(), revision.unwrap_or_default() + 1);
+            StatusCode::CREATED.into_response()
+        }
+        Method::DELETE => {
+            let expected = revision_id.map(|revision_id| format!("rev={revision_id}"));
+            if uri.query() != expected.as_deref() {
+                return StatusCode::CONFLICT.into_response();
+            }
+            held.files.remove(path);
+            held.revisions.remove(path);
+            StatusCode::OK.into_response()
+        }
+        _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
+    }
+}
+
+fn open(address: &str, credentials: &str) -> BackupLocation {
+    let credentials = Some(Credentials::new(credentials));
+    store::open(address, StoreAccess { credentials, ..StoreAccess::default() }).unwrap()
+}
+
+fn head(created_ms: u64) -> ArchiveHeader {
+    let cluster: Name = "default".parse().unwrap();
+    let cluster_id = ClusterId::derive(1, &cluster);
+    let created_at = Timestamp::from_millis(created_ms);
+    ArchiveHeader {
+        cluster,
+        cluster_id,
+        created_at,
+        build: String::new(),
+        ancestors: AncestorClusters::new(),
+        rest: Map::new(),
+    }
+}
+
+/// An archive with only a readable header.
+fn archive(created_ms: u64) -> Vec<u8> {
+    let head = serde_json::to_vec(&head(created_ms)).unwrap();
+    let length = u32::try_from(head.len()).unwrap().to_le_bytes();
+    [&b"raptBKUP"[..], &2u32.to_le_bytes(), &length, &head, &vec![7; 100_000]].concat()
+}
+
+/// Writes three backups and keeps two, then finds the latest, even without the index.
+async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, prefix: &str) {
+    let (server, held) = serve(kind).await;
+    let address = address.replace("HOST", &server.to_string());
+    let target = open(&address, credentials);
+    let empty = catalog::read(&target, None).await.unwrap_err();
+    assert!(empty.to_string().contains("there is no backup"), "{empty}");
+    for day in 1..=3 {
+        let written = catalog::write(&target, &head(day), &archive(day), 2).await.unwrap();
+        assert_eq!(written.removed.len(), usize::from(day == 3), "{kind:?} {written:?}");
+    }
+    let found = catalog::read(&target, None).await.unwrap();
+    assert_eq!((&found.bytes, found.older.len()), (&archive(3), 1));
+    let one = open(&address.replacen("place", &format!("place/{}", found.name), 1), credentials);
+    assert_eq!(catalog::read(&one, None).await.unwrap().bytes, found.bytes);
+    let index = format!("{prefix}raptor.index.json");
+    let known = held.lock().unwrap().files.insert(index.clone(), b"{\"vers".to_vec());
+    assert!(known.is_some(), "{kind:?}: there is no {index}");
+    assert_eq!(catalog::read(&target, None).await.unwrap(), found, "{kind:?}");
+    let written = catalog::write(&target, &head(4), &archive(4), 2).await.unwrap();
+    assert_eq!(written.removed.len(), 1, "{kind:?} {written:?}");
+    let (files, wrong) = {
+        let held = held.lock().unwrap();
+        let names = held.files.keys().filter(|path| !path.ends_with('/')).cloned();
+        (names.collect::<Vec<String>>(), held.wrong.clone())
+    };
+    assert_eq!((files.len(), wrong), (3, Vec::new()), "{kind:?}: two and their index: {files:?}");
+    assert!(files.iter().all(|path| path.starts_with(prefix)), "{files:?}");
+    // Wrong credentials give no access.
+    let closed = open(&address, "you:nothing more");
+    let refused = catalog::read(&closed, None).await.unwrap_err().to_string();
+    assert!(refused.contains("403 Forbidden") && !refused.contains("nothing"), "{refused}");
+}
+
+#[tokio::test]
+async fn backups_can_be_stored_on_a_plain_http_server() {
+    let address = "http://HOST/a/place";
+    writes_keeps_and_finds(Kind::Plain, address, "me:pass:word\n", "/a/place/").await;
+}
+
+#[tokio::test]
+async fn backups_can_be_stored_over_webdav_which_creates_folders() {
+    let address = "webdav://HOST/dav/place";
+    writes_keeps_and_finds(Kind::WebDav, address, "t0ken", "/dav/place/").await;
+}
+
+#[tokio::test]
+async fn backups_can_be_stored_in_s3_with_signed_requests() {
+    let address = "s3://bucket/place?region=eu-1&endpoint=http://HOST";
+    writes_keeps_and_finds(Kind::S3, address, "AKID hush session", "/bucket/place/").await;
+}
+
+#[tokio::test]
+async fn backups_can_be_stored_in_couchdb_with_revisions() {
+    let address = "couchdb://HOST/place";
+    writes_keeps_and_finds(Kind::Couch, address, "me:pass:word", "/place/").await;
+}
+
+#[tokio::test]
+async fn backup_fails_when_the_stored_file_differs_from_the_written_one() {
+    let (server, held) = serve(Kind::Plain).await;
+    held.lock().unwrap().is_rotten = true;
+    let target = open(&format!("http://{server}/place"), "me:pass:word");
+    let error = catalog::write(&target, &head(1), b"archive", 2).await.unwrap_err();
+    assert!(error.to_string().contains("the stored file differs from the written one"), "{error}");
+    let left: Vec<String> = held.lock().unwrap().files.keys().cloned().collect();
+    assert!(left.is_empty(), "a failed attempt left files: {left:?}");
+}
+
+#[tokio::test]
+async fn backup_succeeds_when_old_backups_cannot_be_deleted() {
+    let (server, held) = serve(Kind::Plain).await;
+    held.lock().unwrap().is_append_only = true;
+    let target = open(&format!("http://{server}/place"), "me:pass:word");
+    for day in 1..=3 {
+        let written = catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
+        let left = written.left.map(|error| error.to_string()).unwrap_or_default();
+        assert_eq!((written.removed.len(), left.contains("403")), (0, day > 1), "{left}");
+    }
+    held.lock().unwrap().is_append_only = false;
+    let written = catalog::write(&target, &head(4), &archive(4), 1).await.unwrap();
+    assert_eq!((written.removed.len(), written.left), (3, None));
+}
+
+#[tokio::test]
+async fn rebuilt_backup_index_ignores_files_that_a_user_added() {
+    let folder = tempfile::tempdir().unwrap();
+    let target = store::open(folder.path().to_str().unwrap(), StoreAccess::default()).unwrap();
+    std::fs::write(folder.path().join("before-upgrade.raptor"), archive(1)).unwrap();
+    for day in 2..=3 {
+        catalog::write(&target, &head(day), &archive(day), 1).await.unwrap();
+        std::fs::write(folder.path().join("raptor.index.json"), "").unwrap();
+    }
+    assert!(folder.path().join("before-upgrade.raptor").exists());
+    assert_eq!(
+        std::fs::read_dir(folder.path()).unwrap().count(),
+        3,
+        "its own file, one backup, and the index"
+    );
+}
+
+#[tokio::test]
+async fn backups_are_found_when_the_index_does_not_list_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let target = store::open(folder.path().to_str().unwrap(), StoreAccess::default()).unwrap();
+    for day in 1..=2 {
+        catalog::write(&target, &head(day), &archive(day), 5).await.unwrap();
+    }
+    let cluster: Name = "default".parse().unwrap();
+    let found = catalog::read(&target, None).await.unwrap();
+    let list = folder.path().join("raptor.index.json");
+    let of_another = std::fs::read_to_string(&list).unwrap().replace("\"default\"", "\"other\"");
+    for index in ["{\"version\":1,\"archives\":[]}", "{\"version\":1}", &of_another] {
+        std::fs::write(&list, index).unwrap();
+        assert_eq!(catalog::read(&target, Some(&cluster)).await.unwrap(), found, "{index}");
+    }
+    std::fs::write(&list, "{\"version\":1,\"archives\":[]}").unwrap();
+    assert_eq!(catalog::read(&target, None).await.unwrap(), found);
+    let written = catalog::write(&target, &head(3), &archive(3), 1).await.unwrap();
+    assert_eq!(written.removed.len(), 2, "found archives count as well: {written:?}");
+}
+
+#[test]
+fn backup_credentials_are_sent_only_over_tls() {
+    let credentials = Some(Credentials::new("me:password"));
+    let access = StoreAccess { credentials, ..StoreAccess::default() };
+    let error = store::open("http://example.org/b", access).err().unwrap().to_string();
+    assert!(error.contains("credentials are only sent over TLS") && !error.contains("password"));
+}

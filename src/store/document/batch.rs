@@ -1,0 +1,362 @@
+//! Batches: changes that were written together, signed by their author. Members store and forward them
+//! unchanged.
+//!
+//! Layout: `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates |
+//! changes`. The signature covers the version, the cluster's id, and everything after it. See
+//! `docs/document.md`.
+
+use std::fmt;
+use std::sync::Arc;
+
+use raptor_model::{
+    ClusterId, DEPTH_MAX, Json, KEY_LENGTH_MAX, NodeId, SecretKey, Signature, SigningDomain, json,
+};
+use sha2::{Digest, Sha256};
+
+use crate::document::bytes::{Reader, put_count, put_text, put_varint};
+use crate::document::certificate::AdmissionProof;
+use crate::document::clock::Hlc;
+
+/// Largest encoded batch in bytes.
+pub const BATCH_SIZE_MAX: usize = 1024 * 1024;
+
+/// Version of the layout.
+pub const BATCH_VERSION: u8 = 2;
+
+/// Most changes in one batch.
+pub const CHANGES_MAX: usize = 65_536;
+
+/// Most admission certificates in one batch.
+const CERTIFICATES_MAX: usize = 1_024;
+
+/// Longest note in characters; the rest is cut off.
+const NOTE_LENGTH_MAX: usize = 500;
+
+const SIGNED_START: usize = 1 + Signature::LENGTH;
+const AUTHOR_END: usize = SIGNED_START + 32;
+
+const HAS_VALUE: u8 = 1;
+const HAS_BIRTH: u8 = 2;
+const HAS_SAW: u8 = 4;
+
+/// The value of an object without keys, which is a leaf.
+pub(super) const EMPTY_OBJECT: &str = "{}";
+
+/// Identifies a batch: the first 16 bytes of the SHA-256 of all its bytes. Written in hexadecimal.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BatchId(pub(super) [u8; 16]);
+
+impl fmt::Display for BatchId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+    }
+}
+
+impl fmt::Debug for BatchId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "BatchId({self})")
+    }
+}
+
+/// Why bytes are not a valid batch.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BatchError {
+    /// Larger than [`BATCH_SIZE_MAX`].
+    #[error("the update has {0} bytes; the limit is 1 MiB")]
+    TooLarge(usize),
+    /// More than [`CHANGES_MAX`] changes.
+    #[error("the update has {0} changes; the limit is 65536")]
+    TooMany(usize),
+    /// Written by a newer version.
+    #[error("the update has format version {0}; this build reads version 2")]
+    Version(u8),
+    /// It breaks a rule of the format.
+    #[error("the update is malformed: {0}")]
+    Malformed(&'static str),
+}
+
+/// What an author signs.
+#[derive(Debug, Clone, Default)]
+pub(super) struct UnsignedBatch {
+    pub(super) time: Hlc,
+    /// Time of the author's batch before this one; 0 when there is none.
+    pub(super) previous: Hlc,
+    pub(super) note: String,
+    pub(super) certificates: Vec<AdmissionProof>,
+    /// Sorted by path, each path once.
+    pub(super) changes: Vec<(Vec<String>, UnsignedChange)>,
+}
+
+/// One change of an [`UnsignedBatch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UnsignedChange {
+    /// A leaf; none deletes.
+    pub(super) value: Option<Json>,
+    pub(super) birth: Hlc,
+    /// The newest change at or below the path that the author knew.
+    pub(super) saw: Option<Hlc>,
+}
+
+/// One change of a batch, without its path.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ChangeBody<'b> {
+    pub(super) value: Option<&'b str>,
+    /// Birth of the record that is changed; none when it equals the batch's time.
+    pub(super) birth: Option<Hlc>,
+    /// Milliseconds between the newest change that the author knew at or below the path, and the batch.
+    pub(super) saw: Option<u64>,
+}
+
+/// A signed batch whose format was checked.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Batch {
+    id: BatchId,
+    bytes: Arc<[u8]>,
+}
+
+impl Batch {
+    pub(super) fn sign(
+        draft: &UnsignedBatch,
+        cluster: ClusterId,
+        key: &SecretKey,
+    ) -> Result<Self, BatchError> {
+        if draft.changes.len() > CHANGES_MAX {
+            return Err(BatchError::TooMany(draft.changes.len()));
+        }
+        let mut body = Vec::new();
+        body.extend_from_slice(key.node_id().as_bytes());
+        body.extend_from_slice(&draft.time.0.to_le_bytes());
+        body.extend_from_slice(&draft.previous.0.to_le_bytes());
+        put_text(&mut body, &draft.note.chars().take(NOTE_LENGTH_MAX).collect::<String>());
+        put_count(&mut body, draft.certificates.len());
+        for certificate in &draft.certificates {
+            body.extend_from_slice(certificate.as_bytes());
+        }
+        put_count(&mut body, draft.changes.len());
+        let mut before: &[String] = &[];
+        for (path, change) in &draft.changes {
+            let shared = before.iter().zip(path).take_while(|(old, new)| old == new).count();
+            put_count(&mut body, shared);
+            put_count(&mut body, path.len() - shared);
+            path.iter().skip(shared).for_each(|key| put_text(&mut body, key));
+            put_change(&mut body, draft.time, change);
+            before = path;
+        }
+        let signature = key.sign(SigningDomain::Document, &signed_message(cluster, &body));
+        let mut bytes = Vec::with_capacity(SIGNED_START + body.len());
+        bytes.push(BATCH_VERSION);
+        bytes.extend_from_slice(&signature.to_bytes());
+        bytes.append(&mut body);
+        // This also refuses what other members would refuse.
+        Self::decode(&bytes)
+    }
+
+    /// Checks the format. It does not check the signature: see [`Batch::is_signed_by`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, BatchError> {
+        if bytes.len() > BATCH_SIZE_MAX {
+            return Err(BatchError::TooLarge(bytes.len()));
+        }
+        match bytes.first() {
+            None => return Err(BatchError::Malformed("it is empty")),
+            Some(&BATCH_VERSION) => {}
+            Some(&version) => return Err(BatchError::Version(version)),
+        }
+        check(bytes)?;
+        Ok(Self { id: id_of(bytes), bytes: bytes.into() })
+    }
+
+    /// Whether `author` signed this batch for `cluster`, and is the author that it names. The admission
+    /// certificates in it must be signed, too.
+    pub fn is_signed_by(&self, author: NodeId, cluster: ClusterId) -> bool {
+        let (Some(signature), Some(body)) =
+            (self.bytes.get(1..).and_then(<[u8]>::first_chunk), self.bytes.get(SIGNED_START..))
+        else {
+            return false;
+        };
+        let message = signed_message(cluster, body);
+        author.as_bytes() == self.author()
+            && author.verify(SigningDomain::Document, &message, &Signature::from_bytes(*signature))
+            && self.certificates().all(|certificate| certificate.is_signed(cluster))
+    }
+
+    /// The id.
+    pub fn id(&self) -> BatchId {
+        self.id
+    }
+
+    /// The encoded bytes, as they are stored and sent.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// The public key of the author.
+    pub fn author(&self) -> &[u8; 32] {
+        const NOBODY: &[u8; 32] = &[0; 32];
+        self.bytes.get(SIGNED_START..).and_then(<[u8]>::first_chunk).unwrap_or(NOBODY)
+    }
+
+    /// When it was written, by the author's HLC.
+    pub fn time(&self) -> Hlc {
+        Hlc(self.number(AUTHOR_END))
+    }
+
+    /// Time of the author's batch before this one.
+    pub fn previous(&self) -> Hlc {
+        Hlc(self.number(AUTHOR_END + 8))
+    }
+
+    fn number(&self, start: usize) -> u64 {
+        let bytes = self.bytes.get(start..).and_then(<[u8]>::first_chunk);
+        bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    }
+
+    fn after_times(&self) -> Reader<'_> {
+        Reader::new(self.bytes.get(AUTHOR_END + 16..).unwrap_or_default())
+    }
+
+    /// The author's reason.
+    pub fn note(&self) -> &str {
+        self.after_times().text().unwrap_or_default()
+    }
+
+    /// Who may write from now on: see `docs/decisions/0001-admission-is-monotone.md`.
+    pub(super) fn certificates(&self) -> impl Iterator<Item = AdmissionProof> {
+        let mut reader = self.after_times();
+        let count = reader.text().and_then(|_| reader.count(AdmissionProof::LENGTH)).unwrap_or(0);
+        (0..count).map_while(move |_| reader.array().map(AdmissionProof::from_bytes))
+    }
+
+    /// Calls `visit` with the path, the place and the content of each change, in the order of their paths.
+    pub(super) fn visit(&self, mut visit: impl FnMut(&[&str], u32, ChangeBody<'_>)) {
+        let mut reader = self.after_times();
+        let _ = reader.text();
+        let certificates = reader.count(AdmissionProof::LENGTH).unwrap_or(0);
+        let _ = reader.take(certificates * AdmissionProof::LENGTH);
+        let _ = read_changes(&self.bytes, reader, |path, place, change| {
+            visit(path, place, change);
+            Ok(())
+        });
+    }
+
+    /// The change at a place that [`Batch::visit`] gave.
+    pub(super) fn change(&self, place: u32) -> Option<ChangeBody<'_>> {
+        read_change(&mut Reader::new(self.bytes.get(place as usize..)?)).ok()
+    }
+}
+
+impl fmt::Debug for Batch {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "Batch({}, {} bytes)", self.id, self.bytes.len())
+    }
+}
+
+fn id_of(bytes: &[u8]) -> BatchId {
+    let digest = Sha256::digest(bytes);
+    let mut id = [0; 16];
+    id.copy_from_slice(&digest[..16]);
+    BatchId(id)
+}
+
+/// The cluster is signed and not sent: a batch is not valid in another cluster.
+fn signed_message(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
+    [&[BATCH_VERSION], cluster.as_bytes().as_slice(), body].concat()
+}
+
+fn put_change(out: &mut Vec<u8>, time: Hlc, change: &UnsignedChange) {
+    let birth = Some(change.birth).filter(|birth| *birth != time);
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    out.push(
+        flag(change.value.is_some(), HAS_VALUE)
+            | flag(birth.is_some(), HAS_BIRTH)
+            | flag(change.saw.is_some(), HAS_SAW),
+    );
+    if let Some(birth) = birth {
+        out.extend_from_slice(&birth.0.to_le_bytes());
+    }
+    if let Some(saw) = change.saw {
+        let age = time.timestamp().as_millis().saturating_sub(saw.timestamp().as_millis());
+        put_varint(out, age);
+    }
+    if let Some(value) = &change.value {
+        put_text(out, value.as_str());
+    }
+}
+
+const TRUNCATED: BatchError = BatchError::Malformed("it is cut off, or a length is wrong");
+
+fn read_change<'b>(reader: &mut Reader<'b>) -> Result<ChangeBody<'b>, BatchError> {
+    let flags = reader.byte().ok_or(TRUNCATED)?;
+    if flags & !(HAS_VALUE | HAS_BIRTH | HAS_SAW) != 0 {
+        return Err(BatchError::Malformed("it has a change of an unknown kind"));
+    }
+    let has = |flag| flags & flag != 0;
+    let birth = if has(HAS_BIRTH) { Some(Hlc(reader.u64().ok_or(TRUNCATED)?)) } else { None };
+    let saw = if has(HAS_SAW) { Some(reader.varint().ok_or(TRUNCATED)?) } else { None };
+    let value = if has(HAS_VALUE) { Some(reader.text().ok_or(TRUNCATED)?) } else { None };
+    Ok(ChangeBody { value, birth, saw })
+}
+
+fn read_changes<'b>(
+    bytes: &'b [u8],
+    mut reader: Reader<'b>,
+    mut visit: impl FnMut(&[&'b str], u32, ChangeBody<'b>) -> Result<(), BatchError>,
+) -> Result<(), BatchError> {
+    // The shortest change has two counts, a key without letters, and its flags.
+    let count = reader.count(4).ok_or(TRUNCATED)?;
+    if count > CHANGES_MAX {
+        return Err(BatchError::TooMany(count));
+    }
+    let mut path: Vec<&str> = Vec::new();
+    for _ in 0..count {
+        let shared = reader.varint().and_then(|shared| usize::try_from(shared).ok());
+        let shared = shared.filter(|shared| *shared <= path.len()).ok_or(TRUNCATED)?;
+        let added = reader.count(1).ok_or(TRUNCATED)?;
+        if added == 0 || shared + added > DEPTH_MAX {
+            return Err(BatchError::Malformed("a path has no key of its own, or over 64 keys"));
+        }
+        let replaced = path.get(shared).copied();
+        path.truncate(shared);
+        for _ in 0..added {
+            let key = reader.text().ok_or(TRUNCATED)?;
+            if key.len() > KEY_LENGTH_MAX {
+                return Err(BatchError::Malformed("a key has over 1024 bytes"));
+            }
+            path.push(key);
+        }
+        // So each path is there once, and sharing is always complete.
+        if replaced.is_some_and(|replaced| path.get(shared).is_none_or(|key| *key <= replaced)) {
+            return Err(BatchError::Malformed("its paths are not sorted"));
+        }
+        let place = u32::try_from(bytes.len() - reader.left()).unwrap_or(u32::MAX);
+        visit(&path, place, read_change(&mut reader)?)?;
+    }
+    if reader.left() > 0 { Err(BatchError::Malformed("bytes follow its end")) } else { Ok(()) }
+}
+
+fn check(bytes: &[u8]) -> Result<(), BatchError> {
+    let mut reader = Reader::new(bytes);
+    reader.take(AUTHOR_END).ok_or(TRUNCATED)?;
+    let time = reader.u64().ok_or(TRUNCATED)?;
+    if reader.u64().ok_or(TRUNCATED)? >= time {
+        return Err(BatchError::Malformed("it is not later than its author's batch before"));
+    }
+    if reader.text().ok_or(TRUNCATED)?.chars().count() > NOTE_LENGTH_MAX {
+        return Err(BatchError::Malformed("its note has over 500 characters"));
+    }
+    let certificates = reader.count(AdmissionProof::LENGTH).ok_or(TRUNCATED)?;
+    if certificates > CERTIFICATES_MAX {
+        return Err(BatchError::Malformed("it admits over 1024 keys"));
+    }
+    reader.take(certificates * AdmissionProof::LENGTH).ok_or(TRUNCATED)?;
+    read_changes(bytes, reader, |path, _, change| {
+        if change.birth.is_some_and(|birth| birth.0 >= time) {
+            return Err(BatchError::Malformed("a record is not older than a change to it"));
+        }
+        let Some(value) = change.value else { return Ok(()) };
+        if value.starts_with('{') && value != EMPTY_OBJECT {
+            return Err(BatchError::Malformed("a value is an object with keys"));
+        }
+        json::check(value, DEPTH_MAX - path.len())
+            .map_err(|_| BatchError::Malformed("a value is not JSON, or nested too deep"))
+    })
+}

@@ -1,0 +1,420 @@
+//! The replicated document: the desired state of the cluster. Every member has a copy, and any can write.
+//!
+//! A [`Document`] is in memory and pure: no clock, no randomness, no file. Every write is a signed
+//! [`Batch`]; the same batches give the same document in any order. Rules and formats: `docs/document.md`.
+//!
+//! [`Document::write`] and [`Document::receive`] return batches to store. Other members get them after
+//! [`Document::commit`]; if the disk refuses them, [`Document::abort`] undoes them. The [`store`] has the
+//! files.
+
+mod apps;
+mod batch;
+mod batch_builder;
+mod batch_sync;
+mod bytes;
+mod certificate;
+mod clock;
+mod clock_repair;
+mod error;
+mod history;
+mod merged_tree;
+mod snapshot;
+pub mod store;
+mod string_interner;
+mod typed_records;
+mod unadmitted_batches;
+mod unsaved_batches;
+mod verify;
+mod version_vector;
+
+pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
+
+#[cfg(test)]
+mod convergence_tests;
+#[cfg(test)]
+mod exchange_tests;
+#[cfg(test)]
+mod test_vectors;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::OnceLock;
+
+use raptor_model::{
+    ClusterId, FieldChange, FieldPath, Genesis, Json, NodeId, SecretKey, Timestamp,
+};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::document::batch::{EMPTY_OBJECT, UnsignedBatch};
+use crate::document::batch_builder::BatchBuilder;
+use crate::document::certificate::AdmissionProof;
+use crate::document::history::HistoryRecorder;
+use crate::document::merged_tree::{LwwTimestamp, MergedTree};
+use crate::document::unadmitted_batches::UnadmittedBatches;
+use crate::document::unsaved_batches::UnsavedBatches;
+use crate::document::version_vector::VersionVector;
+
+pub use apps::{APPS, CERTIFICATES, DRAINED};
+pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
+pub use batch_sync::{
+    BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, frames,
+};
+pub use clock::{Hlc, LEAD_MAX, agreed};
+pub use error::DocumentError;
+pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
+pub use snapshot::Snapshot;
+pub use typed_records::{
+    ANCESTORS, BACKUPS, CONFIG, HOST_KEYS, MACHINES, MEMBERS, MalformedRecord, MemberRecord,
+    RECOVERY, RETIRED, SECRETS, TICKETS, TicketRecord,
+};
+
+/// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.
+pub const DOCUMENT_SIZE_MAX: usize = 64 * 1024 * 1024;
+
+/// The replicated document of one cluster.
+pub struct Document {
+    genesis: Genesis,
+    cluster: ClusterId,
+    me: NodeId,
+    merged: MergedTree,
+    staging: UnsavedBatches,
+    /// Every key that was ever admitted.
+    admitted: BTreeMap<[u8; 32], NodeId>,
+    strangers: UnadmittedBatches,
+    authors: VersionVector,
+    /// The newest time that was written or seen.
+    newest: Hlc,
+    digest: OnceLock<[u8; 32]>,
+    revision: u64,
+}
+
+/// What [`Document::receive`] made of batches from other members.
+#[derive(Debug, Default)]
+pub struct ReceiveResult {
+    /// New batches. Store them, then call [`Document::commit`].
+    pub batches: Vec<Batch>,
+    /// Why others were refused.
+    pub refused: Vec<DocumentError>,
+    /// How many were refused because they are too far in the future. Their author keeps them; tell the
+    /// sender.
+    pub ahead: usize,
+    /// Members that wrote without knowing an earlier write of their own: their state went back in time, or
+    /// two machines use one key.
+    pub reverted: BTreeSet<NodeId>,
+}
+
+/// What [`Document::commit`] changed.
+#[derive(Debug, Default)]
+pub struct CommitResult {
+    /// One entry for each batch that changed a value, for the history.
+    pub entries: Vec<HistoryEntry>,
+    /// Recent writes of this member that were replaced by somebody who did not know of them.
+    pub lost: Vec<LostUpdate>,
+}
+
+impl Document {
+    /// Creates the empty document of the cluster `genesis` for the member `me`. The founder may write at
+    /// once, others after a batch admits them.
+    pub fn new(genesis: Genesis, me: NodeId) -> Self {
+        let cluster = genesis.cluster_id();
+        let admitted = BTreeMap::from([(*genesis.founder.as_bytes(), genesis.founder)]);
+        Self {
+            genesis,
+            cluster,
+            me,
+            merged: MergedTree::default(),
+            staging: UnsavedBatches::default(),
+            admitted,
+            strangers: UnadmittedBatches::default(),
+            authors: VersionVector::default(),
+            newest: Hlc::default(),
+            digest: OnceLock::new(),
+            revision: 0,
+        }
+    }
+
+    /// The origin of the cluster.
+    pub fn genesis(&self) -> &Genesis {
+        &self.genesis
+    }
+
+    /// Whether `node` was ever allowed to write.
+    pub fn is_admitted(&self, node: NodeId) -> bool {
+        self.admitted.contains_key(node.as_bytes())
+    }
+
+    /// A number that is new after every change, also after one that is not on disk yet.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    fn touch(&mut self) {
+        self.digest.take();
+        self.revision += 1;
+    }
+
+    /// Whether the document has the effect of `batch`: it is there, or all of it was replaced.
+    pub fn covers(&self, batch: &Batch) -> bool {
+        self.merged.contains(batch) || !self.would_change(batch)
+    }
+
+    /// Whether something of `batch` would count.
+    fn would_change(&self, batch: &Batch) -> bool {
+        let mut counts = batch.certificates().next().is_some();
+        batch.visit(|path, _, change| {
+            counts = counts || self.merged.would_count(path, &LwwTimestamp::of(batch, &change));
+        });
+        counts
+    }
+
+    /// Number of batches in the document.
+    pub fn len(&self) -> usize {
+        self.merged.len()
+    }
+
+    /// Whether nothing was ever written.
+    pub fn is_empty(&self) -> bool {
+        self.merged.len() == 0
+    }
+
+    /// Bytes of all batches.
+    pub fn size(&self) -> usize {
+        self.merged.size()
+    }
+
+    /// Number of batches that wait for the admission of their authors.
+    pub fn waiting_count(&self) -> usize {
+        self.strangers.len()
+    }
+
+    /// Whether batches wait for the disk.
+    pub fn is_staged(&self) -> bool {
+        !self.staging.is_empty()
+    }
+
+    /// The whole document. Numbers are rounded to what [`Value`] can hold.
+    pub fn value(&self) -> Value {
+        self.text().to_value()
+    }
+
+    /// The whole document as text, with all digits of its numbers.
+    pub fn text(&self) -> Json {
+        self.json(&FieldPath::root()).unwrap_or_else(|| Json::from_checked(EMPTY_OBJECT))
+    }
+
+    /// The value at `path`, also inside lists.
+    pub fn get(&self, path: &FieldPath) -> Option<Value> {
+        self.json(path).map(|json| json.to_value())
+    }
+
+    /// The value at `path` as text, with all digits of its numbers.
+    pub fn json(&self, path: &FieldPath) -> Option<Json> {
+        let way = self.merged.way(path.keys());
+        let depth = way.len() - 1;
+        let text = self.merged.json(*way.last()?);
+        let text = text.or_else(|| path.is_root().then(|| EMPTY_OBJECT.to_owned()))?;
+        let rest = FieldPath::from_keys(path.keys().iter().skip(depth).cloned()).ok()?;
+        Json::from_checked(&text).find(&rest)
+    }
+
+    /// Signs `changes` as one batch. Store it, then call [`Document::commit`]. None when the changes make no
+    /// difference; while [`Document::is_staged`], that is only true once everything before is on disk.
+    ///
+    /// # Errors
+    /// [`DocumentError`]; then nothing is changed.
+    pub fn write(
+        &mut self,
+        key: &SecretKey,
+        now: Timestamp,
+        note: &str,
+        changes: &[FieldChange],
+    ) -> Result<Option<Batch>, DocumentError> {
+        let author = key.node_id();
+        if !self.is_admitted(author) {
+            return Err(DocumentError::NotAdmitted { author });
+        }
+        let time = Hlc::next(now, self.newest);
+        let plan = BatchBuilder::new(&self.merged, changes, time)?;
+        let new = plan.full_members().into_iter().filter(|node| !self.is_admitted(*node));
+        let certificates = new.map(|node| AdmissionProof::issue(node, self.cluster, key)).collect();
+        let draft = UnsignedBatch {
+            time,
+            previous: self.authors.newest(author.as_bytes()),
+            note: note.to_owned(),
+            certificates,
+            changes: plan.into_changes(),
+        };
+        if draft.changes.is_empty() {
+            return Ok(None);
+        }
+        let batch = Batch::sign(&draft, self.cluster, key)?;
+        let adds_values = draft.changes.iter().any(|(_, change)| change.value.is_some());
+        if adds_values && self.size() + batch.bytes().len() > DOCUMENT_SIZE_MAX {
+            return Err(DocumentError::Full(self.size()));
+        }
+        self.authors.add(&batch);
+        self.stage(&batch, author, true);
+        Ok(Some(batch))
+    }
+
+    /// Applies a batch that is not on disk yet. `is_news` is false for what a newcomer takes over.
+    fn stage(&mut self, batch: &Batch, author: NodeId, is_news: bool) {
+        self.admit(batch);
+        self.newest = self.newest.max(batch.time());
+        let mut outcome = CommitResult::default();
+        if is_news && author != self.me {
+            outcome.lost = history::lost(&self.merged, batch, author, self.me);
+        }
+        let recording = is_news.then(|| HistoryRecorder::start(&self.merged, batch, author));
+        self.merged.apply(batch);
+        outcome.entries.extend(recording.and_then(|recording| recording.finish(&self.merged)));
+        self.staging.add(batch.id(), outcome, self.merged.take_dropped());
+        self.touch();
+    }
+
+    fn admit(&mut self, batch: &Batch) {
+        for certificate in batch.certificates() {
+            let key = certificate.subject();
+            // A key that is not valid cannot sign anything.
+            if !self.admitted.contains_key(&key)
+                && let Ok(node) = NodeId::from_bytes(&key)
+            {
+                self.admitted.insert(key, node);
+            }
+        }
+    }
+
+    /// Checks batches from other members. `now` is the clock to go by: see [`agreed`].
+    pub fn receive(&mut self, batches: Vec<Batch>, now: Timestamp) -> ReceiveResult {
+        let mut received = ReceiveResult::default();
+        let horizon = Hlc::horizon(now);
+        let is_news = !self.is_empty();
+        let mut seen = BTreeSet::new();
+        let mut new = batches;
+        new.retain(|batch| !self.merged.contains(batch) && seen.insert(batch.id()));
+        let count = new.len();
+        new.retain(|batch| batch.time() <= horizon);
+        received.ahead = count - new.len();
+        let (mut new, forged) = verify::verify(new, &self.admitted, self.cluster);
+        received.refused = forged;
+        new.extend(self.strangers.take());
+        new.sort_by_key(|batch| (batch.time(), batch.id()));
+        // Who may write follows from all batches, in whatever order they came.
+        loop {
+            self.admit_certified(&new);
+            let count = new.len();
+            for batch in std::mem::take(&mut new) {
+                match self.admitted.get(batch.author()).copied() {
+                    Some(author) => self.accept(batch, author, is_news, &mut received),
+                    None => new.push(batch),
+                }
+            }
+            if new.len() == count {
+                break;
+            }
+        }
+        for batch in new {
+            if !self.strangers.insert(batch) {
+                received.refused.push(DocumentError::StrangersFull);
+            }
+        }
+        received
+    }
+
+    fn accept(
+        &mut self,
+        batch: Batch,
+        author: NodeId,
+        is_news: bool,
+        received: &mut ReceiveResult,
+    ) {
+        // A newcomer gets its own earlier writes like all others.
+        let is_own_and_unknown = author == self.me
+            && !self.authors.0.is_empty()
+            && batch.time() > self.authors.newest(author.as_bytes());
+        if self.authors.add(&batch) || is_own_and_unknown {
+            received.reverted.insert(author);
+        }
+        self.newest = self.newest.max(batch.time());
+        // What is replaced already need not go to disk.
+        if self.would_change(&batch) {
+            self.stage(&batch, author, is_news);
+            received.batches.push(batch);
+        }
+    }
+
+    /// Call this when batches are on disk, in the order in which they were returned.
+    pub fn commit(&mut self, batches: &[Batch]) -> CommitResult {
+        self.touch();
+        self.staging.confirm(batches)
+    }
+
+    /// Undoes all batches that are not on disk, because it refused one of them. Later ones build on earlier
+    /// ones, so the store must refuse them, too.
+    pub fn abort(&mut self) {
+        let stored: Vec<Batch> = self.batches().cloned().collect();
+        self.staging = UnsavedBatches::default();
+        self.merged = MergedTree::default();
+        self.admitted.retain(|_, node| *node == self.genesis.founder);
+        self.restore(&stored);
+    }
+
+    /// Takes over batches from this machine's disk. They were checked before they were stored.
+    pub fn restore(&mut self, batches: &[Batch]) {
+        for batch in batches {
+            self.admit(batch);
+            self.authors.add(batch);
+            self.newest = self.newest.max(batch.time());
+            self.merged.apply(batch);
+        }
+        self.merged.take_dropped();
+        // The batch that admitted an author can be lost to a damaged disk.
+        for author in self.authors.0.keys() {
+            if let Ok(node) = NodeId::from_bytes(author) {
+                self.admitted.insert(*author, node);
+            }
+        }
+        self.touch();
+    }
+
+    /// All batches that are on disk, oldest first: what other members may get.
+    pub fn batches(&self) -> impl Iterator<Item = &Batch> {
+        self.batches_between(Hlc::default(), Hlc(u64::MAX)).into_iter()
+    }
+
+    fn batches_between(&self, from: Hlc, to: Hlc) -> Vec<&Batch> {
+        let mut batches: Vec<&Batch> = self.merged.batches(from, to).collect();
+        if self.is_staged() {
+            batches.retain(|batch| !self.staging.contains(batch.id()));
+            let replaced = self.staging.replaced();
+            batches.extend(replaced.filter(|batch| (from..=to).contains(&batch.time())));
+            batches.sort_unstable_by_key(|batch| (batch.time(), batch.id()));
+        }
+        batches
+    }
+
+    /// SHA-256 over the ids of [`Document::batches`]. Equal documents have equal digests.
+    pub fn digest(&self) -> [u8; 32] {
+        *self.digest.get_or_init(|| {
+            let mut hash = Sha256::new();
+            self.batches().for_each(|batch| hash.update(batch.id().0));
+            hash.finalize().into()
+        })
+    }
+}
+
+impl fmt::Debug for Document {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Document")
+            .field("cluster", &self.cluster)
+            .field("batches", &self.len())
+            .field("is_staged", &self.is_staged())
+            .finish_non_exhaustive()
+    }
+}

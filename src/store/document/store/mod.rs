@@ -1,0 +1,255 @@
+//! The document on disk. Only this code writes its folder.
+//!
+//! The folder has generations: `document-N` starts with all batches that counted at one moment, and the
+//! later ones are appended. The generation before the newest is kept, to repair damage. Formats:
+//! `docs/document.md`.
+
+mod file;
+mod history;
+mod record;
+mod repair;
+
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use raptor_model::{ClusterId, Genesis, Json, NodeId};
+use raptor_sys::files::{FileError, create_folder, open_or_create, write_atomic};
+
+use crate::document::{Batch, Document, Snapshot};
+
+pub use file::DiskFile;
+pub use history::{HistoryLimits, HistoryWriter, find_entry, read_history};
+pub use repair::RepairNote;
+
+/// A file is written anew when it is longer than this, and twice as long as then. In bytes.
+const LENGTH_MAX: u64 = 1024 * 1024;
+
+const MAGIC: &[u8; 8] = b"raptDOC\n";
+const VERSION: u32 = 1;
+/// Magic, version, cluster id, crc32 of these.
+const HEADER_LENGTH: usize = 32;
+
+/// The document's folder, open for writing. The caller makes sure that nobody else has it open.
+#[derive(Debug)]
+pub struct DocumentStore<F = File> {
+    folder: PathBuf,
+    cluster: ClusterId,
+    generation: u64,
+    file: F,
+    /// Bytes that are valid and on disk.
+    length: u64,
+    /// Length when the file was written anew.
+    first_length: u64,
+    /// Whether the file cannot be trusted any more.
+    is_broken: bool,
+}
+
+/// A store after it was opened.
+#[derive(Debug)]
+pub struct OpenedStore {
+    /// The store.
+    pub store: DocumentStore,
+    /// Its document.
+    pub document: Document,
+    /// Damage that was found, and how it was repaired.
+    pub notes: Vec<RepairNote>,
+}
+
+/// Why the store cannot be used. After a failed [`DocumentStore::append`] it still can.
+#[derive(Debug, thiserror::Error)]
+pub enum DocumentStoreError {
+    /// A file operation failed.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// An earlier write failed, and the file was not written anew since.
+    #[error("{path} must be written anew after a failed write")]
+    Broken {
+        /// The file.
+        path: PathBuf,
+    },
+    /// Written by a newer version.
+    #[error("{path} has format version {version}; this build reads version 1")]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its version.
+        version: u32,
+    },
+    /// Written by a version before the first release.
+    #[error("{folder} contains a document of an older format, which this build cannot read")]
+    Older {
+        /// The folder.
+        folder: PathBuf,
+    },
+    /// The document belongs to another cluster.
+    #[error("{path} belongs to another cluster")]
+    OtherCluster {
+        /// The file.
+        path: PathBuf,
+    },
+}
+
+impl DocumentStore {
+    /// Whether `folder` contains a document.
+    pub fn exists(folder: &Path) -> bool {
+        !generations(folder).is_empty()
+    }
+
+    /// Reads and repairs the content of `folder`, and reports the repairs. Creates an empty document if there
+    /// is none.
+    ///
+    /// # Errors
+    /// [`DocumentStoreError`]; no existing data is lost then.
+    pub fn open(
+        folder: &Path,
+        genesis: &Genesis,
+        me: NodeId,
+    ) -> Result<OpenedStore, DocumentStoreError> {
+        if folder.join("genesis.json").exists() {
+            return Err(DocumentStoreError::Older { folder: folder.to_owned() });
+        }
+        create_folder(folder)?;
+        let cluster = genesis.cluster_id();
+        let found = repair::read(folder, cluster)?;
+        let mut document = Document::new(genesis.clone(), me);
+        let (authors, batches) = (found.authors, found.batches);
+        document.load(Snapshot { authors, batches });
+        let path = path_of(folder, found.generation);
+        let file = open_or_create(&path).map_err(FileError::new("open", &path))?;
+        let mut store = Self {
+            folder: folder.to_owned(),
+            cluster,
+            generation: found.generation,
+            file,
+            length: found.length,
+            first_length: found.length / 2,
+            is_broken: false,
+        };
+        if found.needs_rewrite {
+            store.rewrite(&document.snapshot())?;
+        } else {
+            store.file.cut(found.length).map_err(FileError::new("truncate", &path))?;
+        }
+        Ok(OpenedStore { store, document, notes: found.notes })
+    }
+
+    /// Starts a new generation with all of the document, and removes all but the last old one. This also
+    /// repairs the store after a failed write.
+    ///
+    /// # Errors
+    /// [`DocumentStoreError::File`]; the store continues with the old file.
+    pub fn rewrite(&mut self, snapshot: &Snapshot) -> Result<(), DocumentStoreError> {
+        let next = self.generation + 1;
+        let path = path_of(&self.folder, next);
+        let mut content = header(self.cluster);
+        record::put_authors(&mut content, &snapshot.authors);
+        for batch in &snapshot.batches {
+            record::put_batches(&mut content, std::slice::from_ref(batch));
+        }
+        write_atomic(&path, &content)?;
+        let mut file = open_or_create(&path).map_err(FileError::new("open", &path))?;
+        self.length = content.len() as u64;
+        file.cut(self.length).map_err(FileError::new("open", &path))?;
+        self.file = file;
+        self.first_length = self.length;
+        self.generation = next;
+        self.is_broken = false;
+        for old in generations(&self.folder).into_iter().filter(|old| old + 1 < next) {
+            // A file that stays only takes space; the next time tries again.
+            let _ = fs::remove_file(path_of(&self.folder, old));
+        }
+        Ok(())
+    }
+
+    /// Reads the file again. True if it is sound; otherwise the next [`DocumentStore::rewrite`] repairs it.
+    /// Call it once a day, while the memory still has everything.
+    pub fn check(&mut self) -> Result<bool, DocumentStoreError> {
+        let path = path_of(&self.folder, self.generation);
+        let content = fs::read(&path).map_err(FileError::new("read", &path))?;
+        let scan = record::scan(&content, HEADER_LENGTH);
+        let is_sound = content.get(..HEADER_LENGTH) == Some(header(self.cluster).as_slice())
+            && scan.damaged_at.is_none()
+            && scan.length as u64 >= self.length;
+        self.is_broken |= !is_sound;
+        Ok(is_sound)
+    }
+
+    /// Removes the copies of damaged files. Call it when an exchange with another member has shown that both
+    /// have the same.
+    pub fn forget_damage(&self) {
+        for path in repair::damaged(&self.folder) {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+impl<F: DiskFile> DocumentStore<F> {
+    /// Stores batches of one or more writes with one flush; all are on disk when this returns, or none
+    /// counts. Batches of one `group` are there together or not at all after a crash.
+    ///
+    /// # Errors
+    /// [`DocumentStoreError`] (see [`FileError::is_disk_full`]): do not apply or send any of them.
+    pub fn append(&mut self, groups: &[Vec<Batch>]) -> Result<(), DocumentStoreError> {
+        let path = path_of(&self.folder, self.generation);
+        if self.is_broken {
+            return Err(DocumentStoreError::Broken { path });
+        }
+        let mut bytes = Vec::new();
+        for group in groups {
+            record::put_batches(&mut bytes, group);
+        }
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        if let Err(error) = self.file.append(&bytes) {
+            self.is_broken = self.file.cut(self.length).is_err();
+            return Err(FileError::new("write", &path)(error).into());
+        }
+        if let Err(error) = self.file.flush_to_disk() {
+            // The system may forget what it could not write, and then report success: never ask it again.
+            self.is_broken = true;
+            return Err(FileError::new("write", &path)(error).into());
+        }
+        self.length += bytes.len() as u64;
+        Ok(())
+    }
+
+    /// Whether [`DocumentStore::rewrite`] should be called.
+    pub fn is_rewrite_due(&self) -> bool {
+        // The beginning exists twice as soon as there is a second generation.
+        let is_alone = self.generation == 1 && self.length > HEADER_LENGTH as u64;
+        self.is_broken || is_alone || self.length > LENGTH_MAX.max(2 * self.first_length)
+    }
+}
+
+/// Writes a value as readable JSON with sorted keys.
+///
+/// # Errors
+/// [`FileError`]; an earlier export stays.
+pub fn export(json: &Json, path: &Path) -> Result<(), FileError> {
+    write_atomic(path, format!("{json}\n").as_bytes())
+}
+
+fn header(cluster: ClusterId) -> Vec<u8> {
+    let mut header = [MAGIC.as_slice(), &VERSION.to_le_bytes(), cluster.as_bytes()].concat();
+    header.extend_from_slice(&crc32fast::hash(&header).to_le_bytes());
+    header
+}
+
+fn path_of(folder: &Path, generation: u64) -> PathBuf {
+    folder.join(format!("document-{generation}"))
+}
+
+/// The generations that have a file, oldest first.
+fn generations(folder: &Path) -> Vec<u64> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let number = |entry: fs::DirEntry| {
+        entry.file_name().to_str()?.strip_prefix("document-")?.parse::<u64>().ok()
+    };
+    let mut generations: Vec<u64> = entries.filter_map(number).collect();
+    generations.sort_unstable();
+    generations
+}

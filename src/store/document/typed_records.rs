@@ -1,0 +1,212 @@
+//! Typed access to the records of the document. Invalid records are skipped and reported: one mistake must
+//! not make the rest unreadable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::str::FromStr;
+
+use raptor_model::{
+    AppRecord, CertificateRecord, FieldPath, MachineRecord, MachineRecords, Name, NodeId,
+    RequestId, Role, SecretRecord, SecretRecords, Timestamp, Tombstone, Tombstones,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::document::{APPS, CERTIFICATES, Document};
+
+/// Top-level key of the members, by node id.
+pub const MEMBERS: &str = "members";
+/// Top-level key of the machines, by machine request id.
+pub const MACHINES: &str = "machines";
+/// Top-level key of the tombstones of destroyed machines, by machine request id.
+pub const RETIRED: &str = "retired";
+/// Top-level key of the tickets, by id.
+pub const TICKETS: &str = "tickets";
+/// Top-level key of the known SSH host keys, by host.
+pub const HOST_KEYS: &str = "host_keys";
+/// Top-level key of the encrypted secrets, by name.
+pub const SECRETS: &str = "secrets";
+
+/// Top-level key of the recovery keys, by public key.
+pub const RECOVERY: &str = "recovery";
+
+/// Top-level key of the results of backups, by target name.
+pub const BACKUPS: &str = "backups";
+
+/// Top-level key of the clusters from whose backups this one was restored: time by cluster id.
+pub const ANCESTORS: &str = "ancestors";
+
+/// Top-level key of the configuration's last layer.
+pub const CONFIG: &str = "config";
+
+/// For a path inside a record that is created once under a random id: how many keys lead to the record.
+///
+/// Changes inside such a record are dated by its birth first, so they cannot bring it back after its removal.
+/// This must never include names that people choose: two members can create the same one apart.
+pub(super) fn record_depth(path: &[String]) -> Option<usize> {
+    let depth = match path.first()?.as_str() {
+        MACHINES | RETIRED | TICKETS => 2,
+        MEMBERS if path.get(2).is_some_and(|key| key == "endpoints") => 2,
+        SECRETS if path.get(2).is_some_and(|key| key == "values") => 4,
+        _ => return None,
+    };
+    (depth < path.len()).then_some(depth)
+}
+
+/// The member of a record in [`MEMBERS`] if it may write the document.
+pub(super) fn full_member(key: &str, record: &str) -> Option<NodeId> {
+    let admission: MemberRecord = serde_json::from_str(record).ok()?;
+    let may_write = admission.role == Role::Full && !admission.evicted;
+    key.parse().ok().filter(|_| may_write)
+}
+
+/// `members.<node id>`: a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRecord {
+    /// Its name.
+    pub name: Name,
+    /// What it may do.
+    #[serde(default)]
+    pub role: Role,
+    /// UDP addresses at which it was first reached.
+    #[serde(default)]
+    pub endpoints: Vec<SocketAddr>,
+    /// When it joined.
+    pub added_at: Timestamp,
+    /// Whether it was evicted. The record stays, so that its writes can still be attributed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub evicted: bool,
+    /// Fields of newer versions.
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+/// `tickets.<id>`: a ticket, with which machines can join.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TicketRecord {
+    /// The ticket's public key. Only holders of its secret key may send a join request.
+    pub key: NodeId,
+    /// When it expires.
+    pub expires_at: Timestamp,
+    /// How often it may still be used.
+    pub uses_left: u32,
+    /// The member that created it.
+    pub created_by: NodeId,
+    /// When it was created.
+    pub created_at: Timestamp,
+    /// Fields of newer versions.
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+/// A skipped record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MalformedRecord {
+    /// Its path.
+    pub path: String,
+    /// Why it cannot be read.
+    pub why: String,
+}
+
+impl Document {
+    /// The members, without evicted ones.
+    pub fn members(&self) -> BTreeMap<NodeId, MemberRecord> {
+        let mut members = self.admissions();
+        members.retain(|_, admission| !admission.evicted);
+        members
+    }
+
+    /// All members that ever joined, including evicted ones.
+    pub fn admissions(&self) -> BTreeMap<NodeId, MemberRecord> {
+        self.records(MEMBERS, &mut Vec::new())
+    }
+
+    /// The machines, from their request until they are destroyed.
+    pub fn machines(&self) -> MachineRecords {
+        self.records::<RequestId, MachineRecord>(MACHINES, &mut Vec::new())
+    }
+
+    /// The tombstones of destroyed machines.
+    pub fn retired(&self) -> Tombstones {
+        self.records::<RequestId, Tombstone>(RETIRED, &mut Vec::new())
+    }
+
+    /// The tickets by id, including expired ones.
+    pub fn tickets(&self) -> BTreeMap<String, TicketRecord> {
+        self.records(TICKETS, &mut Vec::new())
+    }
+
+    /// SSH host keys (OpenSSH `TYPE BASE64`) by host.
+    pub fn host_keys(&self) -> BTreeMap<String, Vec<String>> {
+        self.records(HOST_KEYS, &mut Vec::new())
+    }
+
+    /// The secrets, encrypted.
+    pub fn secrets(&self) -> SecretRecords {
+        self.records::<Name, SecretRecord>(SECRETS, &mut Vec::new())
+    }
+
+    /// The public recovery keys.
+    pub fn recovery_keys(&self) -> BTreeSet<String> {
+        match self.get(&FieldPath::root().join(RECOVERY)) {
+            Some(Value::Object(keys)) => keys.into_iter().map(|(key, _)| key).collect(),
+            _ => BTreeSet::new(),
+        }
+    }
+
+    /// The configuration's last layer; an empty object when nothing is set.
+    pub fn config_layer(&self) -> Value {
+        match self.get(&FieldPath::root().join(CONFIG)) {
+            Some(layer @ Value::Object(_)) => layer,
+            _ => Value::Object(Map::new()),
+        }
+    }
+
+    /// All records that are skipped.
+    pub fn malformed(&self) -> Vec<MalformedRecord> {
+        let mut malformed = Vec::new();
+        self.records::<NodeId, MemberRecord>(MEMBERS, &mut malformed);
+        self.records::<RequestId, MachineRecord>(MACHINES, &mut malformed);
+        self.records::<RequestId, Tombstone>(RETIRED, &mut malformed);
+        self.records::<String, TicketRecord>(TICKETS, &mut malformed);
+        self.records::<String, Vec<String>>(HOST_KEYS, &mut malformed);
+        self.records::<Name, SecretRecord>(SECRETS, &mut malformed);
+        self.records::<String, AppRecord>(APPS, &mut malformed);
+        self.records::<String, CertificateRecord>(CERTIFICATES, &mut malformed);
+        malformed
+    }
+
+    /// Reads the records one by one, so that there is never a tree of all of them.
+    pub(super) fn records<K, V>(
+        &self,
+        section: &str,
+        malformed: &mut Vec<MalformedRecord>,
+    ) -> BTreeMap<K, V>
+    where
+        K: FromStr<Err: std::fmt::Display> + Ord,
+        V: DeserializeOwned,
+    {
+        let path = FieldPath::root().join(section);
+        let mut skip = |path: &FieldPath, why: String| {
+            malformed.push(MalformedRecord { path: path.to_string(), why });
+        };
+        let mut records = BTreeMap::new();
+        let Some(node) = self.merged.find(path.keys()) else { return records };
+        for (key, child) in self.merged.children(node) {
+            let Some(text) = self.merged.json(child) else { continue };
+            match (key.parse::<K>(), serde_json::from_str::<V>(&text)) {
+                (Ok(key), Ok(record)) => {
+                    records.insert(key, record);
+                }
+                (Err(error), _) => skip(&path.join(key), error.to_string()),
+                (_, Err(error)) => skip(&path.join(key), error.to_string()),
+            }
+        }
+        let is_other = |json: String| !json.starts_with('{') && json != "null";
+        if records.is_empty() && self.merged.json(node).is_some_and(is_other) {
+            skip(&path, "not an object".to_owned());
+        }
+        records
+    }
+}

@@ -1,0 +1,8 @@
+//! What a cluster remembers: the replicated document, the encryption of secrets, and backups.
+//!
+//! It must not talk to other members: callers bring it batches, the time and randomness. Only
+//! `document::store` touches the disk, and only `backup` the network.
+
+pub mod backup;
+pub mod document;
+pub mod secrets;

@@ -1,0 +1,55 @@
+//! Shared code of all HTTP clients.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use reqwest::redirect::Policy;
+use reqwest::{Client, ClientBuilder, Url};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Creates a client that follows no redirects, since one could send credentials elsewhere. It uses Mozilla's
+/// root certificates, which are part of this program: a new machine has none. With `stays_here`, it uses no
+/// proxy.
+pub fn client(stays_here: bool) -> Result<ClientBuilder, rustls::Error> {
+    let builder = client_that_trusts("")?;
+    Ok(if stays_here { builder.no_proxy() } else { builder })
+}
+
+/// Creates such a client that also trusts a root certificate in PEM format. An empty text is none.
+pub fn client_that_trusts(root: &str) -> Result<ClientBuilder, rustls::Error> {
+    let mut roots = rustls::RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+    for root in CertificateDer::pem_slice_iter(root.as_bytes()).flatten() {
+        roots.add(root)?;
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(Client::builder()
+        .tls_backend_preconfigured(tls)
+        .user_agent(concat!("raptor/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .redirect(Policy::none()))
+}
+
+/// Whether an address is on this computer.
+pub fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// The value of the `Host` header: with the port unless it is the default one.
+pub fn host_of(url: &Url) -> String {
+    let host = url.host_str().unwrap_or_default();
+    url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
+}
+
+/// The wall clock, in seconds since 1970.
+pub fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}

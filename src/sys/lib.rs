@@ -1,0 +1,18 @@
+//! What raptor needs from the operating system and from other programs: files, locks, clocks, process
+//! groups, `/proc`, the Docker client, HTTP and retries.
+//!
+//! It must not know about clusters, members or services, and it makes no decisions for its callers.
+
+pub mod clock;
+pub mod docker;
+pub mod error;
+pub mod file_lock;
+pub mod files;
+pub mod http;
+pub mod process;
+pub mod process_group;
+pub mod secret_string;
+pub mod sigv4;
+pub mod sockets;
+pub mod stderr_tail;
+pub mod sync;

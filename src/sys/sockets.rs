@@ -1,0 +1,83 @@
+//! The sockets of a network, as `/proc/net/tcp` and `/proc/net/udp` list them (proc(5)).
+
+use std::io::BufRead;
+
+/// The state `LISTEN`.
+const LISTEN: &str = "0A";
+
+/// One line of a table.
+pub struct Socket {
+    pub port: u16,
+    /// Whether only programs of the same machine or container reach it.
+    pub is_loopback: bool,
+    is_listening: bool,
+    /// What `/proc/PID/fd` has as `socket:[INODE]`.
+    pub inode: String,
+}
+
+impl Socket {
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let (address, port) = fields.get(1)?.split_once(':')?;
+        // Addresses are numbers in the order of this processor; 127.0.0.1 is `0100007F`.
+        let is_loopback =
+            (address.len() == 8 && address.ends_with("7F")) || address.ends_with("01000000");
+        Some(Self {
+            port: u16::from_str_radix(port, 16).ok()?,
+            is_loopback,
+            is_listening: *fields.get(3)? == LISTEN,
+            inode: fields.get(9).copied().unwrap_or_default().to_owned(),
+        })
+    }
+}
+
+/// All sockets of a table.
+pub fn all(table: impl BufRead) -> impl Iterator<Item = Socket> {
+    let lines = table.lines().skip(1).map_while(Result::ok);
+    lines.filter_map(|line| Socket::parse(&line))
+}
+
+/// Those that accept TCP connections. The kernel lists them first. The others can be tens of thousands, which
+/// take a second to read.
+pub fn listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
+    all(table).take_while(|socket| socket.is_listening)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_ports_are_those_that_others_reach() {
+        let listening = |table: &str| -> Vec<u16> {
+            let open = listening(table.as_bytes()).filter(|socket| !socket.is_loopback);
+            open.map(|socket| socket.port).collect()
+        };
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt
+   0: 00000000:1F40 00000000:0000 0A 00000000:00000000 00:00000000 00000000
+   1: 0B00007F:9C40 00000000:0000 0A 00000000:00000000 00:00000000 00000000
+   2: 020012AC:1F41 030012AC:9C42 01 00000000:00000000 00:00000000 00000000
+";
+        assert_eq!(listening(table), [8000]);
+        let table = "  sl  local_address remote_address st
+   0: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A 0
+   1: 00000000000000000000000001000000:0051 00000000000000000000000000000000:0000 0A 0
+";
+        assert_eq!(listening(table), [80]);
+    }
+
+    /// A busy server leaves thousands of closed connections. Reading them would hold up the agent.
+    #[test]
+    fn reading_ends_after_the_listening_sockets() {
+        use std::io::{BufReader, Read};
+
+        let line = "   0: 00000000:1F40 00000000:0000 0A 0 0 0 0 0 7\n";
+        let closed = line.replace(" 0A ", " 06 ");
+        let text = format!("  sl\n{line}{}", closed.repeat(100_000));
+        let mut rest = text.as_bytes();
+        let length = rest.len();
+        let found: Vec<Socket> = listening(BufReader::new(rest.by_ref())).collect();
+        assert_eq!((found.len(), found[0].inode.as_str()), (1, "7"));
+        assert!(length - rest.len() < 10_000);
+    }
+}
