@@ -131,15 +131,15 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
     };
     let target = ServiceTarget {
         replicas: 1,
-        fingerprint: "1".to_owned(),
+        fingerprint: "1".into(),
         needs_docker: true,
         ..ServiceTarget::default()
     };
     let services = (0..10).map(|number| (format!("s{number}"), target.clone())).collect();
     let app = AppView {
-        desired: "a".to_owned(),
-        last_good: Some("a".to_owned()),
-        revisions: BTreeMap::from([("a".to_owned(), services)]),
+        desired: "a".into(),
+        last_good: Some("a".into()),
+        revisions: BTreeMap::from([("a".into(), services)]),
         ..AppView::default()
     };
     (vec![app; 100], nodes.iter().take(100).enumerate().map(member).collect())
@@ -154,7 +154,7 @@ fn running(mut app: AppView, members: &MemberViews) -> AppView {
             node,
             service,
             slot,
-            fingerprint: "1".to_owned(),
+            fingerprint: "1".into(),
             state: TaskState::Ready { lasted: Duration::from_secs(60) },
             traffic: Traffic::Open,
             restarts: 0,

@@ -26,6 +26,7 @@ use crate::controller_handle::ControllerHandle;
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
+use crate::images::Images;
 use crate::net::tcp_forward::dial;
 use crate::net::{ConnectResult, DialError, PeerClient};
 use crate::services::AppsHandle;
@@ -56,6 +57,7 @@ pub struct AgentContext {
     client: PeerClient,
     controller: ControllerHandle,
     artefacts: ArtefactStore,
+    images: Images,
     volumes: PathBuf,
 }
 
@@ -66,15 +68,20 @@ impl AgentContext {
         handle: AgentHandle,
         client: PeerClient,
         controller: ControllerHandle,
+        images: Images,
         home: &Home,
     ) -> Self {
         let (artefacts, volumes) = (ArtefactStore::new(home), home.volumes_folder());
-        Self { me, handle, client, controller, artefacts, volumes }
+        Self { me, handle, client, controller, artefacts, images, volumes }
     }
 
     /// The artefacts of this member.
     pub fn artefacts(&self) -> &ArtefactStore {
         &self.artefacts
+    }
+
+    pub fn images(&self) -> &Images {
+        &self.images
     }
 
     /// This member's node id.
@@ -107,14 +114,14 @@ impl AgentContext {
     ///
     /// # Errors
     /// The revision cannot be read.
-    pub fn rehearse(
+    pub fn dry_run(
         &self,
         app: &str,
         record: Option<&AppRecord>,
         request: &PlanRequest,
         seen: &FleetObservation,
     ) -> Result<Vec<Step>, AgentError> {
-        self.controller.apps.rehearse(&self.controller.vault, app, record, request, seen)
+        self.controller.apps.dry_run(&self.controller.vault, app, record, request, seen)
     }
 
     /// The certificates of all hosts that are published as `https`.

@@ -215,9 +215,7 @@ fn serve(
         &home.socket_file(),
         controller.apps.service_ports.clone(),
     );
-    // Nothing has set it before.
-    let _ = controller.apps.images.set(images);
-    let services = AgentContext::new(me, handle.clone(), client, controller.clone(), home);
+    let services = AgentContext::new(me, handle.clone(), client, controller.clone(), images, home);
     (services, peers, collector)
 }
 
@@ -269,7 +267,7 @@ impl StartedAgent {
         let services = self.services.clone();
         let apps = AppController::new(home.clone(), cluster, me, services, &self.controller);
         let apps = tokio::spawn(apps.run());
-        let cleaning = retired.images.get().cloned().map(|images| tokio::spawn(images.clean()));
+        let cleaning = tokio::spawn(self.services.images().clone().clean());
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
         let certificates = tokio::spawn(certificates.run());
@@ -290,7 +288,7 @@ impl StartedAgent {
         collecting.abort();
         // The tasks of services go on, unless the cluster does not want this machine.
         apps.abort();
-        cleaning.inspect(tokio::task::JoinHandle::abort);
+        cleaning.abort();
         certificates.abort();
         if matches!(why, Ok(StopReason::Evicted)) {
             retired.retire(me).await;

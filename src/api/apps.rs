@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use raptor_model::gateway::ListenerReport;
-use raptor_model::{LogStream, Name, NodeId, ServiceSpec, TaskId, Timestamp};
+use raptor_model::{
+    Attempt, Fingerprint, LogStream, Name, NodeId, Revision, ServiceSpec, TaskId, Timestamp,
+};
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +20,7 @@ pub struct AppStatus {
     /// The members that run its tasks.
     pub nodes: Vec<Name>,
     /// The attempt that somebody wanted last: a revision, or `REVISION.N` when it is tried again.
-    pub desired: String,
+    pub desired: Attempt,
     /// Who wanted it, as `USER@COMPUTER`.
     pub by: Option<String>,
     /// Whether it is ready.
@@ -32,7 +34,7 @@ pub struct AppStatus {
     /// The last lines of the task because of which the last attempt failed.
     pub log: Vec<String>,
     /// The revision that runs, or that is on its way.
-    pub revision: String,
+    pub revision: Revision,
     /// Its services.
     pub services: Vec<ServiceReport>,
 }
@@ -64,9 +66,9 @@ pub enum AppState {
 #[serde(default)]
 pub struct AppReport {
     /// The revision to which its plan leads.
-    pub revision: String,
+    pub revision: Revision,
     /// The attempt that the coordinator knows.
-    pub attempt: String,
+    pub attempt: Attempt,
     /// True if all tasks of the revision are ready and no other one takes requests.
     pub is_complete: bool,
     /// See [`raptor_planner::services::ServicePlan::is_settled`].
@@ -81,7 +83,7 @@ pub struct AppReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
     /// Its name.
-    pub revision: String,
+    pub revision: Revision,
     /// Its canonical JSON.
     pub json: String,
 }
@@ -169,18 +171,62 @@ pub struct TaskReport {
     pub id: TaskId,
     /// Its member.
     pub node: Option<Name>,
-    /// `starting`, `ready`, `unhealthy`, `draining`, `stopping` or `ended`.
-    pub state: String,
+    /// Its state.
+    pub state: ReportedState,
     /// True for a container, false for a process.
     pub is_container: bool,
     /// The app's revision with which it was started.
-    pub revision: String,
+    pub revision: Revision,
     /// How often its program was started again.
     pub restarts: u32,
     /// When its program started.
     pub started_at: Option<Timestamp>,
     /// Why it is not ready.
     pub problem: String,
+}
+
+/// The [`TaskState`] and [`Traffic`] of a task in one word, for people.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReportedState {
+    /// It has not been ready yet.
+    Starting,
+    /// It takes requests.
+    Ready,
+    /// It was ready, and is not any more.
+    Unhealthy,
+    /// It gets no new requests.
+    Draining,
+    /// It was told to end.
+    Stopping,
+    /// Its program has ended and is not started again.
+    Ended,
+}
+
+impl ReportedState {
+    /// The word for a task in this state.
+    pub fn of(state: TaskState, traffic: Traffic) -> Self {
+        match (state, traffic) {
+            (TaskState::Stopping, _) => Self::Stopping,
+            (TaskState::Ended { .. }, _) => Self::Ended,
+            (_, Traffic::Draining | Traffic::Drained) => Self::Draining,
+            (TaskState::Ready { .. }, _) => Self::Ready,
+            (TaskState::Unready { was_ready: true, .. }, _) => Self::Unhealthy,
+            (TaskState::Starting | TaskState::Unready { .. }, _) => Self::Starting,
+        }
+    }
+
+    /// Its name in the output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+            Self::Unhealthy => "unhealthy",
+            Self::Draining => "draining",
+            Self::Stopping => "stopping",
+            Self::Ended => "ended",
+        }
+    }
 }
 
 /// `GET /v1/apps/member?after=VERSION`: what a member runs. The answer comes when there is something newer
@@ -210,7 +256,7 @@ pub struct MemberTask {
     #[serde(flatten)]
     pub report: TaskReport,
     /// What it runs.
-    pub fingerprint: String,
+    pub fingerprint: Fingerprint,
     /// Its state.
     pub condition: TaskState,
     /// Whether it gets requests.
@@ -237,10 +283,10 @@ pub enum TaskAction {
         /// The highest serial of the slot on any member.
         last_serial: u64,
         /// The revision that describes it.
-        revision: String,
+        revision: Revision,
         /// What the coordinator expects it to run. A member that has another secret or revision waits for the
         /// document.
-        fingerprint: String,
+        fingerprint: Fingerprint,
     },
     /// Sends no new requests to a task.
     Drain {

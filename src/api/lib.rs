@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
     ANY_ADDRESS, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
-    MemberReport, MemberTask, PlanRequest, ServiceKind, ServiceReport, TaskAction, TaskCommand,
-    TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
+    MemberReport, MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskAction,
+    TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
 };
 pub use certificates::CertificateStatus;
 pub use client::{ApiClient, ClientError, UpgradedStream};

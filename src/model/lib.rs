@@ -35,7 +35,7 @@ pub mod text_decoding;
 pub mod time;
 
 pub use action::{Plan, PlanAction};
-pub use app::{AppRecord, AppRecords, Deploy};
+pub use app::{AppRecord, AppRecords, Attempt, Deploy, Fingerprint, Revision, StoredSpec};
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use challenge::Challenge;
 pub use cluster::{ClusterId, Genesis};

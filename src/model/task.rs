@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::app::{Fingerprint, Revision};
 use crate::cluster::ClusterId;
 use crate::service::{NetworkSpec, ServiceSpec, VolumeSpec};
 use crate::time::Timestamp;
@@ -116,11 +117,9 @@ pub struct TaskSpec {
     pub id: TaskId,
     /// Its cluster.
     pub cluster: ClusterId,
-    /// The app's revision that it runs.
-    pub revision: String,
-    /// Identifies what it runs: services with the same one need no new task.
+    pub revision: Revision,
     #[serde(default)]
-    pub fingerprint: String,
+    pub fingerprint: Fingerprint,
     /// Its service. [`Self::environment`] replaces the variables in it.
     pub service: ServiceSpec,
     /// The app's volumes that the service mounts, by key.
@@ -153,11 +152,9 @@ pub struct TaskSpec {
 pub struct TaskStatus {
     /// Its id.
     pub id: TaskId,
-    /// The app's revision that it runs.
-    pub revision: String,
-    /// [`TaskSpec::fingerprint`].
+    pub revision: Revision,
     #[serde(default)]
-    pub fingerprint: String,
+    pub fingerprint: Fingerprint,
     /// What it does.
     pub phase: TaskPhase,
     /// Whether it is ready, as its health check says; without one, whether its port accepts.

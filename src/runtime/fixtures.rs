@@ -11,8 +11,8 @@ pub(super) fn spec(id: &str, command: &[&str]) -> TaskSpec {
     TaskSpec {
         id: id.parse().unwrap(),
         cluster: ClusterId::derive(7, &"test".parse().unwrap()),
-        revision: "9f3c1a".to_owned(),
-        fingerprint: String::new(),
+        revision: "9f3c1a".into(),
+        fingerprint: "".into(),
         service: ServiceSpec {
             runtime: Runtime::Process,
             command: Some(command),

@@ -10,8 +10,6 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::HTTPS_PORT;
 use raptor_model::{AppRecords, CertificateRecord, EncryptedValue, Name, SecretRecords};
 use raptor_planner::certificates::{HeldCertificate, Validity};
-use raptor_planner::services::desired::parse_revision;
-use raptor_planner::services::plan::revision_of;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -116,14 +114,7 @@ impl Sources {
 pub(super) fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
-        let attempts = [Some(&app.desired), app.last_good.as_ref()];
-        let revisions = attempts
-            .into_iter()
-            .flatten()
-            .filter_map(|attempt| app.revisions.get(revision_of(attempt)));
-        // Most apps have none, and parsing is slow.
-        for json in revisions.filter(|json| json.contains("\"https\"")) {
-            let Ok(spec) = parse_revision(json) else { continue };
+        for spec in app.current_specs() {
             for port in spec.services.values().flat_map(|service| &service.ports) {
                 if let Some(route) = port.http.as_ref().filter(|it| it.https && !it.host.is_empty())
                 {

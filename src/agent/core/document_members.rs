@@ -107,8 +107,7 @@ fn data_of(apps: &AppRecords) -> BTreeMap<NodeId, String> {
 
 /// The files that travel with the apps' revisions. All members keep them, so that each can run the apps.
 fn files_of(apps: &AppRecords) -> BTreeMap<String, Artefact> {
-    let revisions = apps.values().flat_map(|app| app.revisions.values());
-    let specs = revisions.filter_map(|json| serde_json::from_str::<AppSpec>(json).ok());
+    let specs = apps.values().flat_map(AppRecord::all_specs);
     let mut artefacts = BTreeMap::new();
     for AppSpec { services, volumes, .. } in specs {
         let mounts = services.values().flat_map(|service| &service.mounts);

@@ -12,12 +12,12 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use raptor_api::{
     AgentError, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, LogsRequest,
-    MemberReport, PlanRequest, ServiceKind, ServiceReport, TaskAction, TaskCommand, TaskReport,
+    MemberReport, PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskAction, TaskCommand,
+    TaskReport,
 };
-use raptor_model::{AppRecord, Member, Name, NodeId, ServiceSpec, Status};
+use raptor_model::{AppRecord, Attempt, Member, Name, NodeId, ServiceSpec, Status};
 use raptor_planner::services::Step;
-use raptor_planner::services::desired::parse_revision;
-use raptor_planner::services::plan::revision_of;
+use raptor_planner::services::desired::with_jobs;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
@@ -158,8 +158,7 @@ fn nodes(report: &AppReport) -> Vec<Name> {
 fn status(app: &str, record: &AppRecord, known: Option<&Reports>) -> AppStatus {
     let empty = AppReport::default();
     let report = known.and_then(|reports| reports.get(app)).unwrap_or(&empty);
-    let desired = revision_of(&record.desired);
-    let is_good = record.last_good.as_deref() == Some(desired);
+    let is_good = record.last_good.as_ref() == Some(record.desired.revision());
     let failure = record.failed.get(&record.desired);
     let is_current = report.attempt == record.desired;
     let (state, error) = match failure {
@@ -190,8 +189,7 @@ fn status(app: &str, record: &AppRecord, known: Option<&Reports>) -> AppStatus {
 
 /// The services of an app while nobody knows how they are.
 fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
-    let json = record.revisions.get(revision_of(&record.desired));
-    let spec = json.and_then(|json| parse_revision(json).ok());
+    let spec = record.spec(record.desired.revision()).map(with_jobs);
     let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
         service: name,
         ready: 0,
@@ -209,7 +207,7 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
     AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
-        desired: String::new(),
+        desired: Attempt::default(),
         by: None,
         state: AppState::Removing,
         is_settled: false,
@@ -230,7 +228,7 @@ async fn plan(
     let seen = services.handle().ask(Command::Fleet).await?;
     let own = || {
         own_reports(&services)?;
-        services.rehearse(&app, records.get(&app), &request, &seen)
+        services.dry_run(&app, records.get(&app), &request, &seen)
     };
     let path = format!("/v1/apps/{app}/plan");
     Ok(Json(ask_coordinator(&services, Method::POST, &path, bytes.clone(), own).await?))
@@ -263,7 +261,7 @@ async fn command(
     let is_meant = |task: &&TaskReport| {
         task.id.service() == request.target || task.id.to_string() == request.target
     };
-    let task = tasks.filter(is_meant).min_by_key(|task| task.state != "ready");
+    let task = tasks.filter(is_meant).min_by_key(|task| task.state != ReportedState::Ready);
     let name = task.and_then(|task| task.node.clone()).ok_or(missing)?;
     let node = services.handle().ask(|reply| Command::Find(name.to_string(), reply)).await?;
     let path = format!("/v1/apps/{app}/task-command");

@@ -15,7 +15,6 @@ use raptor_api::{
 use crate::AgentContext;
 use crate::http::artefacts;
 use crate::http::server::{ErrorResponse, JsonResult, body};
-use crate::images::Images;
 
 pub(super) fn routes() -> Router<AgentContext> {
     Router::new()
@@ -30,10 +29,6 @@ pub(super) fn routes() -> Router<AgentContext> {
         .route("/v1/images/bring", post(bring))
 }
 
-fn images(services: &AgentContext) -> Result<Images, AgentError> {
-    services.apps().images.get().cloned().ok_or_else(AgentError::stopping)
-}
-
 /// Goes on when the caller hangs up: somebody else may need the image.
 async fn finish<T: Send + 'static>(
     work: impl Future<Output = Result<T, AgentError>> + Send + 'static,
@@ -43,17 +38,17 @@ async fn finish<T: Send + 'static>(
 }
 
 async fn list(State(services): State<AgentContext>) -> JsonResult<Vec<AppImage>> {
-    Ok(Json(images(&services)?.list().await?))
+    Ok(Json(services.images().list().await?))
 }
 
 async fn find(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<Vec<ImageReport>> {
     let request: FindImages = body(&bytes)?;
-    Ok(Json(images(&services)?.find(&request.images).await))
+    Ok(Json(services.images().find(&request.images).await))
 }
 
 async fn pin(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<PinnedImage> {
     let request: PinImage = body(&bytes)?;
-    Ok(Json(images(&services)?.pin(&request).await?))
+    Ok(Json(services.images().pin(&request).await?))
 }
 
 async fn prefetch(
@@ -61,19 +56,19 @@ async fn prefetch(
     bytes: Bytes,
 ) -> Result<StatusCode, ErrorResponse> {
     let PrefetchImage { image } = body(&bytes)?;
-    let images = images(&services)?;
+    let images = services.images().clone();
     finish(async move { images.prefetch(&image).await }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn layers(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<LayerReport> {
     let request: FindLayers = body(&bytes)?;
-    Ok(Json(images(&services)?.find_layers(&request).await?))
+    Ok(Json(services.images().find_layers(&request).await?))
 }
 
 async fn export(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<ImageContent> {
     let request: ExportImage = body(&bytes)?;
-    let images = images(&services)?;
+    let images = services.images().clone();
     Ok(Json(finish(async move { images.export(&request).await }).await?))
 }
 
@@ -82,17 +77,17 @@ async fn receive(
     Path(digest): Path<String>,
     request: Request<Body>,
 ) -> Result<Response, ErrorResponse> {
-    artefacts::receive(images(&services)?.store(), &digest, request).await
+    artefacts::receive(services.images().store(), &digest, request).await
 }
 
 async fn load(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<LoadReport> {
     let content: ImageContent = body(&bytes)?;
-    let images = images(&services)?;
+    let images = services.images().clone();
     Ok(Json(finish(async move { images.load(&content).await }).await?))
 }
 
 async fn bring(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<LoadReport> {
     let request: BringImage = body(&bytes)?;
-    let images = images(&services)?;
+    let images = services.images().clone();
     Ok(Json(finish(async move { images.bring(&request).await }).await?))
 }

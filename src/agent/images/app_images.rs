@@ -4,15 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec};
-use raptor_planner::services::desired::current_revisions;
 
-fn specs(record: &AppRecord, with_old: bool) -> impl Iterator<Item = AppSpec> {
-    let texts: Vec<&str> = if with_old {
-        record.revisions.values().map(String::as_str).collect()
-    } else {
-        current_revisions(record).map(|(_, json)| json).collect()
-    };
-    texts.into_iter().filter_map(|json| serde_json::from_str(json).ok())
+fn specs(record: &AppRecord, with_old: bool) -> Vec<&AppSpec> {
+    if with_old { record.all_specs().collect() } else { record.current_specs().collect() }
 }
 
 fn of_service(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)> {
@@ -41,9 +35,9 @@ pub(super) fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, 
 /// When a service that needs `image` asks a registry for it.
 pub(super) fn policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
     let specs = apps.values().flat_map(|record| specs(record, true));
-    let mut services = specs.flat_map(|spec| spec.services.into_values());
-    let policy = |service: ServiceSpec| {
-        of_service(&service).find(|(known, _)| *known == image).map(|(_, policy)| policy)
+    let mut services = specs.flat_map(|spec| spec.services.values());
+    let policy = |service: &ServiceSpec| {
+        of_service(service).find(|(known, _)| *known == image).map(|(_, policy)| policy)
     };
     services.find_map(policy).unwrap_or_default()
 }
@@ -61,9 +55,9 @@ mod tests {
             AppSpec { services, ..AppSpec::default() }.to_canonical_json()
         };
         let revisions = [("old", PullPolicy::Never), ("new", PullPolicy::Missing)];
-        let revisions = revisions.map(|(name, pull)| (name.to_owned(), revision(name, pull)));
+        let revisions = revisions.map(|(name, pull)| (name.into(), revision(name, pull).into()));
         let record = AppRecord {
-            desired: "new.2".to_owned(),
+            desired: "new.2".into(),
             revisions: revisions.into(),
             ..AppRecord::default()
         };

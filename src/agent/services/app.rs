@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raptor_model::{AppRecord, AppSpec, Moment};
-use raptor_planner::services::plan::revision_of;
+use raptor_model::{AppRecord, AppSpec, Fingerprint, Moment, Revision};
 use raptor_planner::services::{ServiceTarget, desired};
 
 use crate::services::publish::Endpoint;
@@ -13,8 +12,8 @@ use crate::services::tasks::KnownTasks;
 /// An app of the document with the revisions that matter now.
 pub(super) struct KnownApp {
     pub(super) record: AppRecord,
-    pub(super) specs: BTreeMap<String, Arc<AppSpec>>,
-    pub(super) targets: BTreeMap<String, BTreeMap<String, ServiceTarget>>,
+    pub(super) specs: BTreeMap<Revision, Arc<AppSpec>>,
+    pub(super) targets: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
 }
 
 impl KnownApp {
@@ -25,16 +24,15 @@ impl KnownApp {
         earlier: Option<&Self>,
     ) -> Self {
         let (mut specs, mut targets) = (BTreeMap::new(), BTreeMap::new());
-        for (revision, json) in desired::current_revisions(record) {
-            let is_same =
-                |it: &&Self| it.record.revisions.get(revision).is_some_and(|it| it == json);
-            let known = earlier.filter(is_same);
-            let known = known.and_then(|it| it.specs.get(revision)).cloned();
-            match known.map_or_else(|| desired::parse_revision(json).map(Arc::new), Ok) {
+        for revision in record.current_revisions() {
+            let Some(stored) = record.revisions.get(revision) else { continue };
+            let earlier = earlier.filter(|app| app.record.revisions.get(revision) == Some(stored));
+            let known = earlier.and_then(|app| app.specs.get(revision)).cloned();
+            match known.map_or_else(|| stored.spec().map(desired::with_jobs).map(Arc::new), Ok) {
                 Ok(spec) => {
                     let services = desired::targets(record, &spec, secret_version);
-                    targets.insert(revision.to_owned(), services);
-                    specs.insert(revision.to_owned(), spec);
+                    targets.insert(revision.clone(), services);
+                    specs.insert(revision.clone(), spec);
                 }
                 Err(error) => {
                     tracing::warn!(%revision, %error, "this version cannot read a revision of an app");
@@ -46,15 +44,15 @@ impl KnownApp {
 
     /// The revision that describes a task which was started with `revision`. A task outlives its revision
     /// while later deploys do not change its service.
-    pub(super) fn revision_of_task<'a>(&'a self, revision: &'a str) -> &'a str {
+    pub(super) fn revision_of_task<'a>(&'a self, revision: &'a Revision) -> &'a Revision {
         if self.specs.contains_key(revision) {
             return revision;
         }
-        self.record.last_good.as_deref().unwrap_or_else(|| revision_of(&self.record.desired))
+        self.record.last_good.as_ref().unwrap_or(self.record.desired.revision())
     }
 
     /// What a task of a service runs in a revision.
-    pub(super) fn fingerprint(&self, revision: &str, service: &str) -> String {
+    pub(super) fn fingerprint(&self, revision: &Revision, service: &str) -> Fingerprint {
         let target = self.targets.get(revision).and_then(|services| services.get(service));
         target.map(|target| target.fingerprint.clone()).unwrap_or_default()
     }
@@ -64,7 +62,7 @@ impl KnownApp {
         let has_failed = self.record.failed.contains_key(&self.record.desired);
         let good = self.record.last_good.as_ref().filter(|_| has_failed);
         let good = good.and_then(|good| self.specs.get(good));
-        good.or_else(|| self.specs.get(revision_of(&self.record.desired)))
+        good.or_else(|| self.specs.get(self.record.desired.revision()))
     }
 }
 

@@ -67,7 +67,12 @@ fn aged(state: TaskState, age: Duration) -> TaskState {
 
 impl KnownApp {
     /// The app for the planner.
-    pub(super) fn view(&self, name: &str, members: &KnownReports, is_disturbed: bool) -> AppView {
+    pub(super) fn view(
+        &self,
+        name: &str,
+        members: &KnownReports,
+        is_member_missing: bool,
+    ) -> AppView {
         let tasks =
             tasks_of(name, members).map(|(node, member, task)| self.task(node, member, task));
         AppView {
@@ -75,7 +80,7 @@ impl KnownApp {
             home: self.record.node,
             volumes: self.record.volumes.clone(),
             moves: self.record.moves.clone(),
-            is_disturbed,
+            is_member_missing,
             desired: self.record.desired.clone(),
             last_good: self.record.last_good.clone(),
             failed: self.record.failed.keys().cloned().collect(),

@@ -10,7 +10,7 @@ use axum::http::Method;
 use bytes::Bytes;
 use raptor_api::{AppReport, MemberReport};
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecords, Moment, NodeId, Role, ServiceSpec, Status, TaskId};
+use raptor_model::{AppRecords, Moment, NodeId, Revision, Role, ServiceSpec, Status, TaskId};
 use raptor_planner::machines::SeenMember;
 use raptor_planner::machines::fleet::assign::choose;
 use raptor_planner::services::plan::{MemberView, MemberViews, plan_all, successor, with_load};
@@ -93,7 +93,7 @@ struct Round {
     /// The highest serial of each slot, by app, service and slot: no id is used twice.
     serials: Serials,
     /// The revision and the members for which each app's images were fetched beforehand.
-    prefetched: BTreeMap<String, (String, BTreeSet<NodeId>)>,
+    prefetched: BTreeMap<String, (Revision, BTreeSet<NodeId>)>,
 }
 
 impl Coordinator {
@@ -185,7 +185,7 @@ impl Coordinator {
         let mut results: BTreeMap<String, AppReport> =
             removed.map(|app| (app.to_owned(), removed_app(app, &reports))).collect();
         let view = |(name, app): (&String, &KnownApp)| {
-            (name.clone(), app.view(name, &reports, is_disturbed(app, seen)))
+            (name.clone(), app.view(name, &reports, is_member_missing(app, seen)))
         };
         let views: BTreeMap<String, AppView> = round.known.iter().map(view).collect();
         let plans = plan_all(&views, &members);
@@ -232,7 +232,7 @@ impl Coordinator {
         let open = members.iter().filter(|(_, member)| member.is_alive && !member.is_drained);
         let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
         for (name, view) in views.iter().filter(|(name, _)| plans[*name].is_complete) {
-            let state = (view.target().to_owned(), open.clone());
+            let state = (view.target().clone(), open.clone());
             if round.prefetched.get(name) == Some(&state) {
                 continue;
             }
@@ -293,10 +293,7 @@ fn successor_images(
 /// Lets a member get an image, so that it can take over at once. If it fails, the member gets it when needed.
 async fn prefetch(services: AgentContext, me: NodeId, node: NodeId, image: String) {
     let done = if node == me {
-        match services.apps().images.get().cloned() {
-            Some(images) => images.prefetch(&image).await,
-            None => return,
-        }
+        services.images().prefetch(&image).await
     } else {
         let body = serde_json::json!({"image": image}).to_string();
         let sent = services.send_to(node, Method::POST, "/v1/images/prefetch", Bytes::from(body));
@@ -368,7 +365,7 @@ fn member_views(reports: &KnownReports, seen: &FleetObservation) -> MemberViews 
 }
 
 /// True if the app may miss something that is away: a member was lost a moment ago, or one with its data is.
-fn is_disturbed(app: &KnownApp, seen: &FleetObservation) -> bool {
+fn is_member_missing(app: &KnownApp, seen: &FleetObservation) -> bool {
     let lost = seen.members.iter().filter(|(_, member)| member.status == Status::Failed);
     let lost: BTreeMap<&NodeId, Duration> =
         lost.map(|(node, member)| (node, member.status_for)).collect();

@@ -1,7 +1,7 @@
 //! Metrics of tasks and of the gateway's routes.
 
 use raptor_api::metrics::count;
-use raptor_api::{MetricFamily, MetricKind};
+use raptor_api::{MetricFamily, MetricKind, ReportedState};
 use raptor_model::gateway::GatewayStatus;
 
 use crate::services::AppsHandle;
@@ -27,7 +27,7 @@ impl AppsHandle {
             let id = task.id.to_string();
             let labels =
                 [("app", task.id.app()), ("service", task.id.service()), ("task", id.as_str())];
-            ready = ready.with(&labels, f64::from(u8::from(task.state == "ready")));
+            ready = ready.with(&labels, f64::from(u8::from(task.state == ReportedState::Ready)));
             restarts = restarts.with(&labels, f64::from(task.restarts));
         }
         let mut families = vec![ready, restarts];

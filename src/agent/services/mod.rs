@@ -31,7 +31,7 @@ use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactStore, Home};
 use raptor_model::{AppRecords, ClusterId, NodeId, TaskId};
 use raptor_runtime::{
-    DockerRuntime, DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskRuntime,
+    DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskRuntime,
 };
 use raptor_sys::clock::{Clock, wall_clock};
 use raptor_sys::files::OWN_PROGRAM;
@@ -40,7 +40,6 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use crate::AgentContext;
 use crate::controller_handle::ControllerHandle;
 use crate::exec::is_systemd_unit;
-use crate::images::Images;
 use crate::net::ServicePorts;
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
@@ -99,8 +98,6 @@ pub struct AppsHandle {
     previous: Arc<OnceLock<PreviousLogs>>,
     /// The cluster's id and the computer's gateway.
     gateway: Arc<OnceLock<(String, GatewayClient)>>,
-    /// The images of this member. Set when the agent starts.
-    pub images: Arc<OnceLock<Images>>,
 }
 
 impl AppsHandle {
@@ -245,8 +242,7 @@ impl AppController {
         let process = ProcessRuntime::open(&settings).map_err(|error| chain(&error))?;
         let home = self.home.root().to_owned();
         let docker = DockerRuntimeSettings { program: DOCKER.to_owned(), node: self.me, home };
-        let images = self.apps.images.get();
-        let docker = images.map_or_else(|| DockerRuntime::new(&docker), |it| it.runtime(&docker));
+        let docker = self.services.images().runtime(&docker);
         let runtimes = Runtimes { process, docker };
         let previous = PreviousLogs::new(folder.join("previous-logs"));
         if let Err(error) = previous.clean(wall_clock()) {

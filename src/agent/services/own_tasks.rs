@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::{MemberReport, MemberTask, TaskReport};
+use raptor_api::{MemberReport, MemberTask, ReportedState, TaskReport};
 use raptor_model::gateway::ListenerReport;
 use raptor_model::{Moment, TaskId};
 use raptor_sys::clock::wall_clock;
@@ -50,7 +50,7 @@ fn member_task(now: Moment, id: &TaskId, task: &KnownTask) -> MemberTask {
         report: TaskReport {
             id: id.clone(),
             node: None,
-            state: task.word(now).to_owned(),
+            state: ReportedState::of(task.state(now), task.traffic()),
             is_container: task.is_docker,
             revision: task.revision.clone(),
             restarts: status.map_or(0, |status| status.restarts),

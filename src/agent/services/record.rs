@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::{DocumentChange, WriteRequest};
-use raptor_model::{AppRecord, FieldPath, LogQuery, NodeId, TaskId};
-use raptor_planner::services::plan::revision_of;
+use raptor_model::{AppRecord, Attempt, FieldPath, LogQuery, NodeId, Revision, TaskId};
 use raptor_runtime::TaskRuntime;
 use raptor_store::document::APPS;
 use serde_json::json;
@@ -52,26 +51,28 @@ pub(super) fn placed(
 }
 
 /// The changes for a revision that is ready. Old revisions are removed.
-pub(super) fn accepted(app: &str, record: &AppRecord, revision: &str) -> Vec<DocumentChange> {
+pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<DocumentChange> {
     let set = |keys: &[&str], value| DocumentChange::Set { path: path(app, keys), value };
     let unset = |keys: &[&str]| DocumentChange::Unset { path: path(app, keys) };
     let mut changes = vec![set(&["last_good"], json!(revision))];
-    let previous = record.last_good.as_deref().filter(|last| *last != revision);
+    let previous = record.last_good.as_ref().filter(|last| *last != revision);
     changes.extend(previous.map(|previous| set(&["previous_good"], json!(previous))));
     let mut newest: Vec<_> = record.deploys.iter().map(|(attempt, it)| (it.at, attempt)).collect();
     newest.sort_unstable_by(|one, other| other.cmp(one));
-    let newest = newest.iter().map(|(_, attempt)| revision_of(attempt));
-    let mut kept: BTreeSet<&str> = [revision, revision_of(&record.desired)].into();
+    let newest = newest.iter().map(|(_, attempt)| attempt.revision());
+    let mut kept: BTreeSet<&Revision> = [revision, record.desired.revision()].into();
     kept.extend(previous);
     for newer in newest {
         if kept.len() < REVISIONS_MAX {
             kept.insert(newer);
         }
     }
-    let is_old = |attempt: &&String| !kept.contains(revision_of(attempt));
-    changes.extend(record.revisions.keys().filter(is_old).map(|it| unset(&["revisions", it])));
+    let is_old = |attempt: &&Attempt| !kept.contains(attempt.revision());
+    changes.extend(
+        record.revisions.keys().filter(|it| !kept.contains(it)).map(|it| unset(&["revisions", it])),
+    );
     changes.extend(record.deploys.keys().filter(is_old).map(|it| unset(&["deploys", it])));
-    let is_settled = |attempt: &&String| is_old(attempt) || revision_of(attempt) == revision;
+    let is_settled = |attempt: &&Attempt| is_old(attempt) || attempt.revision() == revision;
     changes.extend(record.failed.keys().filter(is_settled).map(|it| unset(&["failed", it])));
     changes
 }

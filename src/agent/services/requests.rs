@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, CommandRequest, MemberReport, PlanRequest, TaskAction};
 use raptor_model::gateway::GatewayPart;
-use raptor_model::{AppRecord, NodeId, TaskId};
+use raptor_model::{AppRecord, Attempt, NodeId, TaskId};
 use raptor_planner::services::plan::{MemberViews, with_load};
-use raptor_planner::services::{AppView, Step, TaskState, rehearse};
+use raptor_planner::services::{AppView, Step, TaskState, dry_run};
 use raptor_runtime::{STOP_GRACE, TaskRuntime};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -33,7 +33,7 @@ impl AppsHandle {
     ///
     /// # Errors
     /// The revision cannot be read.
-    pub fn rehearse(
+    pub fn dry_run(
         &self,
         vault: &Vault,
         app: &str,
@@ -42,9 +42,9 @@ impl AppsHandle {
         seen: &FleetObservation,
     ) -> Result<Vec<Step>, AgentError> {
         let mut record = record.cloned().unwrap_or_default();
-        record.desired.clone_from(&request.revision);
-        record.failed.remove(&request.revision);
-        record.revisions.insert(request.revision.clone(), request.json.clone());
+        record.desired = Attempt::new(&request.revision, 1);
+        record.failed.remove(&record.desired);
+        record.revisions.insert(request.revision.clone(), request.json.as_str().into());
         let known = KnownApp::read(&record, &|name| vault.version(name).unwrap_or_default(), None);
         if !known.specs.contains_key(&request.revision) {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
@@ -58,7 +58,7 @@ impl AppsHandle {
         } else {
             with_load(members, views.values().filter(|other| other.name != app))
         };
-        Ok(rehearse(view, &possible))
+        Ok(dry_run(view, &possible))
     }
 
     /// What this member runs. Waits for a while if it is version `after`.

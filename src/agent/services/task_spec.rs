@@ -15,7 +15,7 @@ use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{
     CarriedFile, FolderOwner, MountSource, Runtime, SECRET_REFERENCE, ServiceSpec,
 };
-use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
+use raptor_model::{AppSpec, ClusterId, Fingerprint, Revision, TaskId, TaskSpec};
 use raptor_sys::files::create_folder;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -44,8 +44,8 @@ pub(super) struct TaskPreparer {
 #[derive(Debug, Clone)]
 pub(super) struct TaskOrder {
     pub(super) id: TaskId,
-    pub(super) revision: String,
-    pub(super) fingerprint: String,
+    pub(super) revision: Revision,
+    pub(super) fingerprint: Fingerprint,
     pub(super) app: Arc<AppSpec>,
     /// Names that lead to the gateway.
     pub(super) hosts: BTreeMap<String, IpAddr>,

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_model::service::{DependencyCondition, HealthTest, RestartCondition};
-use raptor_model::{AppSpec, Health, Moment, ServiceSpec, TaskExit, TaskId, TaskPhase, TaskStatus};
+use raptor_model::{
+    AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, TaskExit, TaskId, TaskPhase,
+    TaskStatus,
+};
 use raptor_planner::services::{TaskState, Traffic};
 
 /// A task that could not be started is tried again after this time.
@@ -33,9 +36,9 @@ pub(super) struct KnownTask {
     /// Whether it is a container.
     pub(super) is_docker: bool,
     /// The revision of the app with which it was started.
-    pub(super) revision: String,
+    pub(super) revision: Revision,
     /// What it runs. See [`raptor_planner::services::ServiceTarget::fingerprint`].
-    pub(super) fingerprint: String,
+    pub(super) fingerprint: Fingerprint,
     /// Its app. The task needs it until it has stopped, when the document may have another or none.
     app: Option<Arc<AppSpec>>,
     /// The port that shows that it is ready, if its service names no other check.
@@ -75,8 +78,8 @@ impl KnownTask {
         Self {
             status: None,
             is_docker,
-            revision: revision.to_owned(),
-            fingerprint: fingerprint.to_owned(),
+            revision: revision.into(),
+            fingerprint: fingerprint.into(),
             app: None,
             readiness_port: None,
             comes_back: RestartCondition::Never,
@@ -175,7 +178,7 @@ impl KnownTask {
                 }
                 RestartCondition::Never => TaskState::Ended { exit_code },
                 // The engine gave up, such as when it could not start the container after a reboot.
-                _ => TaskState::Unready { lasted, was_ready: true, is_hopeless: true },
+                _ => TaskState::Unready { lasted, was_ready: true, has_failed: true },
             };
         }
         if self.is_ready {
@@ -190,8 +193,8 @@ impl KnownTask {
             Some(TaskPhase::Restarting { exit }) => exit.code.is_none() && exit.reason.is_some(),
             _ => self.start_error.is_some(),
         };
-        let is_hopeless = cannot_start || (is_unhealthy && !self.was_ready);
-        TaskState::Unready { lasted, was_ready: self.was_ready, is_hopeless }
+        let has_failed = cannot_start || (is_unhealthy && !self.was_ready);
+        TaskState::Unready { lasted, was_ready: self.was_ready, has_failed }
     }
 
     pub(super) fn traffic(&self) -> Traffic {
@@ -233,18 +236,6 @@ impl KnownTask {
                 None if status.health == Health::Unhealthy => "its health check fails".to_owned(),
                 None => "its health check does not answer".to_owned(),
             },
-        }
-    }
-
-    /// Its state in one word.
-    pub(super) fn word(&self, now: Moment) -> &'static str {
-        match (self.state(now), self.traffic()) {
-            (TaskState::Stopping, _) => "stopping",
-            (TaskState::Ended { .. }, _) => "ended",
-            (_, Traffic::Draining | Traffic::Drained) => "draining",
-            (TaskState::Ready { .. }, _) => "ready",
-            (TaskState::Unready { was_ready: true, .. }, _) => "unhealthy",
-            (TaskState::Starting | TaskState::Unready { .. }, _) => "starting",
         }
     }
 }
@@ -330,8 +321,8 @@ mod tests {
     fn status(restarts: u32, phase: TaskPhase) -> TaskStatus {
         TaskStatus {
             id: "shop.web.1.1".parse().unwrap(),
-            revision: String::new(),
-            fingerprint: String::new(),
+            revision: "".into(),
+            fingerprint: "".into(),
             phase,
             health: Health::Healthy,
             addresses: BTreeMap::new(),
@@ -346,7 +337,7 @@ mod tests {
         let unready = |seconds| TaskState::Unready {
             lasted: Duration::from_secs(seconds),
             was_ready: false,
-            is_hopeless: false,
+            has_failed: false,
         };
         let mut task = KnownTask::starting(at(0), true, "", "");
         let mut look = |seconds, phase| {

@@ -14,7 +14,6 @@ use clap::Args;
 use raptor_api::{AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
 use raptor_compose::{Content, Reading, Request, read};
 use raptor_model::{AppRecord, AppSpec, NodeId};
-use raptor_planner::services::plan::revision_of;
 use raptor_planner::services::{ServiceChange, Step, changes};
 use serde_json::json;
 
@@ -400,8 +399,8 @@ fn closed_port(status: &AppStatus) -> Option<String> {
 
 /// The revision that runs now.
 fn running_spec(record: &AppRecord) -> Option<AppSpec> {
-    let good = record.last_good.as_deref().unwrap_or_else(|| revision_of(&record.desired));
-    serde_json::from_str(record.revisions.get(good)?).ok()
+    let good = record.last_good.as_ref().unwrap_or(record.desired.revision());
+    record.spec(good).cloned()
 }
 
 /// True if a deploy changes nothing but who wanted it.
@@ -410,7 +409,7 @@ fn is_only_attempt(changes: &[DocumentChange]) -> bool {
 }
 
 fn is_running(status: &AppStatus, revision: &str) -> bool {
-    status.state == AppState::Ready && status.revision == revision
+    status.state == AppState::Ready && status.revision.as_str() == revision
 }
 
 /// With `--service`, the other services stay as they are.

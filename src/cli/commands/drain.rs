@@ -108,7 +108,7 @@ fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<S
     for app in apps {
         for service in &app.services {
             let is_here = |task: &raptor_api::TaskReport| {
-                task.node.as_ref() == Some(node) && task.state != "ended"
+                task.node.as_ref() == Some(node) && task.state != raptor_api::ReportedState::Ended
             };
             if service.tasks.iter().any(is_here) {
                 let name = format!("{}/{}", app.app, service.service);

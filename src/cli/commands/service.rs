@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use raptor_api::{AppStatus, CommandRequest, DocumentChange, ServiceReport, WriteRequest};
-use raptor_model::{AppRecord, Deploy};
-use raptor_planner::services::plan::revision_of;
+use raptor_model::{AppRecord, Deploy, Revision};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::json;
 
@@ -189,9 +188,9 @@ pub async fn run(
 }
 
 /// The revision that ran before the desired one, or runs until that is ready.
-fn revision_before(record: &AppRecord) -> Option<&String> {
+fn revision_before(record: &AppRecord) -> Option<&Revision> {
     let is_under_way = !record.failed.contains_key(&record.desired)
-        && record.last_good.as_deref() != Some(revision_of(&record.desired));
+        && record.last_good.as_ref() != Some(record.desired.revision());
     if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
 }
 
@@ -236,8 +235,8 @@ impl Service<'_> {
             table.push([
                 task.id.to_string(),
                 task.node.as_ref().map(ToString::to_string).unwrap_or_default(),
-                task.state.clone(),
-                task.revision.clone(),
+                task.state.name().to_owned(),
+                task.revision.to_string(),
                 task.restarts.to_string(),
                 age.unwrap_or_default(),
                 task.problem.clone(),
@@ -372,7 +371,7 @@ impl Service<'_> {
             Some(start) => {
                 let mut found = record.revisions.keys().filter(|known| known.starts_with(&start));
                 let one = found.next().filter(|_| found.next().is_none()).cloned();
-                let known = record.revisions.keys().map(String::as_str);
+                let known = record.revisions.keys().map(Revision::as_str);
                 one.ok_or_else(|| {
                     CliError::unknown("revision", &start, known, "choose one exactly")
                 })?
@@ -420,15 +419,15 @@ mod tests {
 
     #[test]
     fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {
-        let good = |text: &str| Some(text.to_owned());
-        let mut record = AppRecord { desired: "b".to_owned(), ..AppRecord::default() };
+        let good = |text: &str| Some(Revision::from(text));
+        let mut record = AppRecord { desired: "b".into(), ..AppRecord::default() };
         assert_eq!(revision_before(&record), None, "the first deploy");
         record.last_good = good("a");
         assert_eq!(revision_before(&record), good("a").as_ref());
-        record.failed = [("b".to_owned(), String::new())].into();
+        record.failed = [("b".into(), String::new())].into();
         assert_eq!(revision_before(&record), None, "it was rolled back already");
         record = AppRecord {
-            desired: "b.2".to_owned(),
+            desired: "b.2".into(),
             last_good: good("b"),
             previous_good: good("a"),
             ..AppRecord::default()

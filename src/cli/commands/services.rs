@@ -90,7 +90,7 @@ fn table(apps: &[AppStatus]) -> String {
                 format!("{}/{}", service.ready, service.replicas),
                 service.kind.name().to_owned(),
                 nodes.join(","),
-                app.revision.clone(),
+                app.revision.to_string(),
                 service.published.join(" "),
                 note(app, service),
             ]);
@@ -104,7 +104,7 @@ fn table(apps: &[AppStatus]) -> String {
                 empty(),
                 empty(),
                 empty(),
-                app.desired.clone(),
+                app.desired.to_string(),
                 empty(),
                 error,
             ]);

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use crate::app::Revision;
 use crate::json::Json;
 use crate::service::mount::CarriedFile;
 use crate::service::{ServiceSpec, is_default};
@@ -92,11 +93,11 @@ impl AppSpec {
     }
 
     /// The name of the revision: the first digits of the SHA-256 of its canonical JSON.
-    pub fn revision(&self) -> String {
+    pub fn revision(&self) -> Revision {
         let digest = Sha256::digest(self.to_canonical_json().as_bytes());
         let mut name = data_encoding::HEXLOWER.encode(&digest);
         name.truncate(REVISION_DIGITS);
-        name
+        name.into()
     }
 
     /// The secrets of the cluster that its tasks need.

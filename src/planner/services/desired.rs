@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use raptor_model::AppRecord;
 use raptor_model::service::{
     AppSpec, Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, Mount,
     MountSource, Placement, Replicas, RestartCondition, RestartPolicy, Runtime, SECRET_REFERENCE,
     ServiceSpec, UpdateOrder, UpdatePolicy, VolumeSpec,
 };
+use raptor_model::{AppRecord, Fingerprint};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::services::plan::{Condition, HostResource, Need, ServiceTarget, revision_of};
+use crate::services::plan::{Condition, HostResource, Need, ServiceTarget};
 
 /// Docker's defaults for a health check without numbers.
 const INTERVAL_MS: u64 = 30_000;
@@ -28,26 +28,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 /// Digits of a fingerprint.
 const FINGERPRINT_DIGITS: usize = 16;
 
-/// Reads a revision of the document.
-///
-/// # Errors
-/// When this version cannot read it.
-pub fn parse_revision(json: &str) -> Result<AppSpec, serde_json::Error> {
-    let mut spec: AppSpec = serde_json::from_str(json)?;
-    add_jobs(&mut spec);
-    Ok(spec)
-}
-
-/// The revisions that run or must run, with their JSON.
-pub fn current_revisions(record: &AppRecord) -> impl Iterator<Item = (&str, &str)> {
-    let desired = revision_of(&record.desired);
-    let good = record.last_good.as_deref().filter(|good| *good != desired);
-    let revisions = std::iter::once(desired).chain(good);
-    revisions.filter_map(|revision| Some((revision, record.revisions.get(revision)?.as_str())))
-}
-
-/// Turns the commands that run before a service into services that run once.
-fn add_jobs(spec: &mut AppSpec) {
+/// The app as it runs: each command that must run before a service is a service that runs once.
+pub fn with_jobs(spec: &AppSpec) -> AppSpec {
+    let mut spec = spec.clone();
     let mut jobs = BTreeMap::new();
     for (name, service) in &mut spec.services {
         let needs = service.depends_on.clone();
@@ -62,6 +45,7 @@ fn add_jobs(spec: &mut AppSpec) {
         service.depends_on.extend(last.map(completed));
     }
     spec.services.extend(jobs);
+    spec
 }
 
 fn completed(job: String) -> (String, Dependency) {
@@ -69,7 +53,7 @@ fn completed(job: String) -> (String, Dependency) {
     (job, Dependency { condition, ..Dependency::default() })
 }
 
-/// True for a service that [`parse_revision`] has added.
+/// True for a service that [`with_jobs`] has added.
 pub fn is_job(service: &str) -> bool {
     service.contains(".pre-start-")
 }
@@ -145,7 +129,7 @@ fn fingerprint(
     spec: &AppSpec,
     name: &str,
     secret_version: &dyn Fn(&str) -> String,
-) -> String {
+) -> Fingerprint {
     let restarted_with =
         spec.services.get(name).into_iter().flat_map(|service| &service.depends_on);
     let restarted_with = restarted_with.filter(|(_, dependency)| dependency.restart);
@@ -153,7 +137,7 @@ fn fingerprint(
     let contents: Vec<Value> = names.map(|name| content(app, spec, name, secret_version)).collect();
     let mut digits = HEXLOWER.encode(&Sha256::digest(Value::from(contents).to_string().as_bytes()));
     digits.truncate(FINGERPRINT_DIGITS);
-    digits
+    digits.into()
 }
 
 fn content(

@@ -7,5 +7,5 @@ pub mod volumes;
 
 pub use changes::{ChangeKind, ServiceChange, changes};
 pub use plan::{
-    AppView, ServicePlan, ServiceTarget, Step, TaskState, TaskView, Traffic, plan, rehearse,
+    AppView, ServicePlan, ServiceTarget, Step, TaskState, TaskView, Traffic, dry_run, plan,
 };

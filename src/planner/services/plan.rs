@@ -3,8 +3,8 @@
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
 mod cluster;
+mod dry_run;
 mod placement;
-mod rehearsal;
 mod rollout;
 #[cfg(test)]
 mod simulation;
@@ -14,19 +14,18 @@ mod view;
 
 use std::collections::BTreeMap;
 
-use raptor_model::NodeId;
 use raptor_model::service::FailureAction;
+use raptor_model::{Attempt, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::placement::{Placer, able_members};
 use crate::services::plan::rollout::{Rollout, retire};
 
 pub use cluster::{plan_all, with_load};
+pub use dry_run::dry_run;
 pub use placement::{MemberView, MemberViews, successor};
-pub use rehearsal::rehearse;
 pub use view::{
     AppView, Condition, HostResource, Need, ServiceTarget, TaskState, TaskView, Traffic,
-    revision_of,
 };
 
 /// An update whose program ended so often before it was ready has failed.
@@ -48,7 +47,7 @@ pub enum Step {
         /// Its number within the service, from 1.
         slot: u32,
         /// The revision that describes it.
-        revision: String,
+        revision: Revision,
         /// The member that runs it.
         node: NodeId,
     },
@@ -69,12 +68,12 @@ pub enum Step {
     /// Records that a revision is ready.
     Accept {
         /// The revision.
-        revision: String,
+        revision: Revision,
     },
     /// Records that an attempt did not become ready.
     Fail {
         /// The attempt.
-        attempt: String,
+        attempt: Attempt,
         /// The task that shows why, and its member. None if no member can run one.
         #[serde(skip_serializing_if = "Option::is_none")]
         task: Option<(String, NodeId)>,
@@ -96,7 +95,7 @@ pub struct Waiting {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ServicePlan {
     /// The revision that the steps lead to.
-    pub revision: String,
+    pub revision: Revision,
     /// The steps that are due now.
     pub steps: Vec<Step>,
     /// The members on which the steps create data, by [`HostResource::key`]. This must be recorded before
@@ -119,7 +118,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let none = BTreeMap::new();
     let good = view.last_good.as_ref().and_then(|good| view.revisions.get(good)).unwrap_or(&none);
     let mut plan = ServicePlan {
-        revision: revision.to_owned(),
+        revision: revision.clone(),
         is_complete: true,
         is_settled: true,
         ..ServicePlan::default()
@@ -137,7 +136,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
             name,
             revision,
             target,
-            good: good.get(name).map(|good| good.fingerprint.as_str()),
+            good: good.get(name).map(|good| &good.fingerprint),
             tasks: view.tasks.iter().filter(|task| task.service == *name).collect(),
             foreign: foreign_holders(view, services, target),
             can_start: missing_need.is_none(),
@@ -151,7 +150,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
         plan.is_complete &= is_complete;
         plan.is_settled &= is_complete || rollout.is_stuck(&plan.waiting);
     }
-    let may_fail = view.is_attempt() && !view.is_disturbed;
+    let may_fail = view.is_attempt() && !view.is_member_missing;
     // Tasks that end may make room.
     let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
@@ -168,9 +167,9 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     }
     plan.volumes = placer.volumes;
     plan_removed(view, services, &mut plan);
-    let is_new = view.last_good.as_deref() != Some(revision);
+    let is_new = view.last_good.as_ref() != Some(revision);
     if plan.is_settled && is_new {
-        plan.steps.push(Step::Accept { revision: revision.to_owned() });
+        plan.steps.push(Step::Accept { revision: revision.clone() });
     }
     plan
 }
@@ -269,7 +268,7 @@ fn find_failure(
                 "its program has ended with status 0, so nothing listens on its port".to_owned()
             }
             TaskState::Ended { exit_code } if exit_code != 0 => detail.to_owned(),
-            TaskState::Unready { is_hopeless: true, .. } => detail.to_owned(),
+            TaskState::Unready { has_failed: true, .. } => detail.to_owned(),
             TaskState::Unready { .. } if task.restarts >= restarts_max => {
                 format!("{detail}, {} times", task.restarts)
             }

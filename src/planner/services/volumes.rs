@@ -3,7 +3,7 @@
 use raptor_model::service::{MountSource, Runtime};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
-use crate::services::desired::{current_revisions, volume_name};
+use crate::services::desired::volume_name;
 
 /// A volume that an app uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
     let mut found: Vec<AppVolume> = Vec::new();
     for (app, record) in apps {
         for (service, mount_key, spec) in mounts(record) {
-            let name = volume_name(&spec, &mount_key);
+            let name = volume_name(spec, &mount_key);
             let volume = AppVolume {
                 app: app.clone(),
                 services: vec![service.clone()],
@@ -54,16 +54,14 @@ pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
 }
 
 /// Service and key of each volume that is mounted, with the revision.
-fn mounts(record: &AppRecord) -> Vec<(String, String, AppSpec)> {
-    let specs = current_revisions(record)
-        .filter_map(|(_, json)| serde_json::from_str::<AppSpec>(json).ok());
+fn mounts(record: &AppRecord) -> Vec<(String, String, &AppSpec)> {
     let mut found = Vec::new();
-    for spec in specs {
+    for spec in record.current_specs() {
         for (name, service) in &spec.services {
             for mount in &service.mounts {
                 let MountSource::Volume { name: key, .. } = &mount.source else { continue };
                 if !key.is_empty() {
-                    found.push((name.clone(), key.clone(), spec.clone()));
+                    found.push((name.clone(), key.clone(), spec));
                 }
             }
         }
@@ -98,10 +96,10 @@ mod tests {
         spec.volumes.insert("media".to_owned(), media);
         let (one, other) = (key(1).node_id(), key(2).node_id());
         let record = AppRecord {
-            desired: "a.2".to_owned(),
-            last_good: Some("a".to_owned()),
+            desired: "a.2".into(),
+            last_good: Some("a".into()),
             volumes: [("shop_db".to_owned(), other), ("photos".to_owned(), one)].into(),
-            revisions: [("a".to_owned(), spec.to_canonical_json())].into(),
+            revisions: [("a".into(), spec.to_canonical_json().into())].into(),
             ..AppRecord::default()
         };
         let found = app_volumes(&[("shop".to_owned(), record)].into());

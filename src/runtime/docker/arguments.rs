@@ -162,8 +162,8 @@ fn labels(spec: &TaskSpec, node: &NodeId, readiness: &Readiness) -> Vec<String> 
     let own = [
         (TASK_LABEL, spec.id.to_string()),
         (NODE_LABEL, node.to_string()),
-        (REVISION_LABEL, spec.revision.clone()),
-        (FINGERPRINT_LABEL, spec.fingerprint.clone()),
+        (REVISION_LABEL, spec.revision.to_string()),
+        (FINGERPRINT_LABEL, spec.fingerprint.to_string()),
         (READINESS_LABEL, readiness),
         ("raptor.cluster", spec.cluster.to_string()),
         ("raptor.app", spec.id.app().to_owned()),

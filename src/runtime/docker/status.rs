@@ -199,8 +199,13 @@ impl Container {
         };
         Some(TaskStatus {
             id: self.task()?,
-            revision: self.config.labels.get(REVISION_LABEL)?.clone(),
-            fingerprint: self.config.labels.get(FINGERPRINT_LABEL).cloned().unwrap_or_default(),
+            revision: self.config.labels.get(REVISION_LABEL)?.as_str().into(),
+            fingerprint: self
+                .config
+                .labels
+                .get(FINGERPRINT_LABEL)
+                .map_or("", String::as_str)
+                .into(),
             phase,
             health,
             addresses: self.addresses(),

@@ -22,8 +22,8 @@ pub fn task(id: &str, command: &[&str]) -> TaskSpec {
     TaskSpec {
         id: id.parse().unwrap(),
         cluster: ClusterId::derive(1, &"test".parse().unwrap()),
-        revision: "9f3c1a".to_owned(),
-        fingerprint: String::new(),
+        revision: "9f3c1a".into(),
+        fingerprint: "".into(),
         service,
         volumes: BTreeMap::new(),
         networks: BTreeMap::new(),

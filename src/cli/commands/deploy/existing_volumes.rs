@@ -18,8 +18,8 @@ pub(super) async fn existing_volumes(
     spec: &AppSpec,
 ) -> Result<Vec<DocumentChange>, CliError> {
     let next = AppRecord {
-        desired: spec.revision(),
-        revisions: [(spec.revision(), spec.to_canonical_json())].into(),
+        desired: spec.revision().as_str().into(),
+        revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
         volumes: record.map(|record| record.volumes.clone()).unwrap_or_default(),
         ..AppRecord::default()
     };

@@ -33,9 +33,8 @@ pub(super) async fn file_secrets(
         return Ok(changes);
     }
     let open = secret_decryption::open(globals, document, connection.status.cluster_id)?;
-    let texts = record.into_iter().flat_map(|record| record.revisions.values());
-    let kept: Vec<AppSpec> = texts.filter_map(|json| serde_json::from_str(json).ok()).collect();
-    let in_use: BTreeSet<&str> = kept.iter().flat_map(AppSpec::secrets).collect();
+    let kept = record.into_iter().flat_map(AppRecord::all_specs);
+    let in_use: BTreeSet<&str> = kept.flat_map(AppSpec::secrets).collect();
     for new in &reading.secrets {
         let first = new.name.parse::<Name>().map_err(|error| CliError::usage(error.to_string()))?;
         // A name that is as long as names can be has no other form.

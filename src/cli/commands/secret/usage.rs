@@ -1,7 +1,6 @@
 //! Who needs a secret, for the question before it is removed.
 
-use raptor_model::{AppRecord, AppSpec, FieldPath, Name};
-use raptor_planner::services::desired::current_revisions;
+use raptor_model::{AppRecord, FieldPath, Name};
 use raptor_store::document::{CONFIG, SECRETS};
 use serde_json::Value;
 
@@ -38,9 +37,7 @@ pub fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
 
 /// True if the revision that runs, or the one that must run, needs it.
 fn needs(record: &AppRecord, name: &Name) -> bool {
-    let mut specs = current_revisions(record)
-        .filter_map(|(_, json)| serde_json::from_str::<AppSpec>(json).ok());
-    specs.any(|spec| spec.secrets().contains(name.as_str()))
+    record.current_specs().any(|spec| spec.secrets().contains(name.as_str()))
 }
 
 fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>) {

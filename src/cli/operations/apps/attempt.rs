@@ -2,7 +2,7 @@
 
 use raptor_api::DocumentChange;
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppRecords, AppSpec, Deploy, FieldPath, NodeId};
+use raptor_model::{AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, NodeId, Revision};
 use raptor_store::document::APPS;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
@@ -32,11 +32,10 @@ pub fn person() -> String {
 }
 
 /// The name of another attempt: the revision, or `REVISION.N` if it has failed before.
-pub fn attempt_name(record: Option<&AppRecord>, revision: &str) -> String {
-    let has_failed = |name: &String| record.is_some_and(|record| record.failed.contains_key(name));
-    let names =
-        std::iter::once(revision.to_owned()).chain((2..).map(|n| format!("{revision}.{n}")));
-    names.take(1_000).find(|name| !has_failed(name)).unwrap_or_else(|| revision.to_owned())
+pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt {
+    let has_failed = |name: &Attempt| record.is_some_and(|record| record.failed.contains_key(name));
+    let mut names = (1..=1_000).map(|number| Attempt::new(revision, number));
+    names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
 }
 
 /// The changes that make `spec` the desired revision, and the name of the attempt. `node` runs a new app.
@@ -44,7 +43,7 @@ pub fn deploy_changes(
     record: Option<&AppRecord>,
     spec: &AppSpec,
     node: NodeId,
-) -> (String, Vec<DocumentChange>) {
+) -> (Attempt, Vec<DocumentChange>) {
     let (app, revision) = (spec.name.as_str(), spec.revision());
     let attempt = attempt_name(record, &revision);
     let set =
@@ -78,10 +77,10 @@ mod tests {
     #[test]
     fn failed_revision_gets_another_attempt() {
         let mut record = AppRecord::default();
-        assert_eq!(attempt_name(Some(&record), "a"), "a");
-        record.failed = [("a".to_owned(), String::new()), ("a.2".to_owned(), String::new())].into();
-        assert_eq!(attempt_name(Some(&record), "a"), "a.3");
-        assert_eq!(attempt_name(None, "a"), "a");
+        assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a");
+        record.failed = [("a".into(), String::new()), ("a.2".into(), String::new())].into();
+        assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a.3");
+        assert_eq!(attempt_name(None, &"a".into()).as_str(), "a");
     }
 
     #[test]

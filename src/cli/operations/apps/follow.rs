@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raptor_api::{ApiClient, AppState, AppStatus, ClientError};
-use raptor_model::Progress;
-use raptor_planner::services::plan::revision_of;
+use raptor_model::{Attempt, Progress};
 use serde::Serialize;
 
 use crate::cli::error::CliError;
@@ -57,7 +56,7 @@ pub struct DeployOutcome {
 pub async fn follow(
     client: &ApiClient,
     app: &str,
-    attempt: &str,
+    attempt: &Attempt,
     progress: &Arc<dyn Progress>,
     interrupt: &Interrupt,
 ) -> Result<DeployOutcome, CliError> {
@@ -80,7 +79,7 @@ pub async fn follow(
                 let status = apps.into_iter().find(|known| known.app == app);
                 // Until the members plan the new revision, they report the old one.
                 if let Some(status) =
-                    status.as_ref().filter(|it| it.revision == revision_of(attempt))
+                    status.as_ref().filter(|it| it.revision == *attempt.revision())
                 {
                     show(status, &mut shown, progress.as_ref());
                 }
@@ -99,13 +98,13 @@ pub async fn follow(
 }
 
 /// The end; none while it goes on.
-fn outcome(status: Option<AppStatus>, attempt: &str) -> Option<DeployOutcome> {
+fn outcome(status: Option<AppStatus>, attempt: &Attempt) -> Option<DeployOutcome> {
     let Some(status) = status.filter(|status| status.state != AppState::Removing) else {
         let error = Some("the app was removed meanwhile".to_owned());
         return Some(DeployOutcome { result: DeployResult::Superseded, status: None, error });
     };
-    if status.desired != attempt {
-        let revision = revision_of(&status.desired);
+    if status.desired != *attempt {
+        let revision = status.desired.revision();
         let by = status.by.as_deref().unwrap_or("somebody");
         let error = Some(format!("superseded by {revision} of {by}"));
         let result = DeployResult::Superseded;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::NodeId;
 use raptor_model::service::FailureAction;
+use raptor_model::{Fingerprint, NodeId, Revision};
 
 use crate::services::plan::placement::{MemberView, MemberViews, Placer, member_of};
 use crate::services::plan::view::{AppView, ServiceTarget, TaskState, TaskView, Traffic};
@@ -16,10 +16,10 @@ const UNHEALTHY_MAX: Duration = Duration::from_secs(30);
 /// One service and its tasks.
 pub(super) struct Rollout<'a> {
     pub(super) name: &'a str,
-    pub(super) revision: &'a str,
+    pub(super) revision: &'a Revision,
     pub(super) target: &'a ServiceTarget,
     /// The fingerprint in the last good revision.
-    pub(super) good: Option<&'a str>,
+    pub(super) good: Option<&'a Fingerprint>,
     /// All tasks of the service.
     pub(super) tasks: Vec<&'a TaskView>,
     /// Tasks of other services that must end before a task of this one starts.
@@ -79,12 +79,12 @@ impl<'a> Rollout<'a> {
         let has_place = self.start(&starts, &others, placer, plan);
         plan.steps.extend(ends);
         let is_unhealthy = |task: &&&TaskView| match task.state {
-            TaskState::Unready { lasted, was_ready, is_hopeless } => {
-                was_ready && (is_hopeless || lasted >= UNHEALTHY_MAX)
+            TaskState::Unready { lasted, was_ready, has_failed } => {
+                was_ready && (has_failed || lasted >= UNHEALTHY_MAX)
             }
             _ => false,
         };
-        let is_accepted = self.good == Some(self.target.fingerprint.as_str());
+        let is_accepted = self.good == Some(&self.target.fingerprint);
         let unhealthy = current.iter().filter(is_unhealthy).filter(|_| is_accepted);
         plan.steps
             .extend(unhealthy.map(|task| Step::Stop { task: task.id.clone(), node: task.node }));
@@ -154,7 +154,7 @@ impl<'a> Rollout<'a> {
             let member = self.members.get(node);
             member.is_some_and(|member| !member.is_drained && member.may_run(*node, self.target))
         };
-        let is_accepted = self.good == Some(self.target.fingerprint.as_str());
+        let is_accepted = self.good == Some(&self.target.fingerprint);
         let is_stuck = is_accepted && task.is_failing();
         let other = |(node, member): (&NodeId, &MemberView)| {
             *node != task.node && member.is_open() && member.may_run(*node, self.target)
@@ -176,7 +176,7 @@ impl<'a> Rollout<'a> {
                 }
         };
         let has_failed = self.tasks.iter().filter(is_current).any(has_failed);
-        if self.good == Some(self.target.fingerprint.as_str()) {
+        if self.good == Some(&self.target.fingerprint) {
             has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
         } else {
             has_failed && self.target.on_failure == FailureAction::Continue
@@ -185,7 +185,7 @@ impl<'a> Rollout<'a> {
 
     /// How many tasks do their work: ready, and watched for a moment if no other proves the revision.
     fn in_place(&self, current: &[&TaskView]) -> usize {
-        let is_proven = self.good.is_none_or(|good| good == self.target.fingerprint)
+        let is_proven = self.good.is_none_or(|good| *good == self.target.fingerprint)
             || current.iter().any(|task| {
                 matches!(task.state, TaskState::Ready { lasted } if lasted >= self.target.monitor)
             });
@@ -231,7 +231,7 @@ impl<'a> Rollout<'a> {
                 Ok(node) => plan.steps.push(Step::Start {
                     service: self.name.to_owned(),
                     slot: place.slot,
-                    revision: self.revision.to_owned(),
+                    revision: self.revision.clone(),
                     node,
                 }),
                 Err(reason) => {
@@ -247,14 +247,14 @@ impl<'a> Rollout<'a> {
     /// does not run it again.
     fn is_finished_job(&self, task: &TaskView) -> bool {
         task.state == TaskState::Ended { exit_code: 0 }
-            && self.good == Some(task.fingerprint.as_str())
-            && self.good != Some(self.target.fingerprint.as_str())
+            && self.good == Some(&task.fingerprint)
+            && self.good != Some(&self.target.fingerprint)
     }
 
     /// True if nobody needs a task that is not ready: it belongs to neither revision.
     fn is_leftover(&self, task: &TaskView) -> bool {
         !matches!(task.state, TaskState::Ready { .. })
-            && self.good.is_none_or(|good| good != task.fingerprint)
+            && self.good.is_none_or(|good| *good != task.fingerprint)
     }
 
     /// New tasks first. An old one ends when its successor does its work. Returns where tasks must start.

@@ -51,7 +51,7 @@ struct World {
     tasks: Vec<Task>,
     serial: u32,
     /// The attempts whose program is broken.
-    broken: BTreeSet<String>,
+    broken: BTreeSet<Revision>,
     mistake: Option<Mistake>,
 }
 
@@ -68,7 +68,7 @@ impl World {
     /// Writes a new revision of two services: `web`, and `db` with data.
     fn deploy(&mut self) {
         self.serial += 1;
-        let revision = format!("r{}", self.serial);
+        let revision = Revision::from(format!("r{}", self.serial));
         if self.view.last_good.is_some() && self.rng.random_bool(0.3) {
             self.broken.insert(revision.clone());
         }
@@ -80,7 +80,7 @@ impl World {
         };
         let web = ServiceTarget {
             replicas: self.rng.random_range(0..5),
-            fingerprint: format!("web {revision}"),
+            fingerprint: format!("web {revision}").into(),
             needs: vec![Need { service: "db".to_owned(), condition: Condition::Ready }],
             ..base.clone()
         };
@@ -89,7 +89,7 @@ impl World {
         let version = self.rng.random_range(0..3);
         let db = ServiceTarget {
             replicas: 1,
-            fingerprint: format!("{keeper} {version}"),
+            fingerprint: format!("{keeper} {version}").into(),
             is_stop_first: true,
             holds: BTreeSet::from([HostResource::Volume("data".to_owned())]),
             binds: BTreeSet::from([HostResource::Volume("data".to_owned())]),
@@ -97,7 +97,7 @@ impl World {
         };
         let services = BTreeMap::from([("web".to_owned(), web), (keeper.to_owned(), db)]);
         self.view.revisions.insert(revision.clone(), services);
-        self.view.desired = revision;
+        self.view.desired = Attempt::new(&revision, 1);
     }
 
     fn observe(&mut self) {
@@ -108,8 +108,8 @@ impl World {
                 TaskState::Unready { .. } if is_ready_now => {
                     TaskState::Ready { lasted: Duration::ZERO }
                 }
-                TaskState::Unready { lasted, was_ready, is_hopeless } => {
-                    TaskState::Unready { lasted: lasted + TICK, was_ready, is_hopeless }
+                TaskState::Unready { lasted, was_ready, has_failed } => {
+                    TaskState::Unready { lasted: lasted + TICK, was_ready, has_failed }
                 }
                 other => other,
             };
@@ -122,7 +122,7 @@ impl World {
         self.tasks.retain(|task| task.ends_in != Some(0));
         let known = self.tasks.iter().filter(|task| self.members[&task.view.node].is_alive);
         self.view.tasks = known.map(|task| task.view.clone()).collect();
-        self.view.is_disturbed = self.members.values().any(|member| !member.is_alive);
+        self.view.is_member_missing = self.members.values().any(|member| !member.is_alive);
     }
 
     fn planned(&self) -> ServicePlan {
@@ -191,7 +191,7 @@ impl World {
         self.tasks.iter_mut().find(|task| task.view.id == id).unwrap()
     }
 
-    fn start(&mut self, service: &str, slot: u32, revision: &str, node: NodeId) {
+    fn start(&mut self, service: &str, slot: u32, revision: &Revision, node: NodeId) {
         self.serial += 1;
         let target = &self.view.revisions[revision][service];
         let is_broken = self.broken.contains(revision) && service == "web";
@@ -202,7 +202,7 @@ impl World {
             service: service.to_owned(),
             slot,
             fingerprint: target.fingerprint.clone(),
-            state: TaskState::Unready { lasted, was_ready: false, is_hopeless: false },
+            state: TaskState::Unready { lasted, was_ready: false, has_failed: false },
             traffic: Traffic::Open,
             restarts: 0,
             holds: target.holds.clone(),
@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Two promises: an update never takes away what it could have kept, and data has one user.
-    fn check(&self, revision: &str, step: &Step) -> Result<(), String> {
+    fn check(&self, revision: &Revision, step: &Step) -> Result<(), String> {
         let alive = || self.tasks.iter().map(|task| &task.view).filter(|task| task.is_alive());
         match step {
             Step::Start { service, revision, .. } => {
@@ -252,8 +252,7 @@ impl World {
             let task = &mut self.tasks[victim];
             if let TaskState::Ready { .. } = task.view.state {
                 let lasted = Duration::ZERO;
-                task.view.state =
-                    TaskState::Unready { lasted, was_ready: true, is_hopeless: false };
+                task.view.state = TaskState::Unready { lasted, was_ready: true, has_failed: false };
                 task.ready_in = Some(4);
             }
         }
@@ -310,8 +309,8 @@ impl World {
         let wanted = self.view.revisions[target].values().map(|target| {
             std::iter::repeat_n(target.fingerprint.clone(), target.replicas as usize)
         });
-        let mut wanted: Vec<String> = wanted.flatten().collect();
-        let mut found: Vec<String> =
+        let mut wanted: Vec<_> = wanted.flatten().collect();
+        let mut found: Vec<_> =
             self.tasks.iter().map(|task| task.view.fingerprint.clone()).collect();
         wanted.sort();
         found.sort();

@@ -10,7 +10,7 @@ const LONG: Duration = Duration::from_secs(600);
 fn target(replicas: u32, fingerprint: &str) -> ServiceTarget {
     ServiceTarget {
         replicas,
-        fingerprint: fingerprint.to_owned(),
+        fingerprint: fingerprint.into(),
         parallelism: 1,
         ready_timeout: Duration::from_secs(60),
         monitor: Duration::from_secs(2),
@@ -24,7 +24,7 @@ fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
         node: node(1),
         service: "web".to_owned(),
         slot,
-        fingerprint: fingerprint.to_owned(),
+        fingerprint: fingerprint.into(),
         state,
         traffic: Traffic::Open,
         restarts: 0,
@@ -39,7 +39,7 @@ fn ready(slot: u32, fingerprint: &str) -> TaskView {
 
 fn starting(slot: u32, fingerprint: &str) -> TaskView {
     let lasted = Duration::from_secs(1);
-    let state = TaskState::Unready { lasted, was_ready: false, is_hopeless: false };
+    let state = TaskState::Unready { lasted, was_ready: false, has_failed: false };
     task(slot, fingerprint, state)
 }
 
@@ -47,13 +47,10 @@ fn starting(slot: u32, fingerprint: &str) -> TaskView {
 fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppView {
     let services = |target| BTreeMap::from([("web".to_owned(), target)]);
     AppView {
-        desired: "b".to_owned(),
-        last_good: Some("a".to_owned()),
+        desired: "b".into(),
+        last_good: Some("a".into()),
         failed: BTreeSet::new(),
-        revisions: BTreeMap::from([
-            ("a".to_owned(), services(old)),
-            ("b".to_owned(), services(new)),
-        ]),
+        revisions: BTreeMap::from([("a".into(), services(old)), ("b".into(), services(new))]),
         tasks,
         ..AppView::default()
     }
@@ -65,7 +62,7 @@ fn plan(view: &AppView) -> ServicePlan {
 }
 
 fn start(slot: u32) -> Step {
-    Step::Start { service: "web".to_owned(), slot, revision: "b".to_owned(), node: node(1) }
+    Step::Start { service: "web".to_owned(), slot, revision: "b".into(), node: node(1) }
 }
 
 fn drain(task: &str) -> Step {
@@ -82,8 +79,8 @@ fn first_revision_starts_all_tasks_at_once() {
     view.last_good = None;
     assert_eq!(plan(&view).steps, [start(1), start(2), start(3)]);
     view.tasks = vec![ready(1, "2"), ready(2, "2"), ready(3, "2")];
-    assert_eq!(plan(&view).steps, [Step::Accept { revision: "b".to_owned() }]);
-    view.last_good = Some("b".to_owned());
+    assert_eq!(plan(&view).steps, [Step::Accept { revision: "b".into() }]);
+    view.last_good = Some("b".into());
     let rest = plan(&view);
     assert!(rest.steps.is_empty() && rest.is_complete);
 }
@@ -144,11 +141,11 @@ fn failed_update_is_recorded_and_then_rolled_back() {
     let mut view = update(target(1, "1"), target(1, "2"), vec![ready(1, "1"), broken]);
     let Step::Fail { attempt, reason, .. } = &plan(&view).steps[0] else { panic!("no failure") };
     assert_eq!((attempt.as_str(), reason.as_str()), ("b", "web: exited 1, 3 times"));
-    view.failed.insert("b".to_owned());
+    view.failed.insert("b".into());
     let next = plan(&view);
     assert_eq!((next.revision.as_str(), next.steps), ("a", vec![stop("web.1.2")]));
     // The same revision again is another attempt.
-    view.desired = "b.2".to_owned();
+    view.desired = "b.2".into();
     view.tasks.pop();
     assert_eq!(plan(&view).steps, [start(1)]);
 }
@@ -179,7 +176,7 @@ fn removed_service_runs_until_the_rest_is_ready() {
 #[test]
 fn lost_task_is_replaced_and_an_ended_one_is_not() {
     let mut view = update(target(1, "2"), target(1, "2"), Vec::new());
-    view.last_good = Some("b".to_owned());
+    view.last_good = Some("b".into());
     assert_eq!(plan(&view).steps, [start(1)]);
     view.tasks = vec![task(1, "2", TaskState::Ended { exit_code: 137 })];
     assert_eq!(plan(&view).steps, []);
@@ -202,7 +199,7 @@ fn no_update_fails_while_members_are_missing() {
     let broken = task(1, "2", TaskState::Ended { exit_code: 1 });
     let mut view = update(target(1, "1"), target(1, "2"), vec![ready(1, "1"), broken]);
     assert!(matches!(plan(&view).steps[0], Step::Fail { .. }));
-    view.is_disturbed = true;
+    view.is_member_missing = true;
     assert!(!plan(&view).steps.iter().any(|step| matches!(step, Step::Fail { .. })));
 }
 
@@ -224,11 +221,11 @@ fn update_that_no_member_can_run_fails_at_once() {
     let failure = &plan(&view).steps[0];
     let Step::Fail { task: None, reason, .. } = failure else { panic!("{failure:?}") };
     assert!(reason.starts_with("web: no member"), "{reason}");
-    view.is_disturbed = true;
+    view.is_member_missing = true;
     assert_eq!(plan(&view).steps, [], "the member may return");
     // The task that runs is the same.
-    view.is_disturbed = false;
-    view.revisions.get_mut("b").unwrap().get_mut("web").unwrap().fingerprint = "1".to_owned();
+    view.is_member_missing = false;
+    view.revisions.get_mut("b").unwrap().get_mut("web").unwrap().fingerprint = "1".into();
     assert!(matches!(plan(&view).steps[0], Step::Fail { task: None, .. }));
 }
 
@@ -244,7 +241,7 @@ fn update_does_not_wait_for_a_service_that_failed_before_it() {
     assert_eq!(plan(&view).steps, [], "it may become ready");
     view.tasks[1] = worker(5);
     let update = plan(&view);
-    assert_eq!(update.steps, [Step::Accept { revision: "b".to_owned() }]);
+    assert_eq!(update.steps, [Step::Accept { revision: "b".into() }]);
     assert_eq!((update.is_complete, update.is_settled), (false, true));
 }
 
@@ -256,7 +253,7 @@ fn ended(fingerprint: &str) -> TaskView {
 fn paused_update_ends_its_deploy_and_holds_up_no_other_service() {
     let new = ServiceTarget { on_failure: FailureAction::Pause, ..target(1, "2") };
     let mut view = update(target(1, "1"), new, vec![ready(1, "1"), ended("2")]);
-    view.failed.insert("b".to_owned());
+    view.failed.insert("b".into());
     view.revisions.get_mut("a").unwrap().insert("db".to_owned(), target(1, "db"));
     assert!(matches!(&plan(&view).steps[..], [Step::Start { service, .. }] if service == "db"));
     view.tasks.push(TaskView { service: "db".to_owned(), ..ready(1, "db") });
@@ -268,6 +265,6 @@ fn deploy_ends_beside_a_service_that_may_fail_or_ended_before() {
     let tolerant = ServiceTarget { on_failure: FailureAction::Continue, ..target(1, "2") };
     for (new, task) in [(tolerant, ended("2")), (target(1, "1"), ended("1"))] {
         let view = update(target(1, "1"), new, vec![task]);
-        assert_eq!(plan(&view).steps, [Step::Accept { revision: "b".to_owned() }]);
+        assert_eq!(plan(&view).steps, [Step::Accept { revision: "b".into() }]);
     }
 }

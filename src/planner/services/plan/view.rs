@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::NodeId;
 use raptor_model::service::{FailureAction, Placement};
+use raptor_model::{Attempt, Fingerprint, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::services::desired::is_job;
@@ -26,31 +26,25 @@ pub struct AppView {
     pub moves: BTreeMap<String, NodeId>,
     /// True if members were lost a moment ago. What does not become ready may miss them, so that no attempt
     /// is called failed.
-    pub is_disturbed: bool,
-    /// The attempt that users want: a revision, or `REVISION.N` when it is tried again.
-    pub desired: String,
+    pub is_member_missing: bool,
+    pub desired: Attempt,
     /// The last revision that was ready.
-    pub last_good: Option<String>,
+    pub last_good: Option<Revision>,
     /// Attempts that did not become ready.
-    pub failed: BTreeSet<String>,
+    pub failed: BTreeSet<Attempt>,
     /// The services of these revisions, by revision and name.
-    pub revisions: BTreeMap<String, BTreeMap<String, ServiceTarget>>,
+    pub revisions: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
     /// All tasks of the app on these members.
     pub tasks: Vec<TaskView>,
 }
 
-/// The revision of an attempt.
-pub fn revision_of(attempt: &str) -> &str {
-    attempt.split('.').next().unwrap_or(attempt)
-}
-
 impl AppView {
     /// The revision that must run: the desired one, or the last good one if that has failed.
-    pub fn target(&self) -> &str {
+    pub fn target(&self) -> &Revision {
         let has_failed = self.failed.contains(&self.desired);
         match &self.last_good {
             Some(good) if has_failed && self.revisions.contains_key(good) => good,
-            _ => revision_of(&self.desired),
+            _ => self.desired.revision(),
         }
     }
 
@@ -83,7 +77,7 @@ impl AppView {
 
     /// True if a service keeps the tasks of a failed update, because its file says so.
     pub(super) fn is_paused(&self, service: &str) -> bool {
-        let desired = self.revisions.get(revision_of(&self.desired)).and_then(|it| it.get(service));
+        let desired = self.revisions.get(self.desired.revision()).and_then(|it| it.get(service));
         let (Some(new), Some(good)) = (desired, self.good_service(service)) else { return false };
         let is_new =
             |task: &TaskView| task.service == service && task.fingerprint == new.fingerprint;
@@ -95,7 +89,7 @@ impl AppView {
 
     /// True while it is open whether the desired revision becomes ready.
     pub fn is_attempt(&self) -> bool {
-        let is_good = self.last_good.as_deref() == Some(revision_of(&self.desired));
+        let is_good = self.last_good.as_ref() == Some(self.desired.revision());
         !is_good && !self.failed.contains(&self.desired)
     }
 }
@@ -117,7 +111,7 @@ pub struct ServiceTarget {
     /// Memory that a member must have free for each task.
     pub reserved_memory_bytes: u64,
     /// Identifies what runs. A task with the same fingerprint stays.
-    pub fingerprint: String,
+    pub fingerprint: Fingerprint,
     /// How many tasks are replaced at a time; 0 for all.
     pub parallelism: u32,
     /// True if the old task must end before the new one starts.
@@ -207,7 +201,7 @@ pub struct TaskView {
     /// Its number within the service, from 1.
     pub slot: u32,
     /// The fingerprint with which it was started.
-    pub fingerprint: String,
+    pub fingerprint: Fingerprint,
     /// Its state.
     pub state: TaskState,
     /// Whether it gets requests.
@@ -233,8 +227,8 @@ impl TaskView {
 
     /// True if it has been tried often enough on its member.
     pub fn is_failing(&self) -> bool {
-        let is_hopeless = matches!(self.state, TaskState::Unready { is_hopeless: true, .. });
-        is_hopeless || self.restarts >= FAILING_RESTARTS
+        matches!(self.state, TaskState::Unready { has_failed: true, .. })
+            || self.restarts >= FAILING_RESTARTS
     }
 
     /// True if it is ready and gets requests.
@@ -255,7 +249,7 @@ pub enum TaskState {
         /// True if it was ready before.
         was_ready: bool,
         /// True if waiting does not help: it cannot be started, or its health check failed too often.
-        is_hopeless: bool,
+        has_failed: bool,
     },
     /// It can take requests.
     Ready {

@@ -3,11 +3,11 @@ use std::time::Duration;
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::{
-    Condition, Need, ServicePlan, Step, TaskState, plan, plan_all, rehearse,
+    Condition, Need, ServicePlan, Step, TaskState, dry_run, plan, plan_all,
 };
 
 fn target(replicas: u32) -> ServiceTarget {
-    ServiceTarget { replicas, fingerprint: "1".to_owned(), ..ServiceTarget::default() }
+    ServiceTarget { replicas, fingerprint: "1".into(), ..ServiceTarget::default() }
 }
 
 fn volume(name: &str) -> BTreeSet<HostResource> {
@@ -16,13 +16,8 @@ fn volume(name: &str) -> BTreeSet<HostResource> {
 
 fn view(services: &[(&str, ServiceTarget)]) -> AppView {
     let services = services.iter().map(|(name, it)| ((*name).to_owned(), it.clone())).collect();
-    let revisions = BTreeMap::from([("a".to_owned(), services)]);
-    AppView {
-        desired: "a".to_owned(),
-        last_good: Some("a".to_owned()),
-        revisions,
-        ..AppView::default()
-    }
+    let revisions = BTreeMap::from([("a".into(), services)]);
+    AppView { desired: "a".into(), last_good: Some("a".into()), revisions, ..AppView::default() }
 }
 
 fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
@@ -31,7 +26,7 @@ fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
         node,
         service: service.to_owned(),
         slot,
-        fingerprint: "1".to_owned(),
+        fingerprint: "1".into(),
         state: TaskState::Ready { lasted: Duration::from_secs(600) },
         traffic: Traffic::Open,
         restarts: 0,
@@ -153,7 +148,7 @@ fn task_that_cannot_run_here_is_tried_on_another_member() {
     let mut view = view(&[("web", target(1))]);
     let mut failing = task("web", 1, node(1));
     let lasted = Duration::from_secs(9);
-    failing.state = TaskState::Unready { lasted, was_ready: false, is_hopeless: true };
+    failing.state = TaskState::Unready { lasted, was_ready: false, has_failed: true };
     view.tasks = vec![failing];
     assert_eq!(starts(&plan(&view, &members(2))), [node(2)]);
     assert_eq!(starts(&plan(&view, &members(1))), []);
@@ -185,8 +180,8 @@ fn large(replicas: u32) -> ServiceTarget {
 
 /// Makes `web` the only service of a new revision.
 fn deploy(view: &mut AppView, web: ServiceTarget) {
-    view.revisions.insert("b".to_owned(), BTreeMap::from([("web".to_owned(), web)]));
-    view.desired = "b".to_owned();
+    view.revisions.insert("b".into(), BTreeMap::from([("web".to_owned(), web)]));
+    view.desired = "b".into();
 }
 
 #[test]
@@ -219,10 +214,10 @@ fn update_needs_no_spare_room() {
             view.tasks = vec![task("web", 1, node(1)), task("web", 2, node(2))];
             deploy(
                 &mut view,
-                ServiceTarget { fingerprint: "2".to_owned(), parallelism, ..old.clone() },
+                ServiceTarget { fingerprint: "2".into(), parallelism, ..old.clone() },
             );
-            let steps = rehearse(view, &members(2));
-            assert!(steps.contains(&Step::Accept { revision: "b".to_owned() }), "{steps:?}");
+            let steps = dry_run(view, &members(2));
+            assert!(steps.contains(&Step::Accept { revision: "b".into() }), "{steps:?}");
         }
     }
 }
@@ -232,11 +227,11 @@ fn deploy_without_room_for_all_replicas_fails() {
     for fingerprint in ["1", "2"] {
         let mut view = view(&[("web", large(1))]);
         view.tasks = vec![task("web", 1, node(1))];
-        deploy(&mut view, ServiceTarget { fingerprint: fingerprint.to_owned(), ..large(3) });
+        deploy(&mut view, ServiceTarget { fingerprint: fingerprint.into(), ..large(3) });
         let reason = "web: no member has the 5000 MB free that it reserves".to_owned();
-        let steps = rehearse(view, &members(2));
+        let steps = dry_run(view, &members(2));
         assert!(
-            steps.contains(&Step::Fail { attempt: "b".to_owned(), task: None, reason }),
+            steps.contains(&Step::Fail { attempt: "b".into(), task: None, reason }),
             "{steps:?}"
         );
     }
@@ -257,7 +252,7 @@ fn image_runs_only_on_processors_that_it_exists_for() {
 fn dry_run_goes_on_after_a_service_that_must_complete() {
     let needs = vec![Need { service: "migrate".to_owned(), condition: Condition::Completed }];
     let view = view(&[("migrate", target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
-    assert_eq!(rehearse(view, &members(1)).len(), 2);
+    assert_eq!(dry_run(view, &members(1)).len(), 2);
 }
 
 #[test]

@@ -15,7 +15,7 @@ const LONG: Duration = Duration::from_secs(86_400);
 const ROUNDS_MAX: usize = 10_000;
 
 /// The steps in their order. Each new task is ready at once.
-pub fn rehearse(mut view: AppView, members: &MemberViews) -> Vec<Step> {
+pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let plan = plan(&view, members);
@@ -109,29 +109,29 @@ mod tests {
     use crate::services::plan::placement::testing::members;
 
     #[test]
-    fn rehearsal_of_an_update_replaces_every_task_and_ends() {
+    fn dry_run_of_an_update_replaces_every_task_and_ends() {
         let target = |fingerprint: &str| ServiceTarget {
             replicas: 2,
-            fingerprint: fingerprint.to_owned(),
+            fingerprint: fingerprint.into(),
             parallelism: 1,
             monitor: Duration::from_secs(2),
             ..ServiceTarget::default()
         };
         let services = |target| BTreeMap::from([("web".to_owned(), target)]);
         let revisions = BTreeMap::from([
-            ("a".to_owned(), services(target("1"))),
-            ("b".to_owned(), services(target("2"))),
+            ("a".into(), services(target("1"))),
+            ("b".into(), services(target("2"))),
         ]);
-        let mut view = AppView { desired: "a".to_owned(), revisions, ..AppView::default() };
-        let first = rehearse(view.clone(), &members(2));
+        let mut view = AppView { desired: "a".into(), revisions, ..AppView::default() };
+        let first = dry_run(view.clone(), &members(2));
         assert_eq!(first.len(), 3, "{first:?}");
         for step in &first {
             perform(&mut view, step);
         }
-        assert_eq!(rehearse(view.clone(), &members(2)), []);
-        view.desired = "b".to_owned();
+        assert_eq!(dry_run(view.clone(), &members(2)), []);
+        view.desired = "b".into();
         let words = |step: &Step| serde_json::json!(step)["step"].as_str().unwrap().to_owned();
-        let update: Vec<String> = rehearse(view, &members(2)).iter().map(words).collect();
+        let update: Vec<String> = dry_run(view, &members(2)).iter().map(words).collect();
         let order = ["start", "start", "drain", "drain", "stop", "stop", "accept"];
         assert_eq!(update.len(), order.len(), "{update:?}");
         assert_eq!((update[0].as_str(), update[6].as_str()), ("start", "accept"), "{update:?}");
