@@ -19,7 +19,7 @@ use raptor_store::document::OpenedStore;
 use raptor_store::document::store::RepairNote;
 use raptor_store::secrets::Decryptor;
 use raptor_sys::clock::{self, Clock, wall_clock};
-use raptor_sys::file_lock::StateLock;
+use raptor_sys::file_lock::FileLock;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -74,7 +74,7 @@ pub struct AgentSettings {
 /// A started agent. Its API can be served and its loop can run.
 pub struct StartedAgent {
     home: Home,
-    lock: StateLock,
+    lock: FileLock,
     core: Core,
     sources: EventSources,
     peers: PeerServer,
@@ -173,8 +173,8 @@ fn random_number() -> Result<u64, AgentFailure> {
 fn take_home(
     home: &Home,
     file: &mut MachineFile,
-) -> Result<(StateLock, bool, Genesis), AgentFailure> {
-    let lock = StateLock::acquire(&home.lock_file())?;
+) -> Result<(FileLock, bool, Genesis), AgentFailure> {
+    let lock = FileLock::acquire(&home.lock_file())?;
     next_description::take_up(home, file);
     let is_original = initialise::is_original(home, file);
     Ok((lock, is_original, cluster_of(file)?))
@@ -259,7 +259,7 @@ impl StartedAgent {
     pub async fn run(
         mut self,
         connector: Option<Arc<dyn AgentConnector>>,
-    ) -> (StateLock, Result<(), AgentFailure>) {
+    ) -> (FileLock, Result<(), AgentFailure>) {
         let handle = self.services.handle().clone();
         let (home, genesis, queue) = (self.home.clone(), self.genesis, self.queue);
         let (cluster, me) = (genesis.cluster_id(), self.core.me());

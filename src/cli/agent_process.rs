@@ -15,7 +15,7 @@ use raptor_machines::compute::SupervisorRecord;
 use raptor_machines::config::{Config, Home, InterfaceMode, LayerName, MeshEngine};
 use raptor_mesh::gossip::GossipSettings;
 use raptor_mesh::{MeshSettings, Suites};
-use raptor_sys::file_lock::{LockError, StateLock};
+use raptor_sys::file_lock::{FileLock, LockError};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
@@ -138,7 +138,7 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CliError> 
     supervisor::detach();
     let lock_path = home.agent_folder().join("supervisor.lock");
     // A second supervisor must not write its own process into the record.
-    let take = async || StateLock::acquire(&lock_path);
+    let take = async || FileLock::acquire(&lock_path);
     let locked = supervisor::insist(async || match in_turn(&home, take, holder).await {
         // If the folder is gone, the machine was destroyed.
         Err(error @ LockError::Io { .. }) if home.agent_folder().is_dir() => Err(chain(&error)),

@@ -31,8 +31,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_sys::file_lock::FileLock;
 use raptor_sys::files::{self, FileError};
-use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
@@ -65,7 +65,8 @@ pub enum GatewayError {
 pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
     files::create_folder(folder)?;
     raise_descriptor_limit();
-    let start_lock = lock_start(folder).await?;
+    // Two gateways may start at the same moment.
+    let start_lock = FileLock::wait(&folder.join("start.lock")).await?;
     let socket = folder.join(SOCKET_NAME);
     let Some(inherited) = Inherited::take(&socket, replace).await? else {
         tracing::info!("a gateway runs already");
@@ -107,16 +108,6 @@ async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
             return false;
         }
     }
-}
-
-/// Two gateways that start at the same moment take turns.
-async fn lock_start(folder: &Path) -> Result<std::fs::File, FileError> {
-    let path: PathBuf = folder.join("start.lock");
-    let file = files::open_or_create(&path).map_err(FileError::new("open", &path))?;
-    while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(file)
 }
 
 /// Each connection takes two descriptors.

@@ -15,7 +15,7 @@ use raptor_store::document::{
     Batch, DocumentStore, DocumentStoreError, MEMBERS, OpenedStore, RECOVERY,
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
-use raptor_sys::file_lock::{LockError, StateLock};
+use raptor_sys::file_lock::{FileLock, LockError};
 use raptor_sys::files::{FileError, create_folder, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -124,7 +124,7 @@ fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {
 /// same answer.
 pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, HomeError> {
     create_folder(&home.agent_folder())?;
-    let _lock = match StateLock::acquire(&home.lock_file()) {
+    let _lock = match FileLock::acquire(&home.lock_file()) {
         Ok(lock) => lock,
         Err(held @ LockError::Held { .. }) => {
             return beside_the_agent(home, request)?.ok_or_else(|| held.into());
@@ -354,7 +354,7 @@ pub fn adopt(
     bootstrap: &BootstrapInfo,
     force: bool,
 ) -> Result<InitResponse, HomeError> {
-    let lock = StateLock::acquire(&home.lock_file());
+    let lock = FileLock::acquire(&home.lock_file());
     let (key, mut file) = load(home)?;
     if matches!(lock, Err(LockError::Held { .. })) {
         // A running agent knows the members better than this request does.

@@ -3,7 +3,9 @@
 use std::fmt;
 
 use raptor_model::TaskId;
+use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
+use raptor_sys::files::FileError;
 
 /// A step for a task that failed. The cause is its source.
 #[derive(Debug, thiserror::Error)]
@@ -14,12 +16,29 @@ pub struct TaskError {
     pub step: &'static str,
     /// Why.
     #[source]
-    pub cause: Box<SystemError>,
+    pub cause: Box<TaskCause>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TaskCause {
+    /// The service asks for something that cannot be done here. `path` is the setting or a mount's target.
+    #[error("{path}: {message}")]
+    Settings { path: String, message: String },
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error(transparent)]
+    System(#[from] SystemError),
+}
+
+impl From<FileError> for TaskCause {
+    fn from(error: FileError) -> Self {
+        Self::System(error.into())
+    }
 }
 
 impl TaskError {
     /// Makes an error of `cause` in `step` of `task`.
-    pub(super) fn new<C: Into<SystemError>>(
+    pub(super) fn new<C: Into<TaskCause>>(
         task: impl Into<Option<TaskId>>,
         step: &'static str,
     ) -> impl FnOnce(C) -> Self {
@@ -30,18 +49,12 @@ impl TaskError {
     /// What to do next, in one sentence.
     pub fn hint(&self) -> String {
         match &*self.cause {
-            SystemError::ClientMissing { program } => {
+            TaskCause::Settings { path, .. } => format!("correct {path} in the service's settings"),
+            TaskCause::Docker(DockerError::System(SystemError::ProgramMissing { program })) => {
                 format!("install {program} on the machine, or run the service on another one")
             }
-            SystemError::ImageUnavailable { image, .. } => {
-                format!(
-                    "check the name {image}, the connection to its registry, and the login there"
-                )
-            }
-            SystemError::DoesNotEnd { pid } => {
-                format!("`ps -o stat,wchan:32 -p {pid}` shows what it waits for")
-            }
-            cause => cause.hint(),
+            TaskCause::Docker(cause) => cause.hint(),
+            TaskCause::System(cause) => cause.hint(),
         }
     }
 }

@@ -24,7 +24,7 @@ pub use docker::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFile, ImageFiles, ImageRequest,
     ImageSource, Stage, Turns,
 };
-pub use error::TaskError;
+pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};
 
 /// How long a program may take to stop if its service says nothing. Compose has the same default.

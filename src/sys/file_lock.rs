@@ -1,20 +1,20 @@
-//! File locks, which allow only one agent per home. The kernel releases them when the process ends.
+//! Locks between processes (flock(2)). The kernel releases them when the process ends.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
+use crate::files::{FileError, create_folder, open_or_create};
 
-use crate::files::{create_folder, open_or_create};
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A lock, held until it is dropped or the process ends.
 #[derive(Debug)]
-pub struct StateLock {
+pub struct FileLock {
     file: File,
 }
 
-/// Why locking failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another agent has the lock.
@@ -33,7 +33,7 @@ pub enum LockError {
     },
 }
 
-impl StateLock {
+impl FileLock {
     /// Locks the file at `path` and writes this process's id into it.
     ///
     /// # Errors
@@ -41,46 +41,59 @@ impl StateLock {
     pub fn acquire(path: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::Io { path: path.to_owned(), source };
         let mut file = open_or_create(path).map_err(failed)?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        match file.try_lock() {
             Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
+            Err(TryLockError::WouldBlock) => {
                 let mut holder = String::new();
                 file.read_to_string(&mut holder).map_err(failed)?;
                 let folder = path.parent().unwrap_or(path).to_owned();
                 return Err(LockError::Held { folder, holder: holder.trim().to_owned() });
             }
-            Err(errno) => return Err(failed(errno.into())),
+            Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
         file.set_len(0).map_err(failed)?;
         writeln!(file, "{}", std::process::id()).map_err(failed)?;
         Ok(Self { file })
     }
+
+    /// Waits until the lock at `path` is free, without blocking the thread.
+    pub async fn wait(path: &Path) -> Result<Self, FileError> {
+        let file = open_or_create(path).map_err(FileError::new("open", path))?;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(Self { file }),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(TryLockError::Error(source)) => {
+                    return Err(FileError::new("lock", path)(source));
+                }
+            }
+        }
+    }
 }
 
-impl Drop for StateLock {
+impl Drop for FileLock {
     /// Closing the file is not enough: a child process that is being started has a copy of it until it runs
     /// its own program.
     fn drop(&mut self) {
         // If unlocking fails, closing the file still releases the lock.
-        let _ = flock(&self.file, FlockOperation::Unlock);
+        let _ = self.file.unlock();
     }
 }
 
-/// Waits until the lock at `path` is free. Only for locks that are held briefly.
-pub fn wait(path: &Path) -> Result<StateLock, LockError> {
-    let failed = |source| LockError::Io { path: path.to_owned(), source };
-    let file = open_or_create(path).map_err(failed)?;
-    flock(&file, FlockOperation::LockExclusive).map_err(|errno| failed(errno.into()))?;
-    Ok(StateLock { file })
+/// Blocks until the lock at `path` is free. Only for locks that are held briefly.
+pub fn wait(path: &Path) -> Result<FileLock, FileError> {
+    let file = open_or_create(path).map_err(FileError::new("open", path))?;
+    file.lock().map_err(FileError::new("lock", path))?;
+    Ok(FileLock { file })
 }
 
 /// Like [`wait`], but locks the folder at `path`, which is created if it is missing. It creates no lock file.
-pub fn wait_for_folder(path: &Path) -> Result<StateLock, LockError> {
+pub fn wait_for_folder(path: &Path) -> Result<FileLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     create_folder(path).map_err(|error| failed(std::io::Error::other(error)))?;
     let folder = File::open(path).map_err(failed)?;
-    flock(&folder, FlockOperation::LockExclusive).map_err(|errno| failed(errno.into()))?;
-    Ok(StateLock { file: folder })
+    folder.lock().map_err(failed)?;
+    Ok(FileLock { file: folder })
 }
 
 #[cfg(test)]
@@ -91,23 +104,23 @@ mod tests {
     fn second_lock_attempt_names_the_process_that_holds_the_lock() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("agent.lock");
-        let first = StateLock::acquire(&path).unwrap();
-        let error = StateLock::acquire(&path).unwrap_err();
+        let first = FileLock::acquire(&path).unwrap();
+        let error = FileLock::acquire(&path).unwrap_err();
         assert!(error.to_string().contains(&std::process::id().to_string()), "{error}");
         drop(first);
-        StateLock::acquire(&path).unwrap();
+        FileLock::acquire(&path).unwrap();
     }
 
     #[test]
     fn released_lock_is_free_even_if_a_child_process_has_the_file_open() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("agent.lock");
-        let lock = StateLock::acquire(&path).unwrap();
+        let lock = FileLock::acquire(&path).unwrap();
         let shared = lock.file.try_clone().unwrap();
         let mut sleep = std::process::Command::new("sleep");
         let mut child = sleep.arg("600").stdin(shared).spawn().unwrap();
         drop(lock);
-        let again = StateLock::acquire(&path);
+        let again = FileLock::acquire(&path);
         child.kill().unwrap();
         child.wait().unwrap();
         again.unwrap();

@@ -1,14 +1,15 @@
 //! Processes and their groups, from `/proc`. Empty on systems other than Linux.
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::Path;
+
+use procfs::process::{FDTarget, Process, Stat};
 
 /// The needed fields of `/proc/PID/stat` (proc(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {
-    /// Its id.
     pub pid: i32,
-    /// Its process group (field 5).
     pub group: i32,
     /// Its start, in clock ticks since the computer booted (field 22). Id and start together are unique, even
     /// after the id was reused.
@@ -17,58 +18,77 @@ pub struct ProcessStat {
     pub ended: bool,
 }
 
+impl From<Stat> for ProcessStat {
+    fn from(stat: Stat) -> Self {
+        let ended = matches!(stat.state, 'Z' | 'X' | 'x');
+        Self { pid: stat.pid, group: stat.pgrp, start_ticks: stat.starttime, ended }
+    }
+}
+
 impl ProcessStat {
-    /// The process with this id.
     pub fn read(pid: i32) -> Option<Self> {
-        parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+        Some(Process::new(pid).ok()?.stat().ok()?.into())
     }
 
-    /// Whether `argument` is one of its arguments.
+    /// The name of its program, at most 15 bytes.
+    pub fn name(&self) -> Option<String> {
+        Some(Process::new(self.pid).ok()?.stat().ok()?.comm)
+    }
+
     pub fn has_argument(&self, argument: &Path) -> bool {
+        // procfs refuses a command line that is not UTF-8.
         let words = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         words.split(|byte| *byte == 0).any(|word| word == argument.as_os_str().as_encoded_bytes())
     }
+
+    /// Whether it has one of these sockets open, as far as this user may know.
+    pub fn has_socket(&self, inodes: &[u64]) -> bool {
+        if inodes.is_empty() {
+            return false;
+        }
+        let Ok(files) = Process::new(self.pid).and_then(|process| process.fd()) else {
+            return false;
+        };
+        files
+            .flatten()
+            .any(|file| matches!(file.target, FDTarget::Socket(inode) if inodes.contains(&inode)))
+    }
 }
 
-/// All running processes of a group.
+/// The running processes of all users.
+pub fn all() -> impl Iterator<Item = ProcessStat> {
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    processes
+        .filter_map(|process| process.stat().ok().map(ProcessStat::from))
+        .filter(|stat| !stat.ended)
+}
+
 pub fn group_members(group: i32) -> Vec<ProcessStat> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter_map(ProcessStat::read)
-        .filter(|process| process.group == group && !process.ended)
-        .collect()
+    all().filter(|process| process.group == group).collect()
 }
 
-/// Whether any user's process has `argument` as an argument.
 pub fn runs_with_argument(argument: &Path) -> bool {
-    let Ok(entries) = fs::read_dir("/proc") else { return false };
-    let processes = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let mut processes = processes.filter_map(ProcessStat::read).filter(|process| !process.ended);
-    processes.any(|process| process.has_argument(argument))
+    all().any(|process| process.has_argument(argument))
 }
 
-/// The second field, the program's name, may contain blanks and brackets: it ends at the last bracket.
-fn parse_stat(text: &str) -> Option<ProcessStat> {
-    let pid = text.split_once(' ')?.0.parse().ok()?;
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-    Some(ProcessStat {
-        pid,
-        ended: matches!(*fields.first()?, "Z" | "X" | "x"),
-        group: fields.get(2)?.parse().ok()?,
-        start_ticks: fields.get(19)?.parse().ok()?,
-    })
+/// An environment variable that the process was started with.
+pub fn variable(pid: i32, name: &str) -> Option<OsString> {
+    Process::new(pid).ok()?.environ().ok()?.remove(OsStr::new(name))
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromRead as _;
+
     use super::*;
 
     #[test]
     fn process_status_is_parsed_when_the_program_name_has_brackets() {
-        let text = "42 (a) R 1 (b) S 1 40 40 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987654 1 1";
+        let parse_stat = |text: &str| Stat::from_read(text.as_bytes()).ok().map(ProcessStat::from);
+        let start = "42 (a) R 1 (b) S 1 40 40 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987654";
+        let text = format!("{start}{}", " 1".repeat(30));
         let expected = ProcessStat { pid: 42, group: 40, start_ticks: 987_654, ended: false };
-        assert_eq!(parse_stat(text), Some(expected));
+        assert_eq!(parse_stat(&text), Some(expected));
         for text in ["", "42", "42 (a", "42 (a) S", "42 (a) S 1 x 0 0"] {
             assert_eq!(parse_stat(text), None, "{text}");
         }

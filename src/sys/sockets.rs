@@ -1,6 +1,9 @@
 //! The sockets of a network, as `/proc/net/tcp` and `/proc/net/udp` list them (proc(5)).
+//!
+//! Not read with procfs, which parses a whole table before it returns the first line: see [`listening`].
 
-use std::io::BufRead;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 
 /// The state `LISTEN`.
 const LISTEN: &str = "0A";
@@ -12,21 +15,21 @@ pub struct Socket {
     pub is_loopback: bool,
     is_listening: bool,
     /// What `/proc/PID/fd` has as `socket:[INODE]`.
-    pub inode: String,
+    inode: u64,
 }
 
 impl Socket {
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let (address, port) = fields.get(1)?.split_once(':')?;
-        // Addresses are numbers in the order of this processor; 127.0.0.1 is `0100007F`.
+        // Addresses are numbers in the byte order of this machine; 127.0.0.1 is `0100007F`.
         let is_loopback =
             (address.len() == 8 && address.ends_with("7F")) || address.ends_with("01000000");
         Some(Self {
             port: u16::from_str_radix(port, 16).ok()?,
             is_loopback,
             is_listening: *fields.get(3)? == LISTEN,
-            inode: fields.get(9).copied().unwrap_or_default().to_owned(),
+            inode: fields.get(9).and_then(|inode| inode.parse().ok()).unwrap_or_default(),
         })
     }
 }
@@ -41,6 +44,25 @@ pub fn all(table: impl BufRead) -> impl Iterator<Item = Socket> {
 /// take a second to read.
 pub fn listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
     all(table).take_while(|socket| socket.is_listening)
+}
+
+/// The inodes of the sockets that accept connections at `port`.
+pub fn tcp_listeners_at(port: u16) -> Vec<u64> {
+    inodes_at(port, tables("tcp").flat_map(listening))
+}
+
+/// The inodes of the sockets that are bound to `port`.
+pub fn udp_sockets_at(port: u16) -> Vec<u64> {
+    inodes_at(port, tables("udp").flat_map(all))
+}
+
+fn tables(protocol: &str) -> impl Iterator<Item = BufReader<File>> {
+    let files = ["", "6"].map(|version| File::open(format!("/proc/net/{protocol}{version}")));
+    files.into_iter().flatten().map(BufReader::new)
+}
+
+fn inodes_at(port: u16, sockets: impl Iterator<Item = Socket>) -> Vec<u64> {
+    sockets.filter(|socket| socket.port == port).map(|socket| socket.inode).collect()
 }
 
 #[cfg(test)]
@@ -77,7 +99,7 @@ mod tests {
         let mut rest = text.as_bytes();
         let length = rest.len();
         let found: Vec<Socket> = listening(BufReader::new(rest.by_ref())).collect();
-        assert_eq!((found.len(), found[0].inode.as_str()), (1, "7"));
+        assert_eq!((found.len(), found[0].inode), (1, 7));
         assert!(length - rest.len() < 10_000);
     }
 }

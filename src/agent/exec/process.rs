@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raptor_api::ExecStream;
-use rustix::process::{Pid, Signal, kill_process_group};
+use raptor_sys::process_group::ProcessGroup;
+use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
@@ -138,9 +139,9 @@ pub(crate) async fn output(
     ended.map(|status| (status, String::from_utf8_lossy(&output).into_owned()))
 }
 
-fn spawn(argv: &[String], input: Stdio) -> Result<ProcessGroup, String> {
+fn spawn(argv: &[String], input: Stdio) -> Result<RunningProgram, String> {
     let program = argv.first().ok_or("no program was given")?;
-    ProcessGroup::spawn(argv, |command| {
+    RunningProgram::spawn(argv, |command| {
         command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     })
     .map_err(|error| format!("{program}: {error}"))
@@ -148,7 +149,7 @@ fn spawn(argv: &[String], input: Stdio) -> Result<ProcessGroup, String> {
 
 /// Sends events until the program and its output have ended.
 async fn converse(
-    group: &mut ProcessGroup,
+    group: &mut RunningProgram,
     events: &mpsc::Sender<ProcessEvent>,
 ) -> std::io::Result<ExitStatus> {
     let stdout = group.child.stdout.take();
@@ -203,14 +204,14 @@ pub(crate) async fn read_until_gone(
 
 /// A program and everything it starts: a process group, which is killed when this is dropped.
 #[derive(Debug)]
-pub(crate) struct ProcessGroup {
+pub(crate) struct RunningProgram {
     pub(crate) child: Child,
-    id: Option<Pid>,
+    id: Option<ProcessGroup>,
     /// The program's unit, if it is not a child of the agent.
     unit: Option<String>,
 }
 
-impl ProcessGroup {
+impl RunningProgram {
     /// Starts `argv` as the leader of a group, with the pipes from `connect`. The agent's own environment
     /// variables are removed.
     pub(crate) fn spawn(
@@ -232,7 +233,7 @@ impl ProcessGroup {
 
     /// The group of `child`, and its unit.
     pub(crate) fn of(child: Child, unit: Option<String>) -> Self {
-        let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+        let id = ProcessGroup::of(&child);
         Self { child, id, unit }
     }
 
@@ -241,7 +242,7 @@ impl ProcessGroup {
         // The process that started a unit ends with it. It is signalled first, because its last request to
         // systemd must arrive before the unit is killed.
         if self.unit.is_none() || signal == Signal::KILL {
-            let _ = kill_process_group(group, signal);
+            group.signal(signal);
         }
         if let Some(unit) = &self.unit {
             transient_unit::signal(unit, signal);
@@ -264,7 +265,7 @@ impl ProcessGroup {
     }
 }
 
-impl Drop for ProcessGroup {
+impl Drop for RunningProgram {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }
@@ -399,7 +400,7 @@ mod tests {
         assert_eq!(events.last(), Some(&ProcessEvent::Exited(0)));
         let Some(ProcessEvent::Output(_, bytes)) = events.get(1) else { panic!("{events:?}") };
         let child: i32 = String::from_utf8_lossy(bytes).trim().parse().unwrap();
-        let child = Pid::from_raw(child).unwrap();
+        let child = rustix::process::Pid::from_raw(child).unwrap();
         rustix::process::kill_process(child, Signal::KILL).expect("it was ended");
     }
 

@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::process::ChildStdin;
 use tokio::sync::{Mutex, watch};
 
-use crate::exec::process::{ProcessGroup, exit_code, own_settings, read_until_gone};
+use crate::exec::process::{RunningProgram, exit_code, own_settings, read_until_gone};
 use crate::exec::transient_unit::{self, UnitStdio};
 
 /// Size of one read from the program, in bytes.
@@ -40,7 +40,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
 
 /// A running program with its input and output.
 struct TerminalSession {
-    group: ProcessGroup,
+    group: RunningProgram,
     input: ProgramInput,
     output: Box<dyn AsyncRead + Send + Unpin>,
     errors: Box<dyn AsyncRead + Send + Unpin>,
@@ -57,7 +57,7 @@ fn open(request: &TerminalRequest) -> Result<TerminalSession, pty_process::Error
     let login = [shell, "-l".to_owned()];
     let argv = if request.argv.is_empty() { &login[..] } else { &request.argv[..] };
     if request.rows == 0 {
-        let mut group = ProcessGroup::spawn(argv, |command| {
+        let mut group = RunningProgram::spawn(argv, |command| {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         })?;
         let input = ProgramInput::Pipe(group.child.stdin.take());
@@ -83,7 +83,7 @@ fn open(request: &TerminalRequest) -> Result<TerminalSession, pty_process::Error
         .spawn(pts)?;
     let (output, input) = pty.into_split();
     Ok(TerminalSession {
-        group: ProcessGroup::of(child, outside.unit),
+        group: RunningProgram::of(child, outside.unit),
         input: ProgramInput::Terminal(input),
         output: boxed(output),
         errors: nothing(),

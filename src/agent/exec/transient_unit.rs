@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use data_encoding::HEXLOWER;
 use raptor_sys::clock;
+use raptor_sys::systemd::SystemdRun;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::runtime::Handle;
@@ -70,29 +71,20 @@ pub(crate) fn is_installed(program: &str) -> bool {
 }
 
 fn through_systemd(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
-    let mut words: Vec<String> = [
-        "systemd-run",
-        "--quiet",
-        "--collect",
-        "--wait",
-        "--service-type=exec",
+    let run = SystemdRun::new(unit)
+        .option("--wait")
         // By default systemd would write the command line to the journal.
-        "--description=a program run by raptor",
+        .option("--description=a program run by raptor")
         // Sets the variables of a login, such as HOME.
-        "--property=User=root",
+        .property("User=root")
         // Background processes of the program keep running.
-        "--property=KillMode=process",
-    ]
-    .map(str::to_owned)
-    .to_vec();
-    words.push(format!("--unit={unit}"));
-    match channel {
-        UnitStdio::Pipes => words.push("--pipe".to_owned()),
+        .property("KillMode=process");
+    let mut words = match channel {
+        UnitStdio::Pipes => run.option("--pipe").argv(),
         UnitStdio::Terminal(term) => {
-            words.extend(["--pty".to_owned(), format!("--setenv=TERM={term}")]);
+            run.option("--pty").option(&format!("--setenv=TERM={term}")).argv()
         }
-    }
-    words.push("--".to_owned());
+    };
     if channel == UnitStdio::Pipes {
         words.extend(["/bin/sh", "-c", COUNTING, "sh"].map(|word| word.replace('$', "$$")));
     }

@@ -1,17 +1,17 @@
 //! Images that a person sends to a member without an engine: it passes them on to one that has one.
 
 use raptor_api::{AgentError, BringImage, FindLayers, ImageContent, LayerReport, LoadReport};
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::DockerError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::images::members::ask;
-use crate::images::{Images, failed, has_no_engine};
+use crate::images::{Images, failed};
 
 impl Images {
     /// Why this member has no engine; none if it has one.
-    pub(super) async fn missing_engine(&self) -> Option<SystemError> {
-        self.shared.docker.architecture().await.err().filter(has_no_engine)
+    pub(super) async fn missing_engine(&self) -> Option<DockerError> {
+        self.shared.docker.architecture().await.err().filter(DockerError::has_no_engine)
     }
 
     /// How many of an image's layers the engine has that would load it.
@@ -31,7 +31,7 @@ impl Images {
     pub(super) async fn load_elsewhere(
         &self,
         content: &ImageContent,
-        cause: SystemError,
+        cause: DockerError,
     ) -> Result<LoadReport, AgentError> {
         let request = BringImage { content: content.clone(), from: self.shared.me };
         self.ask_others("/v1/images/bring", &request, cause).await
@@ -57,7 +57,7 @@ impl Images {
         &self,
         path: &str,
         question: &impl Serialize,
-        cause: SystemError,
+        cause: DockerError,
     ) -> Result<T, AgentError> {
         for member in self.others().await {
             match ask(&self.shared.client, member.id, path, question).await {

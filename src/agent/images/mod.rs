@@ -25,7 +25,7 @@ use raptor_runtime::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest, Turns,
 };
 use raptor_sys::clock::wall_clock;
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::DockerError;
 use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
 use tokio::time::sleep;
@@ -86,27 +86,16 @@ struct Export {
 
 /// An engine that refuses is told apart from one that is not there.
 #[allow(clippy::needless_pass_by_value)] // What `map_err` hands over.
-fn failed(cause: SystemError) -> AgentError {
-    match cause {
-        SystemError::Command { .. } | SystemError::ImageUnavailable { .. } => {
-            AgentError::Refused(chain(&cause))
-        }
-        _ => AgentError::Unavailable(chain(&cause)),
+fn failed(cause: DockerError) -> AgentError {
+    match cause.refusal() {
+        Some(_) => AgentError::Refused(chain(&cause)),
+        None => AgentError::Unavailable(chain(&cause)),
     }
 }
 
-fn has_no_engine(cause: &SystemError) -> bool {
-    matches!(
-        cause,
-        SystemError::ClientMissing { .. }
-            | SystemError::EngineUnreachable { .. }
-            | SystemError::EngineDenied { .. }
-    )
-}
-
 /// Whether a registry answered that it has no such image, or none for us.
-fn is_unknown_there(cause: &SystemError) -> bool {
-    matches!(cause, SystemError::Command { status: Some(401 | 403 | 404), .. })
+fn is_unknown_there(cause: &DockerError) -> bool {
+    matches!(cause, DockerError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()))
 }
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
@@ -194,7 +183,7 @@ impl Images {
             }
             Err(cause) => cause,
         };
-        if has_no_engine(&cause) {
+        if cause.has_no_engine() {
             if request.is_forwarded {
                 return Err(failed(cause));
             }

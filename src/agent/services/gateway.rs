@@ -14,6 +14,7 @@ use raptor_machines::config::Home;
 use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
 use raptor_model::{BUILD, ClusterId, NodeId};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -166,11 +167,9 @@ fn tell_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
 /// Starts a gateway. It ends by itself if a current one is running, and takes over from an older one.
 pub(crate) fn start_gateway(home: &Home) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
-        let mut command = Command::new("systemd-run");
-        command.args(["--quiet", "--collect", "--service-type=exec"]);
         // A gateway that takes over runs beside its predecessor for a while.
-        command.arg(format!("--unit={UNIT}-{}", std::process::id()));
-        command.args(["--property=User=root", "--property=LimitNOFILE=1048576", "--"]);
+        let unit = SystemdRun::new(&format!("{UNIT}-{}", std::process::id()));
+        let mut command = unit.property("User=root").property("LimitNOFILE=1048576").command();
         command.arg(installed_program(Path::new(OWN_PROGRAM))?);
         command
     } else {

@@ -12,7 +12,6 @@ use raptor_model::service::Runtime;
 use raptor_model::{AppSpec, ClusterId};
 use raptor_runtime::DockerRuntime;
 use raptor_sys::files::{self, FileError};
-use rustix::fs::{FlockOperation, flock};
 
 use crate::exec::is_installed;
 use crate::services::publish::{Publisher, is_named_by_gateway};
@@ -164,10 +163,7 @@ impl ServiceNames {
         if let Some(folder) = self.file.parent() {
             files::create_folder(folder)?;
         }
-        let path = self.file.with_extension("lock");
-        let lock = files::open_or_create(&path).map_err(FileError::new("open", &path))?;
-        let locked = flock(&lock, FlockOperation::LockExclusive);
-        locked.map_err(|error| FileError::new("lock", &path)(error.into()))?;
+        let _lock = raptor_sys::file_lock::wait(&self.file.with_extension("lock"))?;
         if self.file.exists() {
             let text = files::read_bounded(&self.file, FILE_SIZE_MAX)?;
             self.numbers = serde_json::from_slice(&text)

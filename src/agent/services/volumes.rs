@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use raptor_api::error::chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
 use raptor_model::{AppRecords, ClusterId, NodeId};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_sys::docker::DockerClient;
 use raptor_sys::files::create_folder;
-use tokio::process::Command;
 
 use crate::services::DOCKER;
 
@@ -167,14 +166,12 @@ fn check_name(name: &str) -> Result<(), AgentError> {
 }
 
 async fn docker(arguments: &[&str]) -> Result<String, AgentError> {
-    let output = Command::new(DOCKER).args(arguments).stdin(Stdio::null()).output().await;
-    let output = output.map_err(|error| AgentError::Unavailable(format!("docker: {error}")))?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\n').to_owned();
-    if output.status.success() {
-        Ok(text(&output.stdout))
-    } else {
-        Err(AgentError::Unavailable(format!("docker: {}", text(&output.stderr))))
-    }
+    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
+        AgentError::Unavailable(match error.refusal() {
+            Some(message) => format!("docker: {message}"),
+            None => chain(&error),
+        })
+    })
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use raptor_machines::recovery_key;
 use raptor_model::Labels;
 use raptor_store::backup::Archive;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::file_lock::StateLock;
+use raptor_sys::file_lock::FileLock;
 use serde_json::json;
 
 use crate::cli::commands::restore::destination::RestoreDestination;
@@ -142,7 +142,7 @@ pub async fn run(
 
 /// Lock of a home: one restore at a time.
 struct RestoreLock {
-    _lock: StateLock,
+    _lock: FileLock,
     home: Home,
 }
 

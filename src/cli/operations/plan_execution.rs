@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_model::{JumpHosts, Labels, Member, Name, Plan, SshDestination};
-use raptor_sys::file_lock::{self, StateLock};
+use raptor_sys::file_lock::{self, FileLock};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -200,7 +200,7 @@ fn steps_text(count: usize) -> String {
 
 /// Only one command at a time can create a cluster in a home. The second one finds the cluster of the
 /// first. Nobody waits if a cluster is known already.
-async fn founding_turn(globals: &GlobalOptions) -> Result<Option<StateLock>, CliError> {
+async fn founding_turn(globals: &GlobalOptions) -> Result<Option<FileLock>, CliError> {
     let contexts = agent::read_contexts(globals)?;
     let wanted = globals.cluster.as_ref().or(contexts.current.as_ref());
     if globals.connect.is_some() || wanted.is_some_and(|name| contexts.contexts.contains_key(name))
@@ -214,7 +214,7 @@ async fn founding_turn(globals: &GlobalOptions) -> Result<Option<StateLock>, Cli
 ///
 /// # Errors
 /// The folder cannot be created or locked.
-pub async fn lock_folder(folder: PathBuf) -> Result<StateLock, CliError> {
+pub async fn lock_folder(folder: PathBuf) -> Result<FileLock, CliError> {
     tokio::task::spawn_blocking(move || file_lock::wait_for_folder(&folder))
         .await
         .map_err(|error| CliError::bug(format!("cannot wait for another command: {error}")))?

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
-use raptor_sys::docker::{Client, DockerCommand};
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 
 use crate::compute::docker::container::Container;
 use crate::compute::docker::image::DockerImage;
@@ -42,7 +41,7 @@ const ANSWERS: &str = "raptor: sshd answers";
 
 /// 30 s for a new machine: its sshd answers in under one second on an idle computer.
 const BOOT_TRIES: &str = "1500";
-const SAID_TIMEOUT: Duration = Duration::from_secs(30);
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// An older machine booted long ago, or is not ready at all.
 const LOOK_TRIES: &str = "50";
 
@@ -60,7 +59,7 @@ const AUTHORIZED_KEYS_SIZE_MAX: usize = 64 * 1024;
 #[derive(Debug)]
 pub struct DockerDriver {
     compute_type: String,
-    client: Client,
+    client: DockerClient,
     image: DockerImage,
     settings: DockerSettings,
 }
@@ -68,7 +67,7 @@ pub struct DockerDriver {
 impl DockerDriver {
     /// Opens `compute_type` with `settings`.
     pub fn new(compute_type: &str, settings: DockerSettings) -> Self {
-        let client = Client::new(&settings.program);
+        let client = DockerClient::new(&settings.program);
         let image = DockerImage::new(&settings);
         Self { compute_type: compute_type.to_owned(), client, image, settings }
     }
@@ -90,13 +89,13 @@ impl DockerDriver {
         let keys = joined_keys(&spec.authorized_keys).map_err(|cause| ("start it", cause))?;
         let name = self.image.name().await.map_err(|cause| ("read its Dockerfile", cause))?;
         let mut made = self.run(spec, &name, &keys).await;
-        if matches!(made, Err(ComputeCause::ImageUnavailable { .. })) {
+        if matches!(made, Err(ComputeCause::Docker(DockerError::ImageUnavailable { .. }))) {
             self.image.ensure(&self.client).await.map_err(|cause| ("get its image", cause))?;
             made = self.run(spec, &name, &keys).await;
         }
         match made {
             Ok(id) => Ok(StartedContainer::New(id)),
-            Err(ComputeCause::NameTaken { .. }) => Ok(StartedContainer::Before),
+            Err(ComputeCause::Docker(DockerError::NameTaken)) => Ok(StartedContainer::Before),
             Err(cause) => {
                 // The container was created and not started. Without force, so that a running one is never
                 // removed.
@@ -130,12 +129,7 @@ impl DockerDriver {
         arguments.extend(["--entrypoint", "/bin/sh", image, "-c", BOOT_SCRIPT]);
         let variables = [(AUTHORIZED_KEYS_VARIABLE.to_owned(), keys.to_owned())];
         let call = DockerCommand::new(&arguments).environment(&variables);
-        let answer = self.client.run(call).await.map_err(|cause| match cause {
-            SystemError::NameTaken { .. } => {
-                ComputeCause::NameTaken { holder: format!("container {name}") }
-            }
-            other => other.into(),
-        })?;
+        let answer = self.client.run(call).await?;
         let text = String::from_utf8_lossy(&answer);
         Ok(text.lines().last().unwrap_or_default().trim().to_owned())
     }
@@ -150,8 +144,8 @@ impl DockerDriver {
     ) -> Result<Machine, (&'static str, ComputeCause)> {
         let subject = [id];
         let keys = async {
-            let said = if is_new { self.said_host_keys(id).await } else { None };
-            match said {
+            let console = if is_new { self.logged_host_keys(id).await } else { None };
+            match console {
                 Some(keys) => Ok(keys),
                 None => self.host_keys(id, BOOT_TRIES).await,
             }
@@ -186,10 +180,11 @@ impl DockerDriver {
     /// Removes a container that does not boot. Returns the end of its log, or else `seen`.
     async fn give_up(&self, id: &str, seen: ComputeCause) -> ComputeCause {
         let ended = self.has_ended(id).await;
-        let said = self.client.run_merged(DockerCommand::new(&["logs", "--tail", "12", id])).await;
+        let console =
+            self.client.run_merged(DockerCommand::new(&["logs", "--tail", "12", id])).await;
         let _ = self.client.run(DockerCommand::new(&["rm", "--force", "--volumes", id])).await;
-        match said {
-            Ok(said) if ended => ComputeCause::DidNotBoot { said },
+        match console {
+            Ok(console) if ended => ComputeCause::DidNotBoot { console },
             _ => seen,
         }
     }
@@ -234,11 +229,11 @@ impl DockerDriver {
     }
 
     /// Reads the host keys from the container's log; none if the log cannot be read or ends before.
-    async fn said_host_keys(&self, id: &str) -> Option<Vec<String>> {
+    async fn logged_host_keys(&self, id: &str) -> Option<Vec<String>> {
         let arguments = ["logs", "--follow", id];
-        let call = DockerCommand::new(&arguments).timeout(SAID_TIMEOUT);
-        let said = self.client.lines_until(call, ANSWERS).await.ok()??;
-        Some(host_key_parser::parse(&said)).filter(|keys| !keys.is_empty())
+        let call = DockerCommand::new(&arguments).timeout(LOG_TIMEOUT);
+        let console = self.client.lines_until(call, ANSWERS).await.ok()??;
+        Some(host_key_parser::parse(&console)).filter(|keys| !keys.is_empty())
     }
 
     async fn host_keys(&self, id: &str, tries: &str) -> Result<Vec<String>, ComputeCause> {
@@ -264,7 +259,7 @@ impl DockerDriver {
         }
         let mut arguments = vec!["inspect", "--type", "container"];
         arguments.extend(ids);
-        Ok(self.client.json_of_those_there(DockerCommand::new(&arguments)).await?)
+        Ok(self.client.inspect(DockerCommand::new(&arguments)).await?)
     }
 
     /// The machine in a container; without access while its sshd does not answer.

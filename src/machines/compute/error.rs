@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use raptor_model::Name;
+use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
 use raptor_sys::files::FileError;
 
@@ -54,7 +55,7 @@ impl fmt::Display for ComputeError {
     }
 }
 
-/// Why a step failed. `said` is the end of the program's output.
+/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ComputeCause {
     /// The configuration names an unknown driver.
@@ -75,54 +76,17 @@ pub enum ComputeCause {
         /// What is wrong with it.
         why: &'static str,
     },
-    /// The client program is not installed.
-    #[error("cannot find the program {program:?}")]
-    ClientMissing { program: String },
-    #[error("the Docker engine does not answer: {said}")]
-    EngineUnreachable { said: String },
-    #[error("this user has no access to the Docker engine: {said}")]
-    EngineDenied { said: String },
-    /// The image is missing and cannot be pulled or built.
-    #[error("cannot get the image {image}: {said}")]
-    ImageUnavailable { image: String, said: String },
     /// Something else has the machine's name or folder.
     #[error("{holder} is already in use by something else")]
     NameTaken {
         /// The container's name, or the folder.
         holder: String,
     },
-    /// The disk or a quota is full.
-    #[error("no space left on the disk: {said}")]
-    NoSpace {
-        /// The message of the program or the system.
-        said: String,
-    },
-    /// A time limit was exceeded.
-    #[error("{what} took longer than {} s", after.as_secs_f64())]
-    TimedOut { what: String, after: Duration },
-    /// A command failed for another reason.
-    #[error(
-        "`{command}` failed with {}: {said}",
-        status.map_or("a signal".to_owned(), |status| format!("status {status}"))
-    )]
-    Command {
-        command: String,
-        /// Its exit status; none after a signal.
-        status: Option<i32>,
-        said: String,
-    },
-    /// A command's output has an unexpected format.
-    #[error("cannot read the output of `{command}`")]
-    Answer {
-        command: String,
-        #[source]
-        source: serde_json::Error,
-    },
     /// The machine was created and stopped before its sshd answered.
-    #[error("it stopped while booting: {said}")]
+    #[error("it stopped while booting: {console}")]
     DidNotBoot {
-        /// The last lines of its console.
-        said: String,
+        /// Its last lines.
+        console: String,
     },
     #[error("the container runs, but this computer cannot reach {address}: {why}")]
     ContainerUnreachable {
@@ -130,24 +94,14 @@ pub enum ComputeCause {
         /// Known problems of the engine's setup.
         why: String,
     },
-    /// A cloud provider failed.
     #[error(transparent)]
     Cloud(#[from] CloudCause),
-    /// A plug-in failed.
     #[error(transparent)]
     Plugin(#[from] PluginCause),
-    /// Its processes survived `SIGKILL`.
-    #[error("its process {pid} cannot be killed")]
-    DoesNotEnd { pid: i32 },
-    /// A file or process operation failed.
-    #[error("cannot {action} {path:?}")]
-    Io {
-        /// The operation: `write`.
-        action: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error(transparent)]
+    System(#[from] SystemError),
 }
 
 impl From<FileError> for ComputeCause {
@@ -157,15 +111,12 @@ impl From<FileError> for ComputeCause {
 }
 
 impl ComputeCause {
-    /// An I/O error with its operation; a full disk becomes [`ComputeCause::NoSpace`].
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
-        let path = path.into();
-        match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Self::NoSpace { said: format!("cannot {action} {}: {source}", path.display()) }
-            }
-            _ => Self::Io { action, path, source },
-        }
+        SystemError::io(action, path, source).into()
+    }
+
+    pub(crate) fn timed_out(what: String, after: Duration) -> Self {
+        SystemError::TimedOut { what, after }.into()
     }
 
     /// What to do next, in one sentence.
@@ -176,31 +127,12 @@ impl ComputeCause {
             }
             Self::Settings { path, .. } => format!("correct {path} in the compute type's settings"),
             Self::Request { what, .. } => format!("correct {what} and try again"),
-            Self::ClientMissing { program } => {
-                format!("install {program}, or choose another compute type such as `local`")
-            }
-            Self::EngineUnreachable { .. } => {
-                "start the Docker engine, or set DOCKER_HOST or `docker context use` to one that \
-                 runs"
-                .to_owned()
-            }
-            Self::EngineDenied { .. } => {
-                "join the engine's group (`usermod -aG docker $USER`, then log in again), or run as \
-                 root"
-                .to_owned()
-            }
-            Self::ImageUnavailable { .. } => {
+            Self::Docker(DockerError::ImageUnavailable { .. }) => {
                 "check the connection to the registry, or set `image` of the compute type to a local \
                  image with sshd (`docker image ls`)"
                 .to_owned()
             }
             Self::NameTaken { holder } => format!("remove or rename {holder}, or choose another name"),
-            Self::NoSpace { .. } => {
-                "free some disk space (`docker system df` shows Docker's share), then try again".to_owned()
-            }
-            Self::TimedOut { .. } => "check whether the computer is overloaded, then try again".to_owned(),
-            Self::Command { command, .. } => format!("run `{command}` yourself to see more"),
-            Self::Answer { .. } => "check whether there is a newer version of raptor".to_owned(),
             Self::DidNotBoot { .. } => {
                 "the image needs /bin/sh, ssh-keygen and sshd: choose another `image`".to_owned()
             }
@@ -211,36 +143,17 @@ impl ComputeCause {
             }
             Self::Cloud(cause) => cause.hint(),
             Self::Plugin(cause) => cause.hint(),
-            Self::DoesNotEnd { pid } => {
-                format!(
-                    "`ps -o stat,wchan:32 -p {pid}` shows what it waits for, such as a disk that does \
-                     not answer; when it has ended, run `raptor destroy` again"
-                )
+            Self::System(cause) | Self::Docker(DockerError::System(cause)) => {
+                let addition = match cause {
+                    SystemError::ProgramMissing { .. } => ", or choose another compute type such as `local`",
+                    SystemError::DoesNotEnd { .. } => {
+                        ", such as a disk that does not answer; when it has ended, run `raptor destroy` again"
+                    }
+                    _ => "",
+                };
+                cause.hint() + addition
             }
-            Self::Io { path, .. } => {
-                format!("check that you own {} and its parents and can write to them", path.display())
-            }
-        }
-    }
-}
-
-impl From<SystemError> for ComputeCause {
-    fn from(error: SystemError) -> Self {
-        match error {
-            SystemError::Settings { path, message } => Self::Settings { path, message },
-            SystemError::ClientMissing { program } => Self::ClientMissing { program },
-            SystemError::EngineUnreachable { said } => Self::EngineUnreachable { said },
-            SystemError::EngineDenied { said } => Self::EngineDenied { said },
-            SystemError::ImageUnavailable { image, said } => Self::ImageUnavailable { image, said },
-            SystemError::NameTaken { holder } => Self::NameTaken { holder },
-            SystemError::NoSpace { said } => Self::NoSpace { said },
-            SystemError::TimedOut { what, after } => Self::TimedOut { what, after },
-            SystemError::Command { command, status, said } => {
-                Self::Command { command, status, said }
-            }
-            SystemError::Answer { command, source } => Self::Answer { command, source },
-            SystemError::DoesNotEnd { pid } => Self::DoesNotEnd { pid },
-            SystemError::Io { action, path, source } => Self::Io { action, path, source },
+            Self::Docker(cause) => cause.hint(),
         }
     }
 }

@@ -3,7 +3,6 @@
 //! `MACHINES/<cluster id>/<name>/machine.json` is written first, atomically; the folder is the home of the
 //! machine's agent. This driver starts no process: the agent is installed as on any other machine.
 
-pub(super) mod lock;
 pub(super) mod record;
 pub mod supervisor;
 
@@ -12,12 +11,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, Name, RequestId};
+use raptor_sys::file_lock::FileLock;
 use raptor_sys::files::{create_folder, sync_folder};
 use serde::Deserialize;
 
 use crate::compute::docker::remove_service_containers;
 use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::local::lock::Lock;
 use crate::compute::local::record::Record;
 use crate::compute::{Availability, Driver, DriverFuture};
 
@@ -103,7 +102,7 @@ impl LocalDriver {
 
     /// Creates the machine's folder. It has no await point, so it cannot be interrupted: the machine exists
     /// completely or not at all.
-    fn make(&self, spec: &MachineSpec, _lock: &Lock) -> Result<Machine, ComputeCause> {
+    fn make(&self, spec: &MachineSpec, _lock: &FileLock) -> Result<Machine, ComputeCause> {
         let taken =
             |folder: &Path| ComputeCause::NameTaken { holder: folder.display().to_string() };
         if let Some(found) = self.read_request_id(spec.request_id)? {
@@ -128,7 +127,7 @@ impl LocalDriver {
     }
 
     /// Renames the folder atomically, then removes it.
-    fn remove(&self, machine: &Machine, _lock: &Lock) -> Result<(), ComputeCause> {
+    fn remove(&self, machine: &Machine, _lock: &FileLock) -> Result<(), ComputeCause> {
         let Some(found) = self.read_exactly(machine)? else { return Ok(()) };
         let cluster_folder = self.cluster_folder(machine.cluster);
         sweep(&cluster_folder)?;
@@ -151,7 +150,7 @@ impl LocalDriver {
         let Some(found) = self.read_exactly(machine)? else { return Ok(()) };
         supervisor::stop(&found.folder, STOP_TIMEOUT).await?;
         remove_service_containers(&found.folder).await?;
-        let lock = Lock::take(&self.machines).await?;
+        let lock = lock_machines(&self.machines).await?;
         let (this, machine) = (Self::new(&self.compute_type, &self.machines), machine.clone());
         // A machine's folder may be large. The task keeps the lock until it is done.
         let removal = tokio::task::spawn_blocking(move || this.remove(&machine, &lock));
@@ -185,7 +184,7 @@ impl Driver for LocalDriver {
         Box::pin(async move {
             let step = "create its folder";
             let fail = |cause| self.error(Some(&spec.name), step, cause);
-            let lock = Lock::take(&self.machines).await.map_err(fail)?;
+            let lock = lock_machines(&self.machines).await.map_err(fail)?;
             self.make(spec, &lock).map_err(fail)
         })
     }
@@ -265,6 +264,16 @@ pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
         }
     }
     Ok(())
+}
+
+/// Waits for the lock that guards changes to the folder `machines`, which is created if needed.
+pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCause> {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    raptor_sys::files::create_folder(machines)?;
+    let path = machines.join(".lock");
+    let lock = tokio::time::timeout(TIMEOUT, FileLock::wait(&path)).await;
+    let what = format!("waiting for the lock {}", path.display());
+    Ok(lock.map_err(|_| ComputeCause::timed_out(what, TIMEOUT))??)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_sys::error::SystemError;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -149,8 +150,12 @@ impl PluginDriver {
             secrets: secrets.reveal(),
             deadline: timeout,
         };
-        let line = wire::request(verb, question)
-            .map_err(|source| ComputeCause::Answer { command: verb.name().to_owned(), source })?;
+        let line = wire::request(verb, question).map_err(|source| {
+            ComputeCause::System(SystemError::UnreadableOutput {
+                command: verb.name().to_owned(),
+                source,
+            })
+        })?;
         let environment = &self.settings.environment;
         PluginCall { program: &program, verb, line, secrets: &secrets, environment, timeout }
             .run()

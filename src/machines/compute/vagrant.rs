@@ -12,20 +12,23 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_sys::error::SystemError;
 use raptor_sys::process::ProcessStat;
+use raptor_sys::process_group::ProcessGroup;
 use raptor_sys::stderr_tail::last_lines;
-use rustix::process::{Pid, Signal, kill_process_group};
+use raptor_sys::sync::lock;
+use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::local::lock::Lock;
+use crate::compute::local::lock_machines;
 use crate::compute::vagrant::project::{Project, SshAddress};
 use crate::compute::vagrant::settings::VagrantSettings;
 use crate::compute::{Availability, Driver, DriverFuture};
@@ -95,12 +98,7 @@ impl VagrantDriver {
     }
 
     fn cannot_run(&self, source: io::Error) -> ComputeCause {
-        match source.kind() {
-            io::ErrorKind::NotFound => {
-                ComputeCause::ClientMissing { program: self.settings.program.clone() }
-            }
-            _ => ComputeCause::io("run", &self.settings.program, source),
-        }
+        SystemError::cannot_run(&self.settings.program, source).into()
     }
 
     /// Runs a call that creates nothing and returns its standard output.
@@ -110,14 +108,18 @@ impl VagrantDriver {
         call.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let timed = tokio::time::timeout(TIMEOUT, call.output()).await;
         let Ok(answered) = timed else {
-            return Err(ComputeCause::TimedOut { what: format!("`{command}`"), after: TIMEOUT });
+            return Err(ComputeCause::timed_out(format!("`{command}`"), TIMEOUT));
         };
         let output = answered.map_err(|source| self.cannot_run(source))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = last_lines(&[output.stdout, output.stderr].concat());
-        Err(ComputeCause::Command { command, status: output.status.code(), said })
+        let stderr = last_lines(&[output.stdout, output.stderr].concat());
+        Err(ComputeCause::System(SystemError::Command {
+            command,
+            exit_code: output.status.code(),
+            stderr,
+        }))
     }
 
     /// Runs Vagrant on a machine until it ends, even if the caller is gone. If another Vagrant works on that
@@ -139,18 +141,25 @@ impl VagrantDriver {
             self.note(project.record.request_id, &child);
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(ended) = tokio::time::timeout(left, child.wait()).await else {
-                end(&mut child).await;
-                return Err(ComputeCause::TimedOut { what: format!("`{command}`"), after });
+                // Vagrant cleans up after Ctrl-C.
+                if let Some(group) = ProcessGroup::of(&child) {
+                    group.end(&mut child, Signal::INT, STOP_TIMEOUT).await;
+                }
+                return Err(ComputeCause::timed_out(format!("`{command}`"), after));
             };
             let status = ended.map_err(|source| self.cannot_run(source))?;
-            let said = end_of(&log);
+            let stderr = end_of(&log);
             let _ = fs::remove_file(&log);
             if status.success() {
-                return Ok(said);
+                return Ok(stderr);
             }
-            if !said.split_whitespace().collect::<Vec<_>>().join(" ").contains(BUSY) {
-                let said = last_lines(said.as_bytes());
-                return Err(ComputeCause::Command { command, status: status.code(), said });
+            if !stderr.split_whitespace().collect::<Vec<_>>().join(" ").contains(BUSY) {
+                let stderr = last_lines(stderr.as_bytes());
+                return Err(ComputeCause::System(SystemError::Command {
+                    command,
+                    exit_code: status.code(),
+                    stderr,
+                }));
             }
             tokio::time::sleep(BUSY_INTERVAL).await;
         }
@@ -160,14 +169,14 @@ impl VagrantDriver {
     fn note(&self, request_id: RequestId, child: &Child) {
         let id = child.id().and_then(|id| i32::try_from(id).ok());
         if let Some(leader) = id.and_then(ProcessStat::read) {
-            let mut working = self.working.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut working = lock(&self.working);
             working.push((request_id, leader));
         }
     }
 
     /// The processes that still work on a machine.
     fn at_work(&self, request_id: RequestId) -> Vec<ProcessStat> {
-        let mut working = self.working.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut working = lock(&self.working);
         working.retain(|(_, leader)| {
             let seen = ProcessStat::read(leader.pid).filter(|seen| !seen.ended);
             seen.is_some_and(|seen| seen.start_ticks == leader.start_ticks)
@@ -190,8 +199,8 @@ impl VagrantDriver {
         }
         let mut up = self.act(project, &arguments).await;
         // The provider `docker` inspects every container that it listed, and one may disappear in between.
-        if let Err(ComputeCause::Command { said, .. }) = &up
-            && said.contains("No such object")
+        if let Err(ComputeCause::System(SystemError::Command { stderr, .. })) = &up
+            && stderr.contains("No such object")
         {
             up = self.act(project, &arguments).await;
         }
@@ -203,11 +212,11 @@ impl VagrantDriver {
             let command = "vagrant ssh-config".to_owned();
             (
                 step,
-                ComputeCause::Command {
+                ComputeCause::System(SystemError::Command {
                     command,
-                    status: Some(0),
-                    said: last_lines(ssh_config.as_bytes()),
-                },
+                    exit_code: Some(0),
+                    stderr: last_lines(ssh_config.as_bytes()),
+                }),
             )
         })?;
         project.keep(&endpoint).map_err(|cause| (step, cause))?;
@@ -217,7 +226,7 @@ impl VagrantDriver {
     async fn make(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
         let step = "create its folder";
         let project = {
-            let lock = Lock::take(&self.root).await.map_err(|cause| (step, cause))?;
+            let lock = lock_machines(&self.root).await.map_err(|cause| (step, cause))?;
             let made = Project::make(&self.root, spec, &self.settings, &lock);
             made.map_err(|cause| (step, cause))?
         };
@@ -235,8 +244,8 @@ impl VagrantDriver {
         }
         // A running `vagrant up` cleans up when it is asked to end. Then we can destroy the machine.
         for leader in self.at_work(machine.request_id) {
-            if let Some(group) = Pid::from_raw(leader.pid) {
-                let _ = kill_process_group(group, Signal::INT);
+            if let Some(group) = ProcessGroup::led_by(leader.pid) {
+                group.signal(Signal::INT);
             }
         }
         let destroyed = self.act(&project, &["destroy", "--force", "--no-tty", "--no-color"]).await;
@@ -244,7 +253,7 @@ impl VagrantDriver {
         if project.holds_machine() {
             destroyed?;
         }
-        let lock = Lock::take(&self.root).await?;
+        let lock = lock_machines(&self.root).await?;
         project.remove(&self.root, &lock)
     }
 
@@ -256,16 +265,6 @@ impl VagrantDriver {
         };
         project.machine(endpoint, running)
     }
-}
-
-/// Ends Vagrant: it cleans up after Ctrl-C, and what is left then is killed.
-async fn end(child: &mut Child) {
-    let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    let Some(group) = group else { return };
-    let _ = kill_process_group(group, Signal::INT);
-    let _ = tokio::time::timeout(STOP_TIMEOUT, child.wait()).await;
-    let _ = kill_process_group(group, Signal::KILL);
-    let _ = child.wait().await;
 }
 
 /// Whether an sshd answers there. Asking Vagrant takes two seconds of processor time for each machine.

@@ -37,7 +37,7 @@ fn initialising_twice_gives_the_same_result_even_while_the_agent_runs() {
     let (_folder, home) = home();
     let first = initialise(&home, &request(Some(1))).unwrap();
     assert_eq!(initialise(&home, &request(Some(1))).unwrap(), first);
-    let lock = StateLock::acquire(&home.lock_file()).unwrap();
+    let lock = FileLock::acquire(&home.lock_file()).unwrap();
     assert_eq!(initialise(&home, &request(Some(1))).unwrap(), first);
     assert_eq!(initialise(&home, &request(None)).unwrap(), first);
     assert!(matches!(initialise(&home, &request(Some(2))), Err(HomeError::OtherCluster { .. })));
@@ -52,7 +52,7 @@ fn initialising_twice_gives_the_same_result_even_while_the_agent_runs() {
 fn new_machine_description_takes_effect_when_the_agent_restarts() {
     let (_folder, home) = home();
     let first = initialise(&home, &request(Some(1))).unwrap();
-    let lock = StateLock::acquire(&home.lock_file()).unwrap();
+    let lock = FileLock::acquire(&home.lock_file()).unwrap();
     let mut changed = request(None);
     changed.description.labels.insert("rack".to_owned(), "1".to_owned());
     changed.description.name = "other".parse().unwrap();
@@ -67,7 +67,7 @@ fn new_machine_description_takes_effect_when_the_agent_restarts() {
     assert_eq!(load(&home).unwrap().1, file);
     assert!(!home.next_description_file().exists());
     // If the request equals the current description, there is nothing to do.
-    let _lock = StateLock::acquire(&home.lock_file()).unwrap();
+    let _lock = FileLock::acquire(&home.lock_file()).unwrap();
     initialise(&home, &request(None)).unwrap();
     assert!(home.next_description_file().exists());
     initialise(&home, &changed).unwrap();
@@ -78,7 +78,7 @@ fn new_machine_description_takes_effect_when_the_agent_restarts() {
 fn initialising_fails_while_another_process_sets_up_the_home() {
     let (_folder, home) = home();
     initialise(&home, &request(None)).unwrap();
-    let _lock = StateLock::acquire(&home.lock_file()).unwrap();
+    let _lock = FileLock::acquire(&home.lock_file()).unwrap();
     assert!(matches!(initialise(&home, &request(None)), Err(HomeError::Lock(_))));
 }
 

@@ -7,8 +7,8 @@ use raptor_model::service::{
     SecretMount,
 };
 use raptor_model::{ClusterId, NodeId, TaskSpec};
-use raptor_sys::error::SystemError;
 
+use crate::TaskCause;
 use crate::docker::status::{
     FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL, Readiness, TASK_LABEL,
 };
@@ -100,7 +100,7 @@ pub(super) fn container(
     image: &str,
     node: &NodeId,
     readiness: &Readiness,
-) -> Result<ContainerArguments, SystemError> {
+) -> Result<ContainerArguments, TaskCause> {
     let service = &spec.service;
     let mut arguments = vec![
         format!("--name={}", container_name(&spec.id, node)),
@@ -199,7 +199,7 @@ fn field(key: &str, value: &str) -> String {
     text
 }
 
-fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, SystemError> {
+fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
     let bind = |path: &str| vec!["type=bind".to_owned(), field("source", path)];
     let mut fields = match &mount.source {
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
@@ -276,7 +276,7 @@ fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
     ]
 }
 
-fn secret_argument(spec: &TaskSpec, secret: &SecretMount) -> Result<String, SystemError> {
+fn secret_argument(spec: &TaskSpec, secret: &SecretMount) -> Result<String, TaskCause> {
     let folder = spec.secrets.as_ref().ok_or_else(|| missing(&secret.target))?;
     let source = folder.join(&secret.secret).to_string_lossy().into_owned();
     let (source, target) = (field("source", &source), field("target", &secret.target));

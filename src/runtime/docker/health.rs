@@ -8,14 +8,13 @@ use futures_util::future::join_all;
 use hyper::Method;
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::{DockerError, Engine};
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::docker::engine::Engine;
 use crate::docker::status::{Container, Readiness};
 use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
 
@@ -120,7 +119,7 @@ async fn check(engine: &Engine, container: &Container, tell: impl Fn(Health)) {
 }
 
 /// Runs a command in a container.
-async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, SystemError> {
+async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, DockerError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Created {
@@ -137,7 +136,7 @@ async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<b
     let Created { id } = engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
     let body = json!({"Detach": false, "Tty": false});
     let mut answer = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
-    while answer.chunk().await.is_some() {}
+    while answer.chunk().await?.is_some() {}
     let ended: Option<Ended> = engine.get(&format!("/exec/{id}/json")).await?;
     Ok(ended.is_some_and(|ended| ended.exit_code == Some(0)))
 }

@@ -11,14 +11,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use raptor_model::service::PullPolicy;
 use raptor_model::{ImageReference, NodeId};
-use raptor_sys::docker::{Client, DockerCommand};
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine};
 use raptor_sys::error::SystemError;
 use raptor_sys::sync::lock;
 use serde::Deserialize;
-use tokio::sync::{Notify, OnceCell, OwnedMutexGuard};
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use crate::docker::archive::{self, ImageFiles};
-use crate::docker::engine::Engine;
 use crate::docker::image::Image;
 
 /// A slow connection needs long for some gigabytes.
@@ -93,8 +92,7 @@ impl Turns {
 
 #[derive(Debug)]
 struct Shared {
-    client: Client,
-    engine: OnceCell<Engine>,
+    client: DockerClient,
     turns: Turns,
 }
 
@@ -107,19 +105,19 @@ struct Listed {
 impl DockerImages {
     /// Creates it for the client `program`. It looks for an engine when it is first used.
     pub fn new(program: &str) -> Self {
-        let (client, engine, turns) = (Client::new(program), OnceCell::new(), Turns::default());
-        Self { shared: Arc::new(Shared { client, engine, turns }) }
+        let (client, turns) = (DockerClient::new(program), Turns::default());
+        Self { shared: Arc::new(Shared { client, turns }) }
     }
 
-    async fn engine(&self) -> Result<&Engine, SystemError> {
-        self.shared.engine.get_or_try_init(|| Engine::find(&self.shared.client)).await
+    async fn engine(&self) -> Result<&Engine, DockerError> {
+        self.shared.client.engine().await
     }
 
     /// The image, if the engine has it under any name.
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn find(&self, image: &str) -> Result<Option<Image>, SystemError> {
+    pub async fn find(&self, image: &str) -> Result<Option<Image>, DockerError> {
         let reference = ImageReference::parse(image);
         if let Some(found) = self.look(image).await? {
             return Ok(Some(found));
@@ -138,7 +136,7 @@ impl DockerImages {
         Ok(None)
     }
 
-    async fn look(&self, name: &str) -> Result<Option<Image>, SystemError> {
+    async fn look(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let found: Option<Image> =
             self.engine().await?.get(&format!("/images/{name}/json")).await?;
         Ok(found.map(|image| image.named(name)))
@@ -153,7 +151,7 @@ impl DockerImages {
         request: ImageRequest<'_>,
         source: Option<&dyn ImageSource>,
         stage: Stage<'_>,
-    ) -> Result<Image, SystemError> {
+    ) -> Result<Image, DockerError> {
         // Only one caller at a time brings an image; the others find it.
         let _turn = self.shared.turns.wait(request.image).await;
         let present = self.find(request.image).await?;
@@ -174,7 +172,7 @@ impl DockerImages {
             return Ok(image);
         }
         let unavailable =
-            |said| SystemError::ImageUnavailable { image: request.image.to_owned(), said };
+            |message| DockerError::ImageUnavailable { image: request.image.to_owned(), message };
         let Some(source) = source else { return Err(unavailable(why)) };
         if members.is_empty() {
             return Err(unavailable(format!("{why}; no other member that answers has it")));
@@ -189,10 +187,10 @@ impl DockerImages {
         &self,
         name: &str,
         source: Option<&dyn ImageSource>,
-    ) -> Result<Image, SystemError> {
-        let image = self.find(name).await?.ok_or_else(|| SystemError::ImageUnavailable {
+    ) -> Result<Image, DockerError> {
+        let image = self.find(name).await?.ok_or_else(|| DockerError::ImageUnavailable {
             image: name.to_owned(),
-            said: "it disappeared after it had been brought here".to_owned(),
+            message: "it disappeared after it had been brought here".to_owned(),
         })?;
         if let Some(source) = source {
             source.note(&image);
@@ -207,7 +205,7 @@ impl DockerImages {
         request: ImageRequest<'_>,
         has_other: bool,
         stage: Stage<'_>,
-    ) -> Result<Result<(), String>, SystemError> {
+    ) -> Result<Result<(), String>, DockerError> {
         if request.policy == PullPolicy::Never {
             let why = "it is not on this machine, and the service says never to pull it";
             return Ok(Err(why.to_owned()));
@@ -225,10 +223,7 @@ impl DockerImages {
         };
         match pulled {
             Ok(()) => Ok(Ok(())),
-            Err(SystemError::Command { said, .. } | SystemError::ImageUnavailable { said, .. }) => {
-                Ok(Err(said))
-            }
-            Err(other) => Err(other),
+            Err(error) => error.refusal().map(|why| Err(why.to_owned())).ok_or(error),
         }
     }
 
@@ -237,7 +232,7 @@ impl DockerImages {
         request: ImageRequest<'_>,
         answered: &Notify,
         stage: Stage<'_>,
-    ) -> Result<(), SystemError> {
+    ) -> Result<(), DockerError> {
         let name = ImageReference::parse(request.image).short();
         stage(&format!("pulling {name}"));
         let platform = request.platform.map(|platform| format!("--platform={platform}"));
@@ -277,7 +272,7 @@ impl DockerImages {
         &self,
         image: &str,
         login: Option<&str>,
-    ) -> Result<(String, BTreeSet<String>), SystemError> {
+    ) -> Result<(String, BTreeSet<String>), DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Distribution {
@@ -306,7 +301,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn architecture(&self) -> Result<String, SystemError> {
+    pub async fn architecture(&self) -> Result<String, DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Version {
@@ -320,15 +315,15 @@ impl DockerImages {
     ///
     /// # Errors
     /// There is no client program, or its engine does not answer.
-    pub async fn inspect(&self, name: &str) -> Result<Option<Image>, SystemError> {
+    pub async fn inspect(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let arguments = ["image", "inspect", "--format", "{{json .}}", name];
         let command = "docker image inspect".to_owned();
         match self.shared.client.run(DockerCommand::new(&arguments)).await {
             Ok(answer) => match serde_json::from_slice::<Image>(&answer) {
                 Ok(image) => Ok(Some(image.named(name))),
-                Err(source) => Err(SystemError::Answer { command, source }),
+                Err(source) => Err(SystemError::UnreadableOutput { command, source }.into()),
             },
-            Err(SystemError::ImageUnavailable { .. }) => Ok(None),
+            Err(DockerError::ImageUnavailable { .. }) => Ok(None),
             Err(cause) => Err(cause),
         }
     }
@@ -337,7 +332,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn count_present(&self, layers: &[String]) -> Result<usize, SystemError> {
+    pub async fn count_present(&self, layers: &[String]) -> Result<usize, DockerError> {
         let engine = self.engine().await?;
         let listed: Vec<Listed> = engine.get("/images/json").await?.unwrap_or_default();
         let ids: BTreeSet<String> = listed.into_iter().map(|image| image.id).collect();
@@ -361,7 +356,7 @@ impl DockerImages {
         image: &Image,
         wanted: BTreeSet<String>,
         folder: PathBuf,
-    ) -> Result<ImageFiles, SystemError> {
+    ) -> Result<ImageFiles, DockerError> {
         let (arguments, layers) = (["save", &image.name], image.layers());
         let call = DockerCommand::new(&arguments).timeout(PULL_TIMEOUT);
         let work = move |input: PipeWriter, output: PipeReader| {
@@ -380,7 +375,7 @@ impl DockerImages {
         tag: String,
         config: PathBuf,
         layers: Vec<(String, Option<PathBuf>)>,
-    ) -> Result<(), SystemError> {
+    ) -> Result<(), DockerError> {
         let call = DockerCommand::new(&["load", "--quiet"]).timeout(PULL_TIMEOUT);
         let work = move |input: PipeWriter, mut output: PipeReader| {
             archive::pack(input, &tag, &config, &layers)?;
@@ -393,7 +388,7 @@ impl DockerImages {
     ///
     /// # Errors
     /// The engine does not answer.
-    pub async fn remove(&self, name: &str) -> Result<bool, SystemError> {
+    pub async fn remove(&self, name: &str) -> Result<bool, DockerError> {
         let path = format!("/images/{name}");
         let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;
         match answer.status() {

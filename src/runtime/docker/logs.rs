@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use hyper::Method;
 use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::{Answer, DockerError, Engine};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::docker::engine::{Answer, Engine};
 use crate::docker::status::Container;
 
 /// A stopped container's log ends. Time until a look whether it runs again.
@@ -26,7 +25,7 @@ pub(super) async fn send_lines(
     name: &str,
     query: LogQuery,
     lines: &mpsc::Sender<LogLine>,
-) -> Result<(), SystemError> {
+) -> Result<(), DockerError> {
     let path = format!("/containers/{name}/json");
     let mut last = String::new();
     loop {
@@ -102,7 +101,7 @@ impl FrameReader {
             if self.bytes.len() > FRAME_LENGTH_MAX {
                 return None;
             }
-            self.bytes.extend_from_slice(&self.answer.chunk().await?);
+            self.bytes.extend_from_slice(&self.answer.chunk().await.ok()??);
         }
     }
 

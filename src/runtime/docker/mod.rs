@@ -6,7 +6,6 @@
 
 mod archive;
 mod arguments;
-mod engine;
 mod health;
 mod image;
 mod images;
@@ -26,19 +25,17 @@ use raptor_model::service::Runtime;
 use raptor_model::{
     ClusterId, LogLine, LogQuery, NodeId, Progress, TaskId, TaskPhase, TaskSpec, TaskStatus,
 };
-use raptor_sys::docker::{Client, DockerCommand, HOME_LABEL};
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{Mutex, OnceCell, mpsc, watch};
 use tokio::time::sleep;
 
 use crate::docker::arguments::{ContainerArguments, container_name};
-use crate::docker::engine::{Engine, encode};
 use crate::docker::health::HealthMonitors;
 use crate::docker::open_ports::OpenPorts;
 use crate::docker::status::{Container, NODE_LABEL};
-use crate::{LOG_QUEUE, TaskError, TaskFuture, TaskRuntime};
+use crate::{LOG_QUEUE, TaskCause, TaskError, TaskFuture, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use image::Image;
@@ -69,7 +66,7 @@ pub struct DockerRuntime {
 }
 
 struct Shared {
-    client: Client,
+    client: DockerClient,
     images: DockerImages,
     /// The other members, as a source of images.
     source: Option<Arc<dyn ImageSource>>,
@@ -97,7 +94,7 @@ impl DockerRuntime {
         source: Option<Arc<dyn ImageSource>>,
     ) -> Self {
         let shared = Shared {
-            client: Client::new(&settings.program),
+            client: DockerClient::new(&settings.program),
             images,
             source,
             node: settings.node,
@@ -132,7 +129,7 @@ impl DockerRuntime {
             .map_err(TaskError::new(None, "remove the app's networks"))
     }
 
-    async fn remove_app_networks(&self, cluster: ClusterId, app: &str) -> Result<(), SystemError> {
+    async fn remove_app_networks(&self, cluster: ClusterId, app: &str) -> Result<(), DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Network {
@@ -152,9 +149,9 @@ impl DockerRuntime {
         Ok(())
     }
 
-    async fn engine(&self) -> Result<&Engine, SystemError> {
+    async fn engine(&self) -> Result<&Engine, DockerError> {
         let find = async || {
-            let engine = Engine::find(&self.shared.client).await?;
+            let engine = self.shared.client.engine().await?.clone();
             let weak = Arc::downgrade(&self.shared);
             let events = engine.clone();
             tokio::spawn(async move {
@@ -174,21 +171,17 @@ impl DockerRuntime {
         container_name(id, &self.shared.node)
     }
 
-    async fn start_task(
-        &self,
-        spec: &TaskSpec,
-        progress: &dyn Progress,
-    ) -> Result<(), SystemError> {
+    async fn start_task(&self, spec: &TaskSpec, progress: &dyn Progress) -> Result<(), TaskCause> {
         let Runtime::Docker { image, pull } = &spec.service.runtime else {
             let message = "its service runs processes".to_owned();
-            return Err(SystemError::Settings { path: "runtime".to_owned(), message });
+            return Err(TaskCause::Settings { path: "runtime".to_owned(), message });
         };
         let engine = self.engine().await?;
         let name = self.container(&spec.id);
         let path = format!("/containers/{name}/json");
         if let Some(found) = engine.get::<Container>(&path).await? {
             // An agent died after it had created the container.
-            return if found.is_new() { self.finish_start(spec, &name).await } else { Ok(()) };
+            return if found.is_new() { Ok(self.finish_start(spec, &name).await?) } else { Ok(()) };
         }
         let networks = arguments::networks(spec);
         let options = spec.service.engine_options.iter();
@@ -213,7 +206,7 @@ impl DockerRuntime {
         }
         let initial_files = self.new_volumes(spec).await?;
         if networks.len() <= 1 && initial_files.is_empty() {
-            return self.create(&["run", "--detach"], &container).await;
+            return Ok(self.create(&["run", "--detach"], &container).await?);
         }
         self.create(&["create"], &container).await?;
         for (source, target) in initial_files {
@@ -221,11 +214,11 @@ impl DockerRuntime {
             let arguments = ["cp", "--archive", &source, &target];
             self.shared.client.run(DockerCommand::new(&arguments)).await?;
         }
-        self.finish_start(spec, &name).await
+        Ok(self.finish_start(spec, &name).await?)
     }
 
     /// The newest container of a service, whose network another service uses.
-    async fn container_of(&self, app: &str, service: &str) -> Result<String, SystemError> {
+    async fn container_of(&self, app: &str, service: &str) -> Result<String, TaskCause> {
         let tasks = self.list_tasks().await?;
         let is_it = |task: &&TaskStatus| {
             let is_running = task.phase == TaskPhase::Running;
@@ -233,7 +226,7 @@ impl DockerRuntime {
         };
         match tasks.iter().filter(is_it).max_by_key(|task| task.id.serial()) {
             Some(task) => Ok(self.container(&task.id)),
-            None => Err(SystemError::Settings {
+            None => Err(TaskCause::Settings {
                 path: "network_mode".to_owned(),
                 message: format!("the service {service} does not run on this machine"),
             }),
@@ -245,7 +238,7 @@ impl DockerRuntime {
         &self,
         verb: &[&str],
         container: &ContainerArguments,
-    ) -> Result<(), SystemError> {
+    ) -> Result<(), DockerError> {
         let words = container.arguments.iter().map(String::as_str);
         let words: Vec<&str> = verb.iter().copied().chain(words).collect();
         let call = DockerCommand::new(&words)
@@ -255,7 +248,7 @@ impl DockerRuntime {
     }
 
     /// Connects a new container to its other networks and starts it.
-    async fn finish_start(&self, spec: &TaskSpec, name: &str) -> Result<(), SystemError> {
+    async fn finish_start(&self, spec: &TaskSpec, name: &str) -> Result<(), DockerError> {
         let engine = self.engine().await?;
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
@@ -272,7 +265,7 @@ impl DockerRuntime {
     }
 
     /// The volumes that do not exist yet and begin with files: the folder, and where it is copied to.
-    async fn new_volumes(&self, spec: &TaskSpec) -> Result<Vec<(String, String)>, SystemError> {
+    async fn new_volumes(&self, spec: &TaskSpec) -> Result<Vec<(String, String)>, TaskCause> {
         let mut found = Vec::new();
         for (name, target) in arguments::named_volumes(spec) {
             let path = format!("/volumes/{}", encode(&name.text));
@@ -283,7 +276,7 @@ impl DockerRuntime {
                     "the volume {} does not exist; `raptor volume create` makes it",
                     name.text
                 );
-                return Err(SystemError::Settings { path: target, message });
+                return Err(TaskCause::Settings { path: target, message });
             }
             if let Some(folder) = spec.carried.get(&target).filter(|_| !is_there) {
                 let folder = folder.display();
@@ -300,7 +293,7 @@ impl DockerRuntime {
         Ok(found)
     }
 
-    async fn list_tasks(&self) -> Result<Vec<TaskStatus>, SystemError> {
+    async fn list_tasks(&self) -> Result<Vec<TaskStatus>, DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Listed {
@@ -345,7 +338,7 @@ async fn follow_events(engine: &Engine, node: NodeId, changes: &watch::Sender<()
     if let Ok(mut events) = engine.call(Method::GET, &path, None).await {
         // Something may have changed before.
         changes.send_replace(());
-        while events.chunk().await.is_some() {
+        while let Ok(Some(_)) = events.chunk().await {
             changes.send_replace(());
         }
         changes.send_replace(());
@@ -357,7 +350,7 @@ impl TaskRuntime for DockerRuntime {
         Box::pin(async move {
             match self.start_task(spec, progress).await {
                 // Another call for the same task was faster.
-                Ok(()) | Err(SystemError::NameTaken { .. }) => Ok(()),
+                Ok(()) | Err(TaskCause::Docker(DockerError::NameTaken)) => Ok(()),
                 Err(cause) => Err(TaskError::new(spec.id.clone(), "start its container")(cause)),
             }
         })

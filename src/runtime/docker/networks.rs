@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use hyper::{Method, StatusCode};
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::{AppSpec, ClusterId};
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::{DockerError, Engine, encode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::docker::DockerRuntime;
 use crate::docker::arguments::{AppNetwork, app_network};
-use crate::docker::engine::{Engine, encode};
 use crate::docker::status::or_default;
 use crate::error::TaskError;
 
@@ -87,7 +86,7 @@ impl DockerRuntime {
         &self,
         app: (ClusterId, &str),
         network: &AppNetwork,
-    ) -> Result<Option<ContainerNetwork>, SystemError> {
+    ) -> Result<Option<ContainerNetwork>, DockerError> {
         self.create_networks(app, std::slice::from_ref(network)).await?;
         let path = format!("/networks/{}", encode(&network.name));
         let found: Option<Network> = self.engine().await?.get(&path).await?;
@@ -99,7 +98,7 @@ impl DockerRuntime {
         &self,
         (cluster, app): (ClusterId, &str),
         networks: &[AppNetwork],
-    ) -> Result<(), SystemError> {
+    ) -> Result<(), DockerError> {
         let engine = self.engine().await?;
         let _created = self.shared.networks.lock().await;
         for AppNetwork { name, is_internal } in networks {
@@ -121,7 +120,7 @@ impl DockerRuntime {
     }
 }
 
-async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), SystemError> {
+async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerError> {
     let answer = engine.call(Method::POST, "/networks/create", Some(body)).await?;
     // Another task of the app was faster.
     if answer.status() != StatusCode::CONFLICT {
@@ -132,7 +131,7 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), SystemE
 
 /// Creates the network again with half of its addresses for containers. The engine takes such a range only
 /// together with a subnet, and only the engine knows which subnets are free.
-async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), SystemError> {
+async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), DockerError> {
     let path = format!("/networks/{}", encode(name));
     let Some(found) = engine.get::<Network>(&path).await? else { return Ok(()) };
     let Some((network, subnet)) = found.shareable().filter(|_| found.shared().is_none()) else {
@@ -151,7 +150,7 @@ async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), SystemErr
     shared["IPAM"] = json!({"Driver": "default", "Config": [range]});
     match create(engine, name, &shared).await {
         // Somebody took the subnet meanwhile.
-        Err(SystemError::Command { .. }) => create(engine, name, &body).await,
+        Err(DockerError::Refused { .. }) => create(engine, name, &body).await,
         created => created,
     }
 }

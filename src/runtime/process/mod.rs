@@ -26,12 +26,13 @@ use raptor_sys::error::SystemError;
 use raptor_sys::files::{create_folder, installed_program};
 use raptor_sys::process::ProcessStat;
 use raptor_sys::sync::lock;
+use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::error::TaskError;
-use crate::{LOG_QUEUE, TaskFuture, TaskRuntime};
+use crate::{LOG_QUEUE, TaskCause, TaskFuture, TaskRuntime};
 
 pub use folder::TaskFolder;
 pub(crate) use mounts::missing;
@@ -172,8 +173,8 @@ impl Shared {
     async fn start_supervisor(&self, folder: &TaskFolder) -> io::Result<()> {
         let ProcessSettings { program, through_systemd, .. } = &self.settings;
         let mut command = if *through_systemd {
-            let mut command = Command::new("systemd-run");
-            command.args(unit_options(folder)?).arg("--").arg(program_file(program));
+            let mut command = unit(folder)?.command();
+            command.arg(program_file(program));
             command
         } else {
             let mut command = Command::new(program);
@@ -203,19 +204,15 @@ fn program_file(program: &Path) -> PathBuf {
     installed_program(program).unwrap_or_else(|_| program.to_owned())
 }
 
-fn unit_options(folder: &TaskFolder) -> io::Result<Vec<String>> {
+fn unit(folder: &TaskFolder) -> io::Result<SystemdRun> {
     // The unit of a killed supervisor still holds its program.
     let number = getrandom::u32().map_err(io::Error::other)?;
     let name = folder.path().file_name().unwrap_or_default().to_string_lossy();
-    let mut options =
-        ["--quiet", "--collect", "--service-type=exec", "--description=a task of raptor"]
-            .map(str::to_owned)
-            .to_vec();
-    // The supervisor stops its program itself. A program whose supervisor was killed goes on.
-    options.push("--property=KillMode=process".to_owned());
-    options.push("--property=User=root".to_owned());
-    options.push(format!("--unit=raptor-task-{name}-{number:08x}.service"));
-    Ok(options)
+    Ok(SystemdRun::new(&format!("raptor-task-{name}-{number:08x}.service"))
+        .option("--description=a task of raptor")
+        // The supervisor stops its program itself. A program whose supervisor was killed goes on.
+        .property("KillMode=process")
+        .property("User=root"))
 }
 
 /// Replaces this process by `argv`, run as a part of the task in `folder`: with its environment and working
@@ -246,7 +243,7 @@ impl TaskRuntime for ProcessRuntime {
                 let created =
                     TaskFolder::create(tasks, spec, |work| mounts::prepare(work, volumes, spec));
                 folder = created
-                    .map_err(|cause: SystemError| TaskError::new(spec.id.clone(), step)(cause))?;
+                    .map_err(|cause: TaskCause| TaskError::new(spec.id.clone(), step)(cause))?;
             }
             self.watch(spec.id.clone(), folder);
             Ok(())

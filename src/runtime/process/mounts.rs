@@ -9,10 +9,11 @@ use raptor_model::service::{Mount, MountSource};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::create_folder;
 
+use crate::TaskCause;
 use crate::names::volume_name;
 
 /// Fills the working folder `work`. Volumes are folders below `volumes`.
-pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), SystemError> {
+pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), TaskCause> {
     for mount in &spec.service.mounts {
         let target = Path::new(&mount.target);
         let source = source(volumes, spec, mount)?;
@@ -21,7 +22,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
         }
         let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
         if !is_inside || mount.target.is_empty() {
-            return Err(SystemError::Settings {
+            return Err(TaskCause::Settings {
                 path: mount.target.clone(),
                 message: "a process has its mounts in its working folder: write a relative path \
                           without `..`"
@@ -42,7 +43,7 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
 }
 
 /// The path of what is mounted; none for a new folder.
-fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathBuf>, SystemError> {
+fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathBuf>, TaskCause> {
     Ok(match &mount.source {
         MountSource::Volume { name, .. } if name.is_empty() => None,
         MountSource::Volume { name, subpath } => {
@@ -64,9 +65,9 @@ fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathB
 }
 
 /// The error for a file that should have travelled with the revision.
-pub(crate) fn missing(target: &str) -> SystemError {
+pub(crate) fn missing(target: &str) -> TaskCause {
     let message = "its content is not on this machine".to_owned();
-    SystemError::Settings { path: target.to_owned(), message }
+    TaskCause::Settings { path: target.to_owned(), message }
 }
 
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
@@ -123,7 +124,7 @@ mod tests {
         for target in ["/data", "../data", "a/../../b", ""] {
             spec.service.mounts = vec![volume(target)];
             let error = prepare(folder.path(), &folder.path().join("v"), &spec).unwrap_err();
-            assert!(matches!(error, SystemError::Settings { .. }), "{target}: {error}");
+            assert!(matches!(error, TaskCause::Settings { .. }), "{target}: {error}");
         }
         let source = MountSource::HostPath { path: "/etc/hosts".to_owned() };
         spec.service.mounts = vec![mount("/etc/hosts", source)];

@@ -60,18 +60,8 @@ pub(super) async fn find(group: i32, target: u16, given: u16) -> Option<SocketAd
 
 /// Whether a process of the group has a listening socket at `port`.
 fn listens(group: i32, port: u16) -> bool {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().filter_map(|path| {
-        let table = fs::File::open(path).ok()?;
-        Some(sockets::listening(BufReader::new(table)))
-    });
-    let at_port = tables.flatten().filter(|socket| socket.port == port);
-    let sockets: BTreeSet<String> =
-        at_port.map(|socket| format!("socket:[{}]", socket.inode)).collect();
-    group_members(group).iter().any(|process| {
-        let files = fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten();
-        let mut links = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-        links.any(|link| link.to_str().is_some_and(|link| sockets.contains(link)))
-    })
+    let inodes = sockets::tcp_listeners_at(port);
+    group_members(group).iter().any(|process| process.has_socket(&inodes))
 }
 
 #[cfg(test)]

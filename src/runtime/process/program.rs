@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use raptor_model::TaskSpec;
 use raptor_model::service::PORT_VARIABLE;
-use raptor_sys::process::{ProcessStat, group_members};
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
+use raptor_sys::process::{self, ProcessStat};
+use raptor_sys::process_group::{KILL_TIMEOUT, ProcessGroup};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout_at};
@@ -27,9 +28,6 @@ const INHERITED: [&str; 9] =
 
 /// Without pidfds (Linux 5.3), how often to look whether a process has ended.
 const END_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the kernel may take to end a killed group.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-const KILL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running program, which leads its own process group.
 #[derive(Debug)]
@@ -128,11 +126,10 @@ impl Program {
             Some(record) => Some(record.pid).filter(|pid| {
                 ProcessStat::read(*pid).is_some_and(|found| found.start_ticks == record.start_ticks)
             }),
-            None => processes().find(|pid| {
-                // Only the leader: its children have the same environment.
-                has_folder(*pid, folder)
-                    && ProcessStat::read(*pid).is_some_and(|it| it.group == *pid)
-            }),
+            // Only the leader: its children have the same environment.
+            None => process::all()
+                .find(|found| found.group == found.pid && has_folder(found.pid, folder))
+                .map(|found| found.pid),
         }?;
         let process = ProcessStat::read(pid).filter(|process| !process.ended)?;
         // After a reboot, another process may have the same id and start.
@@ -170,22 +167,14 @@ impl Program {
     /// Ends what is left of the process group after the program has ended: asks it until `deadline`, then
     /// kills it.
     pub(super) async fn end_group(&self, deadline: Instant) {
-        let Some(group) = Pid::from_raw(self.record.pid) else { return };
-        let is_empty = || group_members(self.record.pid).is_empty();
-        let until_empty = async || {
-            while !is_empty() {
-                tokio::time::sleep(KILL_INTERVAL).await;
-            }
-        };
-        if self.is_id_reused() || is_empty() {
+        let Some(group) = ProcessGroup::led_by(self.record.pid) else { return };
+        if self.is_id_reused() || group.is_empty() {
             return;
         }
-        if deadline > Instant::now() {
-            let _ = kill_process_group(group, Signal::TERM);
-            let _ = timeout_at(deadline, until_empty()).await;
+        let grace = deadline.saturating_duration_since(Instant::now());
+        if grace.is_zero() || !group.signal_and_wait(Signal::TERM, grace).await {
+            group.signal_and_wait(Signal::KILL, KILL_TIMEOUT).await;
         }
-        let _ = kill_process_group(group, Signal::KILL);
-        let _ = timeout_at(Instant::now() + KILL_TIMEOUT, until_empty()).await;
     }
 }
 
@@ -195,16 +184,9 @@ fn output(folder: &TaskFolder, name: &str) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(folder.path().join(name))
 }
 
-fn processes() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
 /// Whether the process belongs to the task in `folder`, by its environment.
 fn has_folder(pid: i32, folder: &TaskFolder) -> bool {
-    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    let variable = format!("{FOLDER_VARIABLE}={}", folder.path().display());
-    environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes())
+    process::variable(pid, FOLDER_VARIABLE).is_some_and(|value| value == folder.path())
 }
 
 /// Waits until a process that is no child of this one has ended.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::process::Stdio;
 
+use raptor_api::error::chain;
 use raptor_compose::Build;
 use raptor_model::AppSpec;
 use raptor_model::service::{PullPolicy, Runtime};
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
@@ -51,21 +51,18 @@ async fn build_one(
     image: &str,
     build: &Build,
 ) -> Result<String, CliError> {
-    let mut command = Command::new(DOCKER);
-    command.args(["build", "--tag", image]).args(&build.options);
+    let mut arguments = vec!["build", "--tag", image];
+    arguments.extend(build.options.iter().map(String::as_str));
     if build.dockerfile.is_some() {
-        command.arg("--file=-");
+        arguments.push("--file=-");
     }
-    command.arg("--").arg(&build.context);
-    command.stdin(if build.dockerfile.is_some() { Stdio::piped() } else { Stdio::null() });
+    arguments.extend(["--", &build.context]);
+    let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
+    let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());
     // The progress of the build is no answer of this command.
-    let errors = if globals.quiet { Stdio::null() } else { Stdio::inherit() };
-    command.stdout(Stdio::null()).stderr(errors).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|error| no_docker(&error))?;
-    if let (Some(text), Some(mut input)) = (&build.dockerfile, child.stdin.take()) {
-        input.write_all(text.as_bytes()).await?;
-    }
-    let status = child.wait().await?;
+    let stderr = if globals.quiet { Stdio::null() } else { Stdio::inherit() };
+    let status = DockerClient::new(DOCKER).run_in_foreground(call, stderr).await;
+    let status = status.map_err(|error| no_docker(&error))?;
     if !status.success() {
         return Err(CliError::user(format!("{service}: `docker build` ended with {status}"))
             .with_hint(format!("its output is above; the folder is {}", build.context)));
@@ -74,17 +71,13 @@ async fn build_one(
 }
 
 async fn docker(service: &str, arguments: &[&str]) -> Result<String, CliError> {
-    let output = Command::new(DOCKER).args(arguments).output().await;
-    let output = output.map_err(|error| no_docker(&error))?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() {
-        return Ok(text(&output.stdout));
-    }
-    let command = arguments.join(" ");
-    Err(CliError::user(format!("{service}: `docker {command}`: {}", text(&output.stderr))))
+    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
+        let why = error.refusal().map_or_else(|| chain(&error), str::to_owned);
+        CliError::user(format!("{service}: `docker {}`: {why}", arguments.join(" ")))
+    })
 }
 
-fn no_docker(error: &std::io::Error) -> CliError {
-    CliError::user(format!("cannot run docker: {error}"))
+fn no_docker(error: &DockerError) -> CliError {
+    CliError::user(format!("cannot run docker: {}", chain(error)))
         .with_hint("install Docker here, or build the image elsewhere and write `image:`")
 }

@@ -184,7 +184,7 @@ impl CloudDriver {
             }
             if start.elapsed() >= self.pace.ready {
                 let what = format!("starting server {id}");
-                return Err(ComputeCause::TimedOut { what, after: self.pace.ready });
+                return Err(ComputeCause::timed_out(what, self.pace.ready));
             }
             tokio::time::sleep(self.pace.poll).await;
         }
@@ -270,7 +270,7 @@ impl CloudDriver {
             }
             if start.elapsed() >= self.pace.ready {
                 let what = format!("destroying server {}", machine.id);
-                return Err(ComputeCause::TimedOut { what, after: self.pace.ready });
+                return Err(ComputeCause::timed_out(what, self.pace.ready));
             }
             tokio::time::sleep(self.pace.poll).await;
         }

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use raptor_sys::docker::{Client, DockerCommand};
-use raptor_sys::error::SystemError;
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
@@ -56,7 +55,7 @@ impl DockerImage {
     }
 
     /// Pulls or builds the image unless the engine has it.
-    pub(super) async fn ensure(&self, client: &Client) -> Result<(), ComputeCause> {
+    pub(super) async fn ensure(&self, client: &DockerClient) -> Result<(), ComputeCause> {
         let _one = self.one_gets_it.lock().await;
         let name = self.name().await?;
         if is_here(client, &name).await? {
@@ -76,16 +75,15 @@ impl DockerImage {
                 client.run(call).await
             }
         };
-        got.map(drop).map_err(|cause| match cause {
-            SystemError::Command { said, .. } | SystemError::ImageUnavailable { said, .. } => {
-                ComputeCause::ImageUnavailable { image: name, said }
-            }
-            other => other.into(),
-        })
+        let Err(error) = got else { return Ok(()) };
+        Err(ComputeCause::Docker(match error.refusal() {
+            Some(why) => DockerError::ImageUnavailable { image: name, message: why.to_owned() },
+            None => error,
+        }))
     }
 
     /// For people: its name and whether the engine has it.
-    pub(super) async fn describe(&self, client: &Client) -> Result<String, ComputeCause> {
+    pub(super) async fn describe(&self, client: &DockerClient) -> Result<String, ComputeCause> {
         let name = self.name().await?;
         let state = match (&self.source, is_here(client, &name).await?) {
             (_, true) => "is ready",
@@ -96,9 +94,9 @@ impl DockerImage {
     }
 }
 
-async fn is_here(client: &Client, name: &str) -> Result<bool, ComputeCause> {
+async fn is_here(client: &DockerClient, name: &str) -> Result<bool, ComputeCause> {
     let arguments = ["image", "inspect", name];
-    let found: Vec<Value> = client.json_of_those_there(DockerCommand::new(&arguments)).await?;
+    let found: Vec<Value> = client.inspect(DockerCommand::new(&arguments)).await?;
     Ok(!found.is_empty())
 }
 

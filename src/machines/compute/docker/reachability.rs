@@ -1,12 +1,14 @@
 //! Finds out why an engine's containers cannot be reached, or cannot reach each other.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raptor_model::{Machine, MachineAccess};
 use raptor_sys::docker::DockerCommand;
+use raptor_sys::retry::retry_until;
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::compute::docker::DockerDriver;
 use crate::compute::error::ComputeCause;
@@ -31,13 +33,10 @@ impl DockerDriver {
         let Some(MachineAccess::Ssh { destination, .. }) = &machine.access else { return Ok(()) };
         let Ok(address) = destination.host.parse::<IpAddr>() else { return Ok(()) };
         let place = (address, destination.port.unwrap_or(22));
-        let deadline = Instant::now() + REACH_TIMEOUT;
-        while Instant::now() < deadline {
-            let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, TcpStream::connect(place));
-            if let Ok(Ok(_)) = attempt.await {
-                return Ok(());
-            }
-            tokio::time::sleep(ATTEMPT_PAUSE).await;
+        let connect =
+            || async move { timeout(ATTEMPT_TIMEOUT, TcpStream::connect(place)).await.ok()?.ok() };
+        if retry_until(REACH_TIMEOUT, ATTEMPT_PAUSE, connect).await.is_some() {
+            return Ok(());
         }
         let mut why = self.obstacles().await;
         if why.is_empty() {
@@ -49,9 +48,7 @@ impl DockerDriver {
     /// Known problems of the engine's setup.
     pub(super) async fn obstacles(&self) -> Vec<String> {
         let info = self.client.query("info").await.unwrap_or_default();
-        let context = ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"];
-        let endpoint = self.client.run(DockerCommand::new(&context)).await.unwrap_or_default();
-        let endpoint = String::from_utf8_lossy(&endpoint).trim().to_owned();
+        let endpoint = self.client.endpoint().await.unwrap_or_default();
         let name = self.settings.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let network = ["network", "inspect", name];
         let network = self.client.run(DockerCommand::new(&network)).await.unwrap_or_default();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use raptor_sys::docker::{Client, DockerCommand, HOME_LABEL};
+use raptor_sys::docker::{DockerClient, DockerCommand, HOME_LABEL};
 
 use crate::compute::error::ComputeCause;
 
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The engine does not remove a container.
 pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> {
-    let client = Client::new("docker");
+    let client = DockerClient::new("docker");
     let run = async |words: &[&str]| {
         let output = client.run(DockerCommand::new(words).timeout(TIMEOUT)).await?;
         let text = String::from_utf8_lossy(&output).into_owned();

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use raptor_model::MachineAccess;
+use raptor_sys::docker::DockerError;
 use serde_json::json;
 
 use super::*;
@@ -87,15 +88,15 @@ async fn restarted_container_keeps_its_host_key_and_starts_its_agent() {
         printf '#!/bin/sh\\n: >/agent-started\\n' >/usr/local/lib/raptor/boot; \
         chmod 0755 /usr/local/lib/raptor/boot";
     let output = ssh(folder.path(), &one, script);
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(said, format!("web-1\n{}\n", keys.join("\n")), "{output:?}");
+    let console = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert_eq!(console, format!("web-1\n{}\n", keys.join("\n")), "{output:?}");
 
     shell_docker(&["restart", "--time", "2", &one.id]);
     let back = docker.create(&specs[0]).await.unwrap();
     assert_eq!((&back.id, keys_of(&back)), (&one.id, keys_of(&one)));
     let output = ssh(folder.path(), &back, "ls /agent-started; cat /root/.ssh/authorized_keys");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(said, format!("/agent-started\n{}\n", keys.join("\n")), "{output:?}");
+    let console = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert_eq!(console, format!("/agent-started\n{}\n", keys.join("\n")), "{output:?}");
     let label = ["inspect", "--format", "{{index .Config.Labels \"raptor.label.zone\"}}", &one.id];
     assert_eq!(shell_docker(&label).stdout, b"home\n");
     for machine in [one, two] {
@@ -159,8 +160,8 @@ async fn image_without_sshd_is_reported_and_leaves_no_container() {
     std::fs::write(&dockerfile, text).unwrap();
     let docker = docker(json!({"base_image": test_image(), "dockerfile": dockerfile}));
     let error = docker.create(&spec).await.unwrap_err();
-    let ComputeCause::DidNotBoot { said } = &*error.cause else { panic!("{error:?}") };
-    assert!(said.contains("this image has no sshd"), "{said}");
+    let ComputeCause::DidNotBoot { console } = &*error.cause else { panic!("{error:?}") };
+    assert!(console.contains("this image has no sshd"), "{console}");
     assert_eq!(docker.list(spec.cluster).await.unwrap(), []);
     shell_docker(&["rmi", &docker.image.name().await.unwrap()]);
 }
@@ -171,7 +172,9 @@ async fn missing_image_or_network_is_reported_and_leaves_no_container() {
     let spec = fresh_spec("web-1", fresh_cluster());
     let missing = docker(json!({"image": "localhost:1/raptor-no-such-image:none"}));
     let error = missing.create(&spec).await.unwrap_err();
-    let ComputeCause::ImageUnavailable { image, .. } = &*error.cause else { panic!("{error:?}") };
+    let ComputeCause::Docker(DockerError::ImageUnavailable { image, .. }) = &*error.cause else {
+        panic!("{error:?}")
+    };
     assert_eq!(image, "localhost:1/raptor-no-such-image:none");
 
     // The engine notices this after it has created the container.
@@ -212,6 +215,9 @@ async fn unreachable_docker_engine_is_reported() {
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
     let docker = docker(json!({"program": program, "image": "any"}));
     let error = docker.check().await.unwrap_err();
-    assert!(matches!(*error.cause, ComputeCause::EngineUnreachable { .. }), "{error:?}");
+    assert!(
+        matches!(*error.cause, ComputeCause::Docker(DockerError::EngineUnreachable { .. })),
+        "{error:?}"
+    );
     assert_eq!(error.to_string(), "docker: could not connect to the Docker engine");
 }

@@ -1,12 +1,16 @@
 //! The process group of a local machine: `agent/supervisor.json` in its home names the leader.
 
 use std::fs;
+use std::future::ready;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use raptor_sys::error::SystemError;
 use raptor_sys::process::{self, ProcessStat};
+use raptor_sys::process_group::{KILL_TIMEOUT, ProcessGroup};
+use raptor_sys::retry::retry_until;
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +20,6 @@ use crate::compute::error::ComputeCause;
 pub const FILE: &str = "agent/supervisor.json";
 const VERSION: u32 = 1;
 
-/// How long the system may take to kill the group.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The leader of a machine's process group. The supervisor writes this record when it starts.
@@ -93,13 +95,12 @@ impl SupervisorRecord {
     }
 
     fn signal(&self, alive: &[ProcessStat], signal: Signal) {
-        let Some(pid) = Pid::from_raw(self.pid) else { return };
-        // A process may end in between, which is fine. The caller checks whether any is left.
-        let _ = if alive.iter().any(|process| process.group == self.pid) {
-            rustix::process::kill_process_group(pid, signal)
-        } else {
-            rustix::process::kill_process(pid, signal)
-        };
+        if !alive.iter().any(|process| process.group == self.pid) {
+            // It may end in between, which is fine. The caller checks whether any is left.
+            let _ = Pid::from_raw(self.pid).map(|pid| rustix::process::kill_process(pid, signal));
+        } else if let Some(group) = ProcessGroup::led_by(self.pid) {
+            group.signal(signal);
+        }
     }
 }
 
@@ -115,21 +116,18 @@ pub fn is_running(home: &Path) -> bool {
 pub async fn stop(home: &Path, term_timeout: Duration) -> Result<(), ComputeCause> {
     let Some(record) = SupervisorRecord::read(home) else { return Ok(()) };
     for (signal, timeout) in [(Signal::TERM, term_timeout), (Signal::KILL, KILL_TIMEOUT)] {
-        let deadline = Instant::now() + timeout;
-        let mut alive = record.alive(home);
-        if !alive.is_empty() {
-            record.signal(&alive, signal);
-        }
-        while !alive.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            alive = record.alive(home);
-        }
+        let alive = record.alive(home);
         if alive.is_empty() {
+            return Ok(());
+        }
+        record.signal(&alive, signal);
+        let has_ended = || ready(record.alive(home).is_empty().then_some(()));
+        if retry_until(timeout, POLL_INTERVAL, has_ended).await.is_some() {
             return Ok(());
         }
     }
     match record.alive(home).first() {
-        Some(process) => Err(ComputeCause::DoesNotEnd { pid: process.pid }),
+        Some(process) => Err(ComputeCause::System(SystemError::DoesNotEnd { pid: process.pid })),
         None => Ok(()),
     }
 }

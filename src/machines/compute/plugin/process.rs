@@ -6,7 +6,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use std::{env, io};
 
-use raptor_sys::process_group::ProcessGroup;
+use raptor_sys::process_group::GroupLeader;
 use raptor_sys::stderr_tail::{keep_end, last_lines};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -72,7 +72,7 @@ impl PluginCall<'_> {
     /// Runs the plug-in until it ends. At the time limit, it and its children are killed.
     pub(super) async fn run(self) -> Result<Value, ComputeCause> {
         let fail = |source: io::Error| ComputeCause::io("run", self.program, source);
-        let mut group = ProcessGroup::spawn(&mut self.command()).map_err(fail)?;
+        let mut group = GroupLeader::spawn(&mut self.command()).map_err(fail)?;
         let mut said = PluginOutput::default();
         let talked = tokio::time::timeout(self.timeout, self.talk(&mut group, &mut said)).await;
         let status = match talked {
@@ -84,7 +84,7 @@ impl PluginCall<'_> {
             Err(_) => {
                 group.end().await;
                 let what = format!("`{}`", self.text());
-                return Err(ComputeCause::TimedOut { what, after: self.timeout });
+                return Err(ComputeCause::timed_out(what, self.timeout));
             }
         };
         match said.conversation.end() {
@@ -129,7 +129,7 @@ impl PluginCall<'_> {
     /// Sends the request and reads all lines of the answer.
     async fn talk(
         &self,
-        group: &mut ProcessGroup,
+        group: &mut GroupLeader,
         said: &mut PluginOutput,
     ) -> Result<ExitStatus, String> {
         let PluginOutput { conversation, log } = said;

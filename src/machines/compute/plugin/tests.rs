@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
+use raptor_sys::error::SystemError;
 use zeroize::Zeroizing;
 
 use super::*;
@@ -192,7 +193,7 @@ async fn plugin_is_killed_with_its_children_at_its_deadline() {
     let bench = Bench::new();
     let plugin = bench.says(STUBBORN, json!({"timeout_ms": 1000}));
     let error = plugin.describe().await.unwrap_err();
-    assert!(matches!(error, ComputeCause::TimedOut { .. }), "{error}");
+    assert!(matches!(error, ComputeCause::System(SystemError::TimedOut { .. })), "{error}");
     assert!(error.to_string().starts_with("`raptor-driver-it describe` took longer than"));
     wait_until_gone(&bench.pids(2).await).await;
 }

@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use raptor_model::{Machine, MachineAccess, MachineSpec, RequestId, SshDestination};
+use raptor_sys::error::SystemError;
+use raptor_sys::file_lock::FileLock;
 use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::compute::error::ComputeCause;
 use crate::compute::host_key_parser;
-use crate::compute::local::lock::Lock;
 use crate::compute::local::record::Record;
 use crate::compute::local::{REMOVING_PREFIX, STAGING_PREFIX, folders_in, sweep};
 use crate::compute::vagrant::settings::VagrantSettings;
@@ -72,7 +73,7 @@ impl Project {
         root: &Path,
         spec: &MachineSpec,
         settings: &VagrantSettings,
-        _lock: &Lock,
+        _lock: &FileLock,
     ) -> Result<Self, ComputeCause> {
         if let Some(found) = Self::find(root, spec.request_id)? {
             return Ok(found);
@@ -81,8 +82,12 @@ impl Project {
         let folder = root.join(spec.request_id.to_string());
         let staging = root.join(format!("{STAGING_PREFIX}{}", spec.request_id));
         create_folder(&staging)?;
-        let data = serde_json::to_vec_pretty(&data(spec, settings))
-            .map_err(|source| ComputeCause::Answer { command: DATA_FILE.to_owned(), source })?;
+        let data = serde_json::to_vec_pretty(&data(spec, settings)).map_err(|source| {
+            ComputeCause::System(SystemError::UnreadableOutput {
+                command: DATA_FILE.to_owned(),
+                source,
+            })
+        })?;
         write_atomic(&staging.join(DATA_FILE), &data)?;
         write_atomic(&staging.join("Vagrantfile"), VAGRANTFILE.as_bytes())?;
         write_atomic(&staging.join("prepare.sh"), PREPARE.as_bytes())?;
@@ -95,7 +100,7 @@ impl Project {
     }
 
     /// Renames the folder atomically, then removes it.
-    pub(super) fn remove(&self, root: &Path, _lock: &Lock) -> Result<(), ComputeCause> {
+    pub(super) fn remove(&self, root: &Path, _lock: &FileLock) -> Result<(), ComputeCause> {
         let removing = root.join(format!("{REMOVING_PREFIX}{}", self.record.request_id));
         match fs::rename(&self.folder, &removing) {
             // Another process removed it.
@@ -116,8 +121,12 @@ impl Project {
 
     /// Saves the address.
     pub(super) fn keep(&self, endpoint: &SshAddress) -> Result<(), ComputeCause> {
-        let text = serde_json::to_vec_pretty(endpoint)
-            .map_err(|source| ComputeCause::Answer { command: ENDPOINT_FILE.to_owned(), source })?;
+        let text = serde_json::to_vec_pretty(endpoint).map_err(|source| {
+            ComputeCause::System(SystemError::UnreadableOutput {
+                command: ENDPOINT_FILE.to_owned(),
+                source,
+            })
+        })?;
         Ok(write_atomic(&self.folder.join(ENDPOINT_FILE), &text)?)
     }
 

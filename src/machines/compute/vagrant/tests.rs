@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use raptor_model::MachineAccess;
+use raptor_sys::error::SystemError;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -159,5 +160,8 @@ async fn failed_vagrant_boot_shows_the_error_and_the_machine_can_be_destroyed() 
     };
     let missing = VagrantDriver::new("vagrant", missing, &bench.file("vagrant"));
     let error = missing.check().await.unwrap_err();
-    assert!(matches!(*error.cause, ComputeCause::ClientMissing { .. }), "{error:?}");
+    assert!(
+        matches!(*error.cause, ComputeCause::System(SystemError::ProgramMissing { .. })),
+        "{error:?}"
+    );
 }

@@ -1,14 +1,16 @@
 //! Runs the Docker client, with limits for time and output. Dropping a call kills the client.
 
 use std::io::{self, PipeReader, PipeWriter};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
+use tokio::sync::OnceCell;
 
+use crate::docker::{DockerError, Engine};
 use crate::error::SystemError;
 use crate::stderr_tail::{last_bytes, last_lines};
 
@@ -19,13 +21,12 @@ const ANSWER_SIZE_MAX: usize = 64 * 1024 * 1024;
 /// Most output to read line by line.
 const LINES_SIZE_MAX: u64 = 64 * 1024;
 
-/// The client program.
 #[derive(Debug)]
-pub struct Client {
+pub struct DockerClient {
     program: String,
+    engine: OnceCell<Engine>,
 }
 
-/// One call.
 pub struct DockerCommand<'a> {
     arguments: &'a [&'a str],
     environment: &'a [(String, String)],
@@ -38,12 +39,10 @@ impl<'a> DockerCommand<'a> {
         Self { arguments, environment: &[], input: &[], timeout: TIMEOUT }
     }
 
-    /// Sets environment variables.
     pub fn environment(self, variables: &'a [(String, String)]) -> Self {
         Self { environment: variables, ..self }
     }
 
-    /// Sets the standard input.
     pub fn input(self, input: &'a [u8]) -> Self {
         Self { input, ..self }
     }
@@ -53,27 +52,58 @@ impl<'a> DockerCommand<'a> {
     }
 }
 
-/// The output of a client, and its exit status.
 struct DockerOutput {
     status: Option<i32>,
-    printed: Vec<u8>,
-    complaint: Vec<u8>,
+    stdout: Vec<u8>,
+    stderr: Vec<u8>,
 }
 
-impl Client {
+impl DockerClient {
     pub fn new(program: &str) -> Self {
-        Self { program: program.to_owned() }
+        Self { program: program.to_owned(), engine: OnceCell::new() }
     }
 
     pub fn program(&self) -> &str {
         &self.program
     }
 
+    /// The socket of the engine that the client program uses. An engine on another computer is an error.
+    pub async fn engine(&self) -> Result<&Engine, DockerError> {
+        self.engine.get_or_try_init(|| Engine::find(self)).await
+    }
+
+    /// The address of the engine in the current context: `unix:///var/run/docker.sock`.
+    pub async fn endpoint(&self) -> Result<String, DockerError> {
+        self.text(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]).await
+    }
+
+    /// The standard output of a command, without the last line break.
+    pub async fn text(&self, arguments: &[&str]) -> Result<String, DockerError> {
+        let stdout = self.run(DockerCommand::new(arguments)).await?;
+        Ok(String::from_utf8_lossy(&stdout).trim_end_matches('\n').to_owned())
+    }
+
+    /// Runs a call for a person who watches: without a time limit, in the terminal's process group, and
+    /// with its progress going to `stderr`.
+    pub async fn run_in_foreground(
+        &self,
+        call: DockerCommand<'_>,
+        stderr: Stdio,
+    ) -> Result<ExitStatus, DockerError> {
+        let child = self.command(&call).stdout(Stdio::null()).stderr(stderr).spawn();
+        let mut child = child.map_err(|source| self.failed(source))?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A client that ended without reading its input reports the reason itself.
+            let _ = stdin.write_all(call.input).await;
+        }
+        child.wait().await.map_err(|source| self.failed(source))
+    }
+
     /// Runs a call and returns its standard output.
-    pub async fn run(&self, call: DockerCommand<'_>) -> Result<Vec<u8>, SystemError> {
+    pub async fn run(&self, call: DockerCommand<'_>) -> Result<Vec<u8>, DockerError> {
         let command = self.command_text(&call);
-        let DockerOutput { status, printed, complaint } = self.call(call).await?;
-        if status == Some(0) { Ok(printed) } else { Err(classify(command, status, &complaint)) }
+        let DockerOutput { status, stdout, stderr } = self.call(call).await?;
+        if status == Some(0) { Ok(stdout) } else { Err(classify(command, status, &stderr)) }
     }
 
     /// Runs a call and passes each line of its standard output on as soon as it is there.
@@ -81,7 +111,7 @@ impl Client {
         &self,
         call: DockerCommand<'_>,
         mut on_line: impl FnMut(&str),
-    ) -> Result<(), SystemError> {
+    ) -> Result<(), DockerError> {
         let command = self.command_text(&call);
         let after = call.timeout;
         let work = async {
@@ -97,13 +127,9 @@ impl Client {
             };
             let read = async { tokio::try_join!(read, last_bytes(errors)) };
             let (read, status) = tokio::join!(read, child.wait());
-            let ((), complaint) = read.map_err(|source| self.failed(source))?;
+            let ((), stderr) = read.map_err(|source| self.failed(source))?;
             let status = status.map_err(|source| self.failed(source))?.code();
-            if status == Some(0) {
-                Ok(())
-            } else {
-                Err(classify(command.clone(), status, &complaint))
-            }
+            if status == Some(0) { Ok(()) } else { Err(classify(command.clone(), status, &stderr)) }
         };
         let what = format!("`{command}`");
         tokio::time::timeout(after, work)
@@ -116,7 +142,7 @@ impl Client {
         &self,
         call: DockerCommand<'_>,
         work: impl FnOnce(PipeWriter, PipeReader) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, SystemError> {
+    ) -> Result<T, DockerError> {
         let command = self.command_text(&call);
         let fail = |source| self.failed(source);
         let (output, its_output) = io::pipe().map_err(fail)?;
@@ -135,27 +161,27 @@ impl Client {
         let finish = async { tokio::join!(last_bytes(errors), child.wait(), work) };
         let (what, after) = (format!("`{command}`"), call.timeout);
         let finished = tokio::time::timeout(after, finish).await;
-        let (complaint, status, worked) =
+        let (stderr, status, worked) =
             finished.map_err(|_| SystemError::TimedOut { what, after })?;
-        let (complaint, status) = (complaint.map_err(fail)?, status.map_err(fail)?.code());
+        let (stderr, status) = (stderr.map_err(fail)?, status.map_err(fail)?.code());
         let worked = worked.map_err(io::Error::other).and_then(|worked| worked);
         let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        // When either end fails, the other one only says that the pipe broke.
+        // When either end fails, the other one only mentions that the pipe broke.
         if status != Some(0) && !worked.as_ref().err().is_some_and(is_full) {
-            return Err(classify(command, status, &complaint));
+            return Err(classify(command, status, &stderr));
         }
-        worked.map_err(|source| SystemError::io("use the archive of", &self.program, source))
+        Ok(worked.map_err(|source| SystemError::io("use the archive of", &self.program, source))?)
     }
 
     /// Runs a call and returns the last lines of both its outputs.
-    pub async fn run_merged(&self, call: DockerCommand<'_>) -> Result<String, SystemError> {
+    pub async fn run_merged(&self, call: DockerCommand<'_>) -> Result<String, DockerError> {
         let command = self.command_text(&call);
-        let DockerOutput { status, mut printed, complaint } = self.call(call).await?;
+        let DockerOutput { status, mut stdout, stderr } = self.call(call).await?;
         if status != Some(0) {
-            return Err(classify(command, status, &complaint));
+            return Err(classify(command, status, &stderr));
         }
-        printed.extend(complaint);
-        Ok(last_lines(&printed))
+        stdout.extend(stderr);
+        Ok(last_lines(&stdout))
     }
 
     /// Returns the lines that a call prints before the line `last`, and ends the call. None if it never
@@ -164,7 +190,7 @@ impl Client {
         &self,
         call: DockerCommand<'_>,
         last: &str,
-    ) -> Result<Option<String>, SystemError> {
+    ) -> Result<Option<String>, DockerError> {
         let what = format!("`{}`", self.command_text(&call));
         let mut child = self.start(&call, Stdio::null())?;
         let lines = async {
@@ -183,44 +209,44 @@ impl Client {
         };
         let after = call.timeout;
         let lines = tokio::time::timeout(after, lines).await;
-        lines.map_err(|_| SystemError::TimedOut { what, after })
+        Ok(lines.map_err(|_| SystemError::TimedOut { what, after })?)
     }
 
     /// The JSON list that a call prints. Missing objects are left out.
-    pub async fn json_of_those_there<T: DeserializeOwned>(
+    pub async fn inspect<T: DeserializeOwned>(
         &self,
         call: DockerCommand<'_>,
-    ) -> Result<Vec<T>, SystemError> {
+    ) -> Result<Vec<T>, DockerError> {
         let command = self.command_text(&call);
-        let DockerOutput { status, printed, complaint } = self.call(call).await?;
-        let absent = || says(&complaint, &["no such container", "no such object", "no such image"]);
+        let DockerOutput { status, stdout, stderr } = self.call(call).await?;
+        let absent =
+            || mentions(&stderr, &["no such container", "no such object", "no such image"]);
         if status != Some(0) && !absent() {
-            return Err(classify(command, status, &complaint));
+            return Err(classify(command, status, &stderr));
         }
-        serde_json::from_slice(&printed).map_err(|source| SystemError::Answer { command, source })
+        parse_json(command, &stdout)
     }
 
-    /// The engine's version.
-    pub async fn engine_version(&self) -> Result<String, SystemError> {
+    pub async fn engine_version(&self) -> Result<String, DockerError> {
         let version = self.query("version").await?;
         let text = version.pointer("/Server/Version").and_then(Value::as_str);
         Ok(text.unwrap_or("of an unknown version").to_owned())
     }
 
     /// The engine's id; podman has none, so the host's name is used.
-    pub async fn engine_id(&self) -> Result<String, SystemError> {
+    pub async fn engine_id(&self) -> Result<String, DockerError> {
         let info = self.query("info").await?;
         let id = info.get("ID").or_else(|| info.pointer("/host/hostname")).and_then(Value::as_str);
         Ok(id.unwrap_or_default().to_owned())
     }
 
     /// The output of a client command as JSON.
-    pub async fn query(&self, command: &str) -> Result<Value, SystemError> {
+    pub async fn query(&self, command: &str) -> Result<Value, DockerError> {
         let arguments = [command, "--format", "{{json .}}"];
         let call = DockerCommand::new(&arguments);
         let command = self.command_text(&call);
         let answer = self.run(call).await?;
-        serde_json::from_slice(&answer).map_err(|source| SystemError::Answer { command, source })
+        parse_json(command, &answer)
     }
 
     fn command_text(&self, call: &DockerCommand<'_>) -> String {
@@ -228,37 +254,40 @@ impl Client {
         [self.program.as_str()].into_iter().chain(words).collect::<Vec<_>>().join(" ")
     }
 
-    async fn call(&self, call: DockerCommand<'_>) -> Result<DockerOutput, SystemError> {
+    async fn call(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let what = format!("`{}`", self.command_text(&call));
         let after = call.timeout;
         match tokio::time::timeout(after, self.finish(call)).await {
             Ok(answer) => answer,
-            Err(_) => Err(SystemError::TimedOut { what, after }),
+            Err(_) => Err(SystemError::TimedOut { what, after }.into()),
         }
     }
 
-    fn failed(&self, source: io::Error) -> SystemError {
-        match source.kind() {
-            io::ErrorKind::NotFound => SystemError::ClientMissing { program: self.program.clone() },
-            _ => SystemError::io("run", &self.program, source),
-        }
+    fn failed(&self, source: io::Error) -> DockerError {
+        SystemError::cannot_run(&self.program, source).into()
     }
 
-    fn start(&self, call: &DockerCommand<'_>, errors: Stdio) -> Result<Child, SystemError> {
-        Command::new(&self.program)
+    fn command(&self, call: &DockerCommand<'_>) -> Command {
+        let mut command = Command::new(&self.program);
+        command
             .args(call.arguments)
             .envs(call.environment.iter().map(|(key, value)| (key, value)))
             .stdin(if call.input.is_empty() { Stdio::null() } else { Stdio::piped() })
+            .kill_on_drop(true);
+        command
+    }
+
+    fn start(&self, call: &DockerCommand<'_>, stderr: Stdio) -> Result<Child, DockerError> {
+        self.command(call)
             .stdout(Stdio::piped())
-            .stderr(errors)
+            .stderr(stderr)
             // With a process group of its own: raptor handles Ctrl-C, not each client.
             .process_group(0)
-            .kill_on_drop(true)
             .spawn()
             .map_err(|source| self.failed(source))
     }
 
-    async fn finish(&self, call: DockerCommand<'_>) -> Result<DockerOutput, SystemError> {
+    async fn finish(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let fail = |source| self.failed(source);
         let mut child = self.start(&call, Stdio::piped())?;
         let (input, output, errors) =
@@ -271,8 +300,8 @@ impl Client {
         };
         let read = async { tokio::try_join!(first_bytes(output), last_bytes(errors)) };
         let ((), read, status) = tokio::join!(feed, read, child.wait());
-        let (printed, complaint) = read.map_err(fail)?;
-        Ok(DockerOutput { status: status.map_err(fail)?.code(), printed, complaint })
+        let (stdout, stderr) = read.map_err(fail)?;
+        Ok(DockerOutput { status: status.map_err(fail)?.code(), stdout, stderr })
     }
 }
 
@@ -288,44 +317,50 @@ async fn first_bytes(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u
     Ok(bytes)
 }
 
+pub(super) fn parse_json<T: DeserializeOwned>(
+    command: String,
+    json: &[u8],
+) -> Result<T, DockerError> {
+    serde_json::from_slice(json)
+        .map_err(|source| SystemError::UnreadableOutput { command, source }.into())
+}
+
 /// Finds the cause in the client's message. The texts are those of Docker 20.10 to 28 and podman 4 and 5.
-fn classify(command: String, status: Option<i32>, complaint: &[u8]) -> SystemError {
-    let said = last_lines(complaint);
-    let says = |phrases: &[&str]| says(complaint, phrases);
-    if says(&["no space left on device", "disk quota exceeded"]) {
-        SystemError::NoSpace { said }
-    } else if says(&["permission denied while trying to connect", "connect: permission denied"]) {
-        SystemError::EngineDenied { said }
-    } else if says(&[
+fn classify(command: String, status: Option<i32>, stderr: &[u8]) -> DockerError {
+    let message = last_lines(stderr);
+    let mentions = |phrases: &[&str]| mentions(stderr, phrases);
+    if mentions(&["no space left on device", "disk quota exceeded"]) {
+        SystemError::NoSpace { message }.into()
+    } else if mentions(&["permission denied while trying to connect", "connect: permission denied"])
+    {
+        DockerError::EngineDenied { message }
+    } else if mentions(&[
         "cannot connect to the docker daemon",
         "is the docker daemon running",
         "error during connect",
         "unable to connect to podman",
     ]) {
-        SystemError::EngineUnreachable { said }
-    } else if says(&["is already in use by container", "name is already in use"]) {
-        SystemError::NameTaken { holder: "the container's name".to_owned() }
-    } else if says(&["no such image", "unable to find image", "image not known"]) {
-        SystemError::ImageUnavailable { image: "of the container".to_owned(), said }
+        DockerError::EngineUnreachable { message }
+    } else if mentions(&["is already in use by container", "name is already in use"]) {
+        DockerError::NameTaken
+    } else if mentions(&["no such image", "unable to find image", "image not known"]) {
+        DockerError::ImageUnavailable { image: "of the container".to_owned(), message }
     } else {
-        SystemError::Command { command, status, said }
+        SystemError::Command { command, exit_code: status, stderr: message }.into()
     }
 }
 
-fn says(complaint: &[u8], phrases: &[&str]) -> bool {
-    let text = String::from_utf8_lossy(complaint).to_ascii_lowercase();
+fn mentions(stderr: &[u8], phrases: &[&str]) -> bool {
+    let text = String::from_utf8_lossy(stderr).to_ascii_lowercase();
     phrases.iter().any(|phrase| text.contains(phrase))
 }
-
-/// The label with the home of the agent that started a container.
-pub const HOME_LABEL: &str = "raptor.home";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn cause_of(complaint: &str) -> SystemError {
-        classify("docker run".to_owned(), Some(125), complaint.as_bytes())
+    fn cause_of(stderr: &str) -> DockerError {
+        classify("docker run".to_owned(), Some(125), stderr.as_bytes())
     }
 
     #[test]
@@ -335,45 +370,53 @@ mod tests {
                 "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. \
                  Is the docker daemon running?"
             ),
-            SystemError::EngineUnreachable { .. }
+            DockerError::EngineUnreachable { .. }
         ));
         assert!(matches!(
             cause_of("Got permission denied while trying to connect to the Docker daemon socket"),
-            SystemError::EngineDenied { .. }
+            DockerError::EngineDenied { .. }
         ));
         assert!(matches!(
             cause_of(
                 "docker: Error response from daemon: Conflict. \
                  The container name \"/raptor-x\" is already in use by container \"1\"."
             ),
-            SystemError::NameTaken { .. }
+            DockerError::NameTaken
         ));
         assert!(matches!(
             cause_of("docker: Error response from daemon: No such image: nope:latest."),
-            SystemError::ImageUnavailable { .. }
+            DockerError::ImageUnavailable { .. }
         ));
         assert!(matches!(
             cause_of("write /var/lib/docker/x: no space left on device"),
-            SystemError::NoSpace { .. }
+            DockerError::System(SystemError::NoSpace { .. })
         ));
-        assert!(matches!(cause_of("unknown flag: --x"), SystemError::Command { .. }));
+        assert!(matches!(
+            cause_of("unknown flag: --x"),
+            DockerError::System(SystemError::Command { .. })
+        ));
     }
 
     #[tokio::test]
     async fn missing_hanging_and_failing_docker_clients_are_reported() {
-        let missing = Client::new("no-such-docker-client");
+        let missing = DockerClient::new("no-such-docker-client");
         let error = missing.run(DockerCommand::new(&["version"])).await.unwrap_err();
-        assert!(matches!(error, SystemError::ClientMissing { .. }), "{error}");
+        assert!(
+            matches!(error, DockerError::System(SystemError::ProgramMissing { .. })),
+            "{error}"
+        );
 
-        let shell = Client::new("/bin/sh");
+        let shell = DockerClient::new("/bin/sh");
         let hanging = DockerCommand::new(&["-c", "sleep 100"]).timeout(Duration::from_millis(50));
         let error = shell.run(hanging).await.unwrap_err();
-        assert!(matches!(error, SystemError::TimedOut { .. }), "{error}");
+        assert!(matches!(error, DockerError::System(SystemError::TimedOut { .. })), "{error}");
 
-        let complaining =
-            DockerCommand::new(&["-c", "yes complaint | head -c 1000000 >&2; exit 3"]);
-        let error = shell.run(complaining).await.unwrap_err();
-        assert!(matches!(error, SystemError::Command { status: Some(3), .. }), "{error}");
+        let failing = DockerCommand::new(&["-c", "yes stderr | head -c 1000000 >&2; exit 3"]);
+        let error = shell.run(failing).await.unwrap_err();
+        assert!(
+            matches!(error, DockerError::System(SystemError::Command { exit_code: Some(3), .. })),
+            "{error}"
+        );
 
         let variables = [("KEY".to_owned(), "k".to_owned())];
         let reading = DockerCommand::new(&["-c", "cat; echo \"$KEY\""])
