@@ -109,7 +109,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         busy: BTreeSet::new(),
         settled_for: Duration::from_secs(9_999),
         tended_for: Duration::from_secs(9_999),
-        half_knowledge: None,
+        not_synced: None,
     }
 }
 

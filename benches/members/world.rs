@@ -125,7 +125,7 @@ impl World {
             busy: BTreeSet::new(),
             settled_for: Duration::ZERO,
             tended_for: Duration::from_secs(9_999),
-            half_knowledge: None,
+            not_synced: None,
         };
         reconcile(&view).actions.len()
     }

@@ -207,7 +207,7 @@ async fn is_answered(home: &Home) -> bool {
 fn suites() -> Suites {
     match std::env::var_os("RAPTOR_BENCH_PORTABLE_CIPHER") {
         Some(_) => Suites::PORTABLE,
-        None => Suites::of_processor(),
+        None => Suites::detect(),
     }
 }
 

@@ -8,7 +8,7 @@ use raptor_model::service::{
 
 use crate::engine_options::gpus;
 use crate::fields::Notes;
-use crate::node::{Map, Node};
+use crate::yaml::{Map, Node};
 
 const KEYS: &[&str] = &[
     "endpoint_mode",

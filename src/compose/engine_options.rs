@@ -1,7 +1,7 @@
 //! Keys that are only passed on: each becomes a flag of `docker run`.
 
 use crate::fields::Notes;
-use crate::node::{Map, Node, Value};
+use crate::yaml::{Map, Node, Value};
 
 /// How a value becomes a flag.
 #[derive(Clone, Copy, PartialEq)]

@@ -1,13 +1,12 @@
 //! Reads single values, and collects what is wrong with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::rc::Rc;
 use std::str::FromStr;
 
 use crate::dotenv::Variables;
-use crate::finding::Finding;
-use crate::node::{Node, Place, Value};
-use crate::shell_words;
+use crate::yaml::{Node, Place, Value};
 
 /// A file that was read, and what its values refer to.
 #[derive(Debug)]
@@ -182,7 +181,7 @@ impl Notes {
             Value::List(_) => Some(self.strings(node)),
             _ => {
                 let text = self.text(node)?;
-                let (words, ignored) = shell_words::split(&text);
+                let (words, ignored) = split_words(&text);
                 if !ignored.is_empty() {
                     let reason = format!("Compose ignores `{ignored}`, and so does raptor");
                     self.warn(node.place, reason, "No shell runs this: write `sh -c \"...\"`");
@@ -250,6 +249,83 @@ fn whole(number: f64) -> Option<u64> {
     (0.0..9e15).contains(&number).then(|| number.round() as u64)
 }
 
+/// Something to tell the person about a line of a file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    /// The file.
+    pub file: String,
+    /// The line, from 1; 0 for the whole file.
+    pub line: u32,
+    /// What is the matter.
+    pub reason: String,
+    /// What to do; empty if there is nothing to do.
+    pub advice: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.file)?;
+        if self.line > 0 {
+            write!(formatter, ":{}", self.line)?;
+        }
+        write!(formatter, ": {}", self.reason)?;
+        if !self.advice.is_empty() {
+            write!(formatter, ". {}", self.advice)?;
+        }
+        Ok(())
+    }
+}
+
+/// The words, and what Compose leaves out: a shell operator ends the command.
+pub(super) fn split_words(text: &str) -> (Vec<String>, &str) {
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut started = false;
+    let mut quote = None;
+    let mut escaped = false;
+    for (place, letter) in text.char_indices() {
+        if escaped {
+            word.push(match letter {
+                't' => '\t',
+                'n' => '\n',
+                other => other,
+            });
+            escaped = false;
+            continue;
+        }
+        match (quote, letter) {
+            (Some('\''), '\\') => word.push('\\'),
+            (_, '\\') => (escaped, started) = (true, true),
+            (Some(open), close) if open == close => quote = None,
+            (Some(_), inner) => word.push(inner),
+            (None, '\'' | '"') => (quote, started) = (Some(letter), true),
+            (None, ' ' | '\t' | '\r' | '\n') => {
+                if started {
+                    words.push(std::mem::take(&mut word));
+                }
+                started = false;
+            }
+            (None, ';' | '&' | '|' | '<' | '>') => {
+                // `2>` is one operator.
+                let number =
+                    letter == '>' && word.starts_with(|first: char| first.is_ascii_digit());
+                if started && !number {
+                    words.push(word);
+                }
+                return (words, &text[place..]);
+            }
+            (None, other) => {
+                word.push(other);
+                started = true;
+            }
+        }
+    }
+    if started {
+        words.push(word);
+    }
+    (words, "")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -278,6 +354,24 @@ mod tests {
             ("-1", None),
         ] {
             assert_eq!(parse_bytes(text), expected, "{text}");
+        }
+    }
+
+    /// Recorded from `docker-compose config`.
+    #[test]
+    fn words_are_those_of_compose() {
+        for (text, words, rest) in [
+            (r#"echo 'a b' "c\"d" e\ f && rm"#, vec!["echo", "a b", "c\"d", "e f"], "&& rm"),
+            (r#"sh -c "sleep 10 && run""#, vec!["sh", "-c", "sleep 10 && run"], ""),
+            (r#"a "" b"#, vec!["a", "", "b"], ""),
+            ("echo hi; ls", vec!["echo", "hi"], "; ls"),
+            ("  ", vec![], ""),
+        ] {
+            assert_eq!(
+                split_words(text),
+                (words.into_iter().map(str::to_owned).collect(), rest),
+                "{text}"
+            );
         }
     }
 }

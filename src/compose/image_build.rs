@@ -1,9 +1,9 @@
 //! `build`.
 
 use crate::engine_options;
-use crate::local_files::join;
-use crate::node::{Map, Node};
+use crate::locate::join;
 use crate::read::Reader;
+use crate::yaml::{Map, Node};
 
 /// How to build the image of a service on the person's computer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -1,7 +1,7 @@
 //! The keys that a Compose file may have.
 
 use crate::fields::Notes;
-use crate::node::{Map, Node};
+use crate::yaml::{Map, Node};
 
 pub(super) const TOP: &[&str] = &[
     "configs", "include", "models", "name", "networks", "secrets", "services", "version", "volumes",

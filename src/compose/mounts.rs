@@ -6,9 +6,9 @@ use raptor_model::service::{CarriedFile, FolderOwner, Mount, MountSource, Runtim
 use sha2::{Digest, Sha256};
 
 use crate::fields::parse_bytes;
-use crate::local_files::{below, join};
-use crate::node::{Map, Node, Place};
+use crate::locate::{below, join};
 use crate::read::Reader;
+use crate::yaml::{Map, Node, Place};
 use crate::{Content, LocalPath, resources};
 
 const SOCKET: &str = "/var/run/docker.sock";
@@ -349,6 +349,35 @@ pub(super) fn process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mount> 
         mounts.push(Mount { target, source, read_only: false, options: Vec::new() });
     }
     mounts
+}
+
+/// Gives the services the mounts of those that they name. Their own mounts win.
+pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
+    let known = reader.reading.app.services.clone();
+    for (name, service) in &mut reader.reading.app.services {
+        let Some(node) = services.get(name).and_then(|node| node.get("volumes_from")) else {
+            continue;
+        };
+        let mut taken: Vec<Mount> = Vec::new();
+        for item in node.items() {
+            let text = reader.notes.text(item).unwrap_or_default();
+            let (other, mode) = text.split_once(':').unwrap_or((&text, ""));
+            let Some(source) = known.get(other).filter(|_| ["", "ro", "rw"].contains(&mode)) else {
+                let reason = format!("`volumes_from: {text}` is no service of this app");
+                reader.notes.refuse(item.place, reason, "Name the same volumes in both services");
+                continue;
+            };
+            service.depends_on.entry(other.to_owned()).or_default();
+            for mount in &source.mounts {
+                let read_only = mount.read_only || mode == "ro";
+                add(&mut taken, Mount { read_only, ..mount.clone() });
+            }
+        }
+        for mount in std::mem::take(&mut service.mounts) {
+            add(&mut taken, mount);
+        }
+        service.mounts = taken;
+    }
 }
 
 #[cfg(test)]

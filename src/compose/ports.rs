@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort};
 
 use crate::fields::Notes;
-use crate::node::{Node, Place};
+use crate::yaml::{Node, Place};
 
 /// What every form of a port accepts.
 const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";

@@ -4,15 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use raptor_model::ServiceSpec;
-use raptor_model::service::Replicas;
+use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 
 use crate::fields::Notes;
 use crate::load::Loader;
 use crate::locate::locate;
-use crate::node::{Map, Node, Place};
-use crate::{
-    ProjectFiles, Reading, Request, keys, resources, seed, service, shared_network, volumes_from,
-};
+use crate::yaml::{Map, Node, Place};
+use crate::{ProjectFiles, Reading, Request, keys, mounts, resources, service};
 
 /// How to start services that have a profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
@@ -56,8 +54,8 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     if let Some(root) = root.as_ref().and_then(Node::map) {
         let link_aliases = Vec::new();
         let mut reader = Reader { files, request, notes, root, reading, link_aliases };
-        if seed::is_seed(root) {
-            seed::read(&mut reader);
+        if is_seed(root) {
+            read_seed(&mut reader);
         } else {
             reader.read(&profiles);
         }
@@ -112,8 +110,8 @@ impl Reader<'_> {
             let reason = "all services have a profile that is not active";
             self.notes.refuse(node.place, reason, CHOOSE_PROFILE);
         }
-        volumes_from::read(self, services);
-        shared_network::read(self, services);
+        mounts::read_volumes_from(self, services);
+        read_shared_networks(self, services);
         self.check_container_names(services);
         for (service, alias) in std::mem::take(&mut self.link_aliases) {
             if let Some(service) = self.reading.app.services.get_mut(&service) {
@@ -231,4 +229,113 @@ fn find_circle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
             }
         }
     }
+}
+
+/// Whether a service names another one as its network.
+pub(super) fn is_shared_network(mode: &str) -> bool {
+    mode.starts_with("service:") || mode.starts_with("container:")
+}
+
+/// Finds the service whose network each service uses.
+pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
+    let names: Vec<String> = reader.reading.app.services.keys().cloned().collect();
+    let text = |service: &str, key: &str| services.get(service)?.get(key).and_then(Node::text);
+    for (name, service) in &mut reader.reading.app.services {
+        let Some(mode) = text(name, "network_mode").filter(|mode| is_shared_network(mode)) else {
+            continue;
+        };
+        let place = services.get(name).and_then(|service| service.get("network_mode"));
+        let place = place.map(|node| node.place).unwrap_or_default();
+        let is_meant = |other: &&String| match mode.split_once(':') {
+            Some(("service", meant)) => meant == *other,
+            Some((_, container)) => text(other, "container_name") == Some(container),
+            None => false,
+        };
+        let Some(other) = names.iter().find(is_meant) else {
+            let advice = "Without this line, the service has a network of its own";
+            let reason = format!("`network_mode: {mode}` is no service of this app");
+            reader.notes.refuse(place, reason, advice);
+            continue;
+        };
+        if !service.ports.is_empty() {
+            let reason = format!("{name} has the network of {other}, and so its ports");
+            reader.notes.refuse(place, reason, &format!("Move `ports` to {other}"));
+        }
+        service.expose.clear();
+        // A new task of the other service has a new network.
+        service.depends_on.entry(other.clone()).or_default().restart = true;
+        service.network_of = Some(other.clone());
+    }
+}
+
+const KEYS: &[&str] = &["name", "params", "provider", "requires", "restart"];
+
+/// Whether a text is one service in the plain form, and no Compose file.
+pub(super) fn is_seed(root: &Map) -> bool {
+    !root.contains_key("services") && root.contains_key("provider")
+}
+
+pub(super) fn read_seed(reader: &mut Reader<'_>) {
+    let root = reader.root;
+    let notes = &mut reader.notes;
+    notes.check_keys(root, KEYS);
+    let mut spec = ServiceSpec::default();
+    spec.networks.insert("default".to_owned());
+    let place = root.get("provider").map(|node| node.place).unwrap_or_default();
+    let params = root.get("params").and_then(Node::map);
+    let param = |key: &str| params.and_then(|params| params.get(key));
+    match root.get("provider").and_then(Node::text) {
+        Some("docker") => {
+            let image = param("image").and_then(|node| notes.text(node)).unwrap_or_default();
+            if image.is_empty() {
+                notes.refuse(
+                    place,
+                    "the service has no image",
+                    "Add \"params\": {\"image\": NAME}",
+                );
+            }
+            spec.runtime = Runtime::Docker { image, pull: PullPolicy::default() };
+            let arguments = param("args").or_else(|| param("command"));
+            spec.command = arguments.and_then(|node| notes.command(node));
+        }
+        Some("process" | "bash") => {
+            spec.runtime = Runtime::Process;
+            spec.command = shell_command(&param, notes);
+            if spec.command.is_none() {
+                notes.refuse(place, "the process has no command", "Add it to `params`");
+            }
+        }
+        _ => notes.refuse(place, "unknown provider", "Use `docker` or `process`"),
+    }
+    let conditions = [
+        ("none", RestartCondition::Never),
+        ("no", RestartCondition::Never),
+        ("on_error", RestartCondition::OnFailure),
+        ("on-failure", RestartCondition::OnFailure),
+        ("always", RestartCondition::Always),
+    ];
+    let restart = root.get("restart").filter(|node| !node.is_null());
+    let condition = restart.and_then(|node| notes.word(node, &conditions));
+    spec.restart.condition = condition.unwrap_or_default();
+    if let Some(node) = root.get("requires") {
+        for name in notes.strings(node) {
+            let reason = format!("{name} belongs to another app: the service does not wait for it");
+            notes.warn(node.place, reason, "Put both into one Compose file with `depends_on`");
+        }
+    }
+    let name = root.get("name").and_then(Node::text).unwrap_or("main").to_owned();
+    reader.reading.app.networks.entry("default".to_owned()).or_default();
+    reader.reading.app.services.insert(name, spec);
+}
+
+/// The command of a process, run by a shell, as `bash` did.
+fn shell_command<'n>(
+    param: &dyn Fn(&str) -> Option<&'n Node>,
+    notes: &mut Notes,
+) -> Option<Vec<String>> {
+    let node = ["command", "cmd", "script", "args"].iter().find_map(|key| param(key))?;
+    if node.text().is_none() {
+        return notes.command(node);
+    }
+    Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), notes.text(node)?])
 }

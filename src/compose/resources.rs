@@ -7,10 +7,10 @@ use raptor_model::{Name, ServiceSpec};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::local_files::join;
-use crate::node::{Map, Node, Place};
+use crate::locate::join;
 use crate::read::Reader;
-use crate::{Content, LocalPath, NewSecret, mounts, x_raptor};
+use crate::yaml::{Map, Node, Place};
+use crate::{Content, LocalPath, NewSecret, mounts, service};
 
 /// Permissions of configs that name none.
 const CONFIG_MODE: u32 = 0o444;
@@ -45,7 +45,7 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
             if let Some(node) = map.get("driver_opts") {
                 volume.driver_options = notes.plain_pairs(node);
             }
-            x_raptor::read_volume(map, &mut volume, notes);
+            service::read_volume_x_raptor(map, &mut volume, notes);
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
     }

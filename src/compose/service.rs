@@ -4,18 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{
-    Dependency, DependencyCondition, LifecycleCommand, NetworkMode, PullPolicy, Runtime,
-    SECRET_REFERENCE, UpdateOrder,
+    Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
+    PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder, VolumeSpec,
 };
 
 use crate::fields::Notes;
-use crate::local_files::join;
-use crate::node::{Map, Node, Value};
-use crate::read::Reader;
-use crate::{
-    deploy, dotenv, engine_options, health, image_build, keys, mounts, ports, proxy_labels,
-    shared_network, x_raptor,
-};
+use crate::locate::join;
+use crate::read::{self, Reader};
+use crate::yaml::{Map, Node, Place, Value};
+use crate::{deploy, dotenv, engine_options, image_build, keys, mounts, ports};
 
 /// Keys that cannot work here, and what to do instead.
 const REFUSED: [(&str, &str); 4] = [
@@ -69,7 +66,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         }
     }
     if let Some(node) = map.get("healthcheck") {
-        spec.healthcheck = health::read(node, &mut reader.notes);
+        spec.healthcheck = read_healthcheck(node, &mut reader.notes);
     }
     if let Some(node) = map.get("stop_signal") {
         spec.stop_signal = reader.notes.text(node);
@@ -78,7 +75,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         spec.stop_grace_ms = reader.notes.duration_ms(node);
     }
     deploy::read(map, &mut spec, &mut reader.notes);
-    x_raptor::read_service(map, &mut spec, &mut reader.notes);
+    read_x_raptor(map, &mut spec, &mut reader.notes);
     if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
         let reason = format!("two tasks of {name} write the same data during an update");
         reader.notes.warn(node.place, reason, "Remove `order: start-first` if it is a database");
@@ -232,7 +229,7 @@ fn labels(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     }
     let Some(node) = map.get("labels") else { return };
     spec.labels.extend(reader.notes.plain_pairs(node));
-    proxy_labels::warn(&spec.labels, node.place, reader);
+    warn_of_proxy_labels(&spec.labels, node.place, reader);
 }
 
 /// The keys of a service in one network.
@@ -255,7 +252,7 @@ fn networks(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     }
     if let Some(node) = map.get("network_mode") {
         spec.network_mode = network_mode(node, notes);
-        let is_shared = node.text().is_some_and(shared_network::is_shared);
+        let is_shared = node.text().is_some_and(read::is_shared_network);
         if spec.network_mode != NetworkMode::App || is_shared {
             return;
         }
@@ -301,7 +298,7 @@ fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
         }
         "none" => NetworkMode::None,
         "bridge" | "default" | "" => NetworkMode::App,
-        mode if shared_network::is_shared(mode) => NetworkMode::App,
+        mode if read::is_shared_network(mode) => NetworkMode::App,
         _ => {
             let advice = "Without this line, the service has a network of its own";
             notes.refuse(node.place, format!("`network_mode: {mode}` is not supported"), advice);
@@ -394,4 +391,153 @@ fn lifecycle(reader: &mut Reader<'_>, node: &Node) -> Vec<LifecycleCommand> {
         commands.push(LifecycleCommand { command, image, environment, engine_options });
     }
     commands
+}
+
+pub(super) fn read_healthcheck(node: &Node, notes: &mut Notes) -> Healthcheck {
+    let known =
+        ["disable", "interval", "retries", "start_interval", "start_period", "test", "timeout"];
+    let Some(map) = notes.section(node, &known) else { return Healthcheck::default() };
+    let mut duration = |key: &str| map.get(key).and_then(|node| notes.duration_ms(node));
+    let mut healthcheck = Healthcheck {
+        interval_ms: duration("interval"),
+        timeout_ms: duration("timeout"),
+        start_period_ms: duration("start_period"),
+        start_interval_ms: duration("start_interval"),
+        retries: None,
+        test: HealthTest::Default,
+    };
+    healthcheck.retries = map.get("retries").and_then(|node| notes.number(node));
+    if let Some(node) = map.get("test") {
+        healthcheck.test = test(node, notes);
+    }
+    if map.get("disable").and_then(|node| notes.flag(node)) == Some(true) {
+        healthcheck.test = HealthTest::Disabled;
+    }
+    healthcheck
+}
+
+fn test(node: &Node, notes: &mut Notes) -> HealthTest {
+    if !matches!(node.value, Value::List(_)) {
+        return notes.text(node).map_or(HealthTest::Default, HealthTest::Shell);
+    }
+    let mut words = notes.strings(node).into_iter();
+    match words.next().as_deref() {
+        None => HealthTest::Default,
+        Some("NONE") => HealthTest::Disabled,
+        Some("CMD") => HealthTest::Command(words.collect()),
+        Some("CMD-SHELL") => HealthTest::Shell(words.next().unwrap_or_default()),
+        Some(_) => {
+            let advice = "Begin the list with CMD or CMD-SHELL, or write one text";
+            notes.refuse(node.place, "`test` begins with an unknown word", advice);
+            HealthTest::Default
+        }
+    }
+}
+
+/// `x-raptor: {schedule: "0 3 * * *", overlap: false, exclusive: true, health: "http:/up"}` at a service.
+pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
+    for (key, advice) in [("x-caddy", "Use `x-ports`"), ("x-pre_deploy", "Use `pre_start`")] {
+        if let Some(node) = service.get(key) {
+            notes.warn(node.place, format!("`{key}` is ignored"), advice);
+        }
+    }
+    let known = ["exclusive", "health", "overlap", "schedule"];
+    let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
+        return;
+    };
+    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
+    let overlap = flag("overlap");
+    spec.exclusive = flag("exclusive");
+    if let Some(node) = map.get("schedule") {
+        let cron = notes.text(node).unwrap_or_default();
+        if cron.split_whitespace().count() != 5 {
+            let advice = "Write minute, hour, day, month and weekday, such as \"0 3 * * *\" (UTC)";
+            notes.refuse(node.place, format!("{cron:?} is not a schedule"), advice);
+        }
+        spec.schedule = Some(Schedule { cron, overlap });
+    }
+    if let Some(node) = map.get("health") {
+        match node.text().and_then(|text| text.strip_prefix("http:")) {
+            Some(path) if path.starts_with('/') => {
+                spec.healthcheck.test = HealthTest::Http(path.to_owned());
+            }
+            _ => notes.refuse(node.place, "expected `health: \"http:/PATH\"`", ""),
+        }
+    }
+}
+
+/// `x-raptor: {copies: 1, every: 5m}` at a volume.
+pub(super) fn read_volume_x_raptor(map: &Map, volume: &mut VolumeSpec, notes: &mut Notes) {
+    let Some(map) =
+        map.get("x-raptor").and_then(|node: &Node| notes.section(node, &["copies", "every"]))
+    else {
+        return;
+    };
+    volume.copies = map.get("copies").and_then(|node| notes.number(node)).unwrap_or(0);
+    volume.copy_interval_ms = map.get("every").and_then(|node| notes.duration_ms(node));
+}
+
+/// Names the `x-ports` line that does the same. An app with a proxy of its own needs none.
+pub(super) fn warn_of_proxy_labels(
+    labels: &BTreeMap<String, String>,
+    place: Place,
+    reader: &mut Reader<'_>,
+) {
+    let Some((proxy, host, port)) = find(labels) else { return };
+    let program = proxy.trim_end_matches(['.', '*']);
+    let services = reader.root.get("services").and_then(Node::map).into_iter().flatten();
+    let mut images = services.filter_map(|(_, service)| service.get("image")?.text());
+    if images.any(|image| image.contains(program)) {
+        return;
+    }
+    let host = host.unwrap_or("HOST");
+    let port = port.unwrap_or("PORT");
+    let advice = format!("The same: x-ports: [\"{host}:{port}/https\"]");
+    reader.notes.warn(place, format!("no proxy reads the labels `{proxy}` here"), &advice);
+}
+
+type Route<'l> = (&'static str, Option<&'l str>, Option<&'l str>);
+
+fn find(labels: &BTreeMap<String, String>) -> Option<Route<'_>> {
+    // The value of the first key with this beginning and end.
+    let value = |start: &str, end: &str| {
+        let mut found = labels.iter().filter(|(key, _)| key.starts_with(start));
+        found.find(|(key, _)| key.ends_with(end)).map(|(_, value)| value.as_str())
+    };
+    if labels.keys().any(|key| key.starts_with("traefik.")) {
+        if labels.get("traefik.enable").is_some_and(|value| value == "false") {
+            return None;
+        }
+        let rule = value("traefik.http.routers.", ".rule");
+        let host = rule.and_then(|rule| rule.split_once("Host(")?.1.split(['`', '"', '\'']).nth(1));
+        let port = value("traefik.http.services.", ".loadbalancer.server.port");
+        return Some(("traefik.*", host, port));
+    }
+    let host = labels.get("caddy")?;
+    let upstream = value("caddy.", "reverse_proxy");
+    let port = upstream.and_then(|text| {
+        text.split(|letter: char| !letter.is_ascii_digit()).find(|part| !part.is_empty())
+    });
+    Some(("caddy*", Some(host), port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_and_port_are_found_in_the_labels() {
+        let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+            pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        };
+        let traefik = labels(&[
+            ("traefik.enable", "true"),
+            ("traefik.http.routers.web.rule", "Host(`a.org`) && PathPrefix(`/x`)"),
+            ("traefik.http.services.web.loadbalancer.server.port", "8000"),
+        ]);
+        assert_eq!(find(&traefik), Some(("traefik.*", Some("a.org"), Some("8000"))));
+        let caddy = labels(&[("caddy", "a.org"), ("caddy.reverse_proxy", "{{upstreams 80}}")]);
+        assert_eq!(find(&caddy), Some(("caddy*", Some("a.org"), Some("80"))));
+        assert_eq!(find(&labels(&[("team", "web")])), None);
+    }
 }

@@ -20,11 +20,10 @@ use sha2::{Digest, Sha256};
 
 use crate::core::Mesh;
 use crate::data_plane::suite::nonce;
-use crate::hole_punch::waves;
-use crate::hole_punch_message::{HolePunchKind, HolePunchMessage};
+use crate::hole_punch::{HolePunchKind, HolePunchMessage, waves};
 use crate::output::MeshOutput;
 use crate::rate_limit::SourceRateLimit;
-use crate::timer_queue::Timer;
+use crate::timers::Timer;
 use crate::wire::write_announcement;
 
 /// The destination that an announcement is signed for: all nodes of a link (RFC 4291).

@@ -1,6 +1,6 @@
 //! The state of one machine's mesh, and its public API. `receive.rs` handles packets, `timers.rs` the timers.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -10,26 +10,25 @@ use raptor_model::{ClusterId, Moment, NodeId, SecretKey, Timestamp};
 
 use crate::address_discovery::AddressDiscovery;
 use crate::admission::{JoinClient, JoinServer};
-use crate::challenge::InitiationFilter;
-use crate::clock_skew::HandshakeClock;
-use crate::data_plane::{DataPlane, OVERHEAD};
+use crate::cookie::InitiationFilter;
+use crate::data_plane::{
+    DataPlane, Fragments, OVERHEAD, OutboundLink, PacketEncryptor, PayloadType, PlaneEvent,
+};
 use crate::echo::Echoes;
-use crate::handshake::{Handshaker, LINK_PROLOGUE, mac_key};
-use crate::link_state_flooding::LinkStateFlooding;
-use crate::links::Links;
+use crate::endpoint::Endpoint;
+use crate::handshake::{HandshakeClock, Handshaker, LINK_PROLOGUE, mac_key};
+use crate::link_state::LinkStateFlooding;
 use crate::nat::OwnAddresses;
-use crate::neighbour::Neighbour;
-use crate::neighbour_selection::NeighbourSelection;
-use crate::output::{MeshOutput, Peer};
+use crate::neighbour::{Links, Neighbour};
+use crate::neighbour_selection::{self, NeighbourSelection};
+use crate::output::{AgentProtocol, MeshOutput, Peer, SendError};
 use crate::peer_sessions::PeerSessions;
 use crate::rate_limit::SourceRateLimit;
-use crate::route_table::RouteTable;
-use crate::send::SendQueue;
-use crate::session_indices::SessionIndices;
+use crate::route::RouteTable;
+use crate::session::SessionIndices;
 use crate::settings::MeshSettings;
-use crate::timer_queue::{Timer, TimerQueue};
-use crate::traffic_links;
-use crate::wire::{DATAGRAM_LENGTH_MAX, Frame};
+use crate::timers::{Timer, TimerQueue};
+use crate::wire::{DATAGRAM_LENGTH_MAX, Frame, RoutedPayload};
 
 /// Longest payload for [`Mesh::send`], in bytes.
 pub const SEND_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - OVERHEAD;
@@ -89,7 +88,7 @@ impl Mesh {
         let own = key.node_id().address();
         let mut schedule = TimerQueue::default();
         schedule.set(Timer::Advertise, Some(now + settings.advertise_interval));
-        schedule.set(Timer::Demand, Some(now + traffic_links::WINDOW));
+        schedule.set(Timer::Demand, Some(now + neighbour_selection::WINDOW));
         let boot = random.next_u64();
         let own_mac_key = mac_key(&key.node_id(), cluster);
         Self {
@@ -224,4 +223,262 @@ impl Mesh {
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.
 pub(super) fn canonical(endpoint: SocketAddr) -> SocketAddr {
     SocketAddr::new(endpoint.ip().to_canonical(), endpoint.port())
+}
+
+/// Most packets queued for one destination, and most destinations with a queue.
+const WAITING_MAX: usize = 8;
+const WAITING_DESTINATIONS_MAX: usize = 256;
+
+/// A packet that is queued until there is a session.
+struct QueuedPacket {
+    until: Moment,
+    protocol: PayloadType,
+    payload: Vec<u8>,
+}
+
+/// Packets that are queued until there is a session, by destination.
+#[derive(Default)]
+pub(super) struct SendQueue(BTreeMap<Ipv6Addr, VecDeque<QueuedPacket>>);
+
+impl SendQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn has_packets_for(&self, destination: Ipv6Addr) -> bool {
+        self.0.contains_key(&destination)
+    }
+
+    pub(super) fn forget(&mut self, destination: Ipv6Addr) {
+        self.0.remove(&destination);
+    }
+}
+
+/// Outputs a datagram, in fragments if it is longer than the path allows.
+pub(super) fn transmit(
+    outputs: &mut VecDeque<MeshOutput>,
+    destination: Endpoint,
+    datagram: Vec<u8>,
+    fragments: Option<Fragments>,
+) {
+    match fragments {
+        None => outputs.push_back(MeshOutput::Transmit { destination, datagram }),
+        Some(fragments) => outputs.extend(
+            fragments
+                .iter()
+                .map(|fragment| MeshOutput::Transmit { destination, datagram: fragment.to_vec() }),
+        ),
+    }
+}
+
+impl Mesh {
+    /// Sends a payload to a member, encrypted end to end and forwarded hop by hop. It can be lost, as any
+    /// datagram.
+    ///
+    /// # Errors
+    /// [`SendError`]: the payload was not sent.
+    pub fn send(
+        &mut self,
+        now: Moment,
+        destination: NodeId,
+        protocol: AgentProtocol,
+        payload: &[u8],
+    ) -> Result<(), SendError> {
+        let address = destination.address();
+        if address == self.own {
+            return Err(SendError::ToItself);
+        }
+        if !self.links.contains_key(&address) {
+            return Err(SendError::Unknown(destination));
+        }
+        self.carry(now, destination, protocol.into(), payload)
+    }
+
+    /// Sends a payload of any kind. Without a session the payload is queued, within limits.
+    ///
+    /// # Errors
+    /// [`SendError`]: the payload was not sent.
+    pub fn carry(
+        &mut self,
+        now: Moment,
+        destination: NodeId,
+        protocol: PayloadType,
+        payload: &[u8],
+    ) -> Result<(), SendError> {
+        let limit = SEND_LENGTH_MAX;
+        if payload.len() > limit {
+            return Err(SendError::TooLong { length: payload.len(), limit });
+        }
+        let address = destination.address();
+        let link = self.links.get(&address).ok_or(SendError::Unknown(destination))?;
+        let being_made = link.is_being_made();
+        let sender = self.plane.sender(now, address);
+        self.handle_plane_events(now);
+        if let Some(sender) = sender
+            && self.carry_with(&sender, protocol, payload).is_some()
+        {
+            return Ok(());
+        }
+        if !being_made && !self.routes.contains_key(&address) {
+            return Err(SendError::NoRoute(destination));
+        }
+        let full = SendError::QueueFull(destination);
+        if !self.queue.0.contains_key(&address) && self.queue.0.len() >= WAITING_DESTINATIONS_MAX {
+            return Err(full);
+        }
+        let queue = self.queue.0.entry(address).or_default();
+        if queue.len() >= WAITING_MAX {
+            return Err(full);
+        }
+        let until = now + self.settings.queue_timeout;
+        queue.push_back(QueuedPacket { until, protocol, payload: payload.to_vec() });
+        self.schedule.set_by(Timer::Queue, until);
+        Ok(())
+    }
+
+    pub(super) fn carry_with(
+        &mut self,
+        sender: &PacketEncryptor,
+        protocol: PayloadType,
+        payload: &[u8],
+    ) -> Option<()> {
+        let mut datagram = vec![0u8; payload.len() + OVERHEAD];
+        datagram
+            .get_mut(PacketEncryptor::HEADROOM..)?
+            .get_mut(..payload.len())?
+            .copy_from_slice(payload);
+        sender.seal(protocol, &mut datagram)?;
+        let fragments = sender.fragment(&datagram);
+        transmit(&mut self.outputs, sender.endpoint(), datagram, fragments);
+        Some(())
+    }
+
+    /// Forwards a routed frame to the next neighbour. Returns false if there is none.
+    pub(super) fn forward(
+        &mut self,
+        now: Moment,
+        routed: &RoutedPayload<'_>,
+        came_from: Option<Ipv6Addr>,
+    ) -> bool {
+        let Some(hop) = self.routes.get(&routed.destination).map(|route| route.first_hop) else {
+            return false;
+        };
+        // A route leads back only while members disagree about the links.
+        if Some(hop) == came_from {
+            return false;
+        }
+        self.expect_proof(now, hop);
+        self.transmit(hop, &Frame::Routed(*routed))
+    }
+
+    /// Sends a frame over a working link.
+    pub(super) fn transmit(&mut self, peer: Ipv6Addr, frame: &Frame<'_>) -> bool {
+        let Some(link) = self.links.get_mut(&peer) else { return false };
+        let Some((destination, datagram)) = link.seal(frame) else { return false };
+        let fragments = link.fragment(&datagram);
+        transmit(&mut self.outputs, destination, datagram, fragments);
+        true
+    }
+
+    /// Sends the queued packets whose destination has a session, requests sessions for the others, and drops
+    /// packets that are too old.
+    pub(super) fn release_waiting(&mut self, now: Moment) {
+        let mut waiting = std::mem::take(&mut self.queue.0);
+        for (destination, queue) in &mut waiting {
+            let is_hopeless = !self.routes.contains_key(destination)
+                && !self.links.get(destination).is_some_and(Neighbour::is_being_made);
+            while queue.front().is_some_and(|packet| packet.until <= now)
+                && let Some(packet) = queue.pop_front()
+            {
+                // While a link is being made, the program's next attempt can succeed.
+                if is_hopeless && packet.protocol.is_of_programs() {
+                    self.outputs.push_back(MeshOutput::Unreachable { packet: packet.payload });
+                }
+            }
+            if queue.is_empty() {
+                continue;
+            }
+            let Some(sender) = self.plane.sender(now, *destination) else { continue };
+            for packet in queue.drain(..) {
+                self.carry_with(&sender, packet.protocol, &packet.payload);
+            }
+        }
+        waiting.retain(|_, queue| !queue.is_empty());
+        let next = waiting.values().filter_map(|queue| queue.front()).map(|packet| packet.until);
+        self.schedule.set(Timer::Queue, next.min());
+        self.queue.0 = waiting;
+        self.handle_plane_events(now);
+    }
+}
+
+impl Mesh {
+    /// Updates the data plane's entry for a neighbour. Call it after every change of its sessions or
+    /// endpoint, and when the link comes up or goes down.
+    pub(super) fn publish_link(&self, peer: Ipv6Addr) {
+        let Some(link) = self.links.get(&peer) else {
+            self.plane.set_link(peer, None, []);
+            return;
+        };
+        let outbound = link.live.as_ref().zip(link.sessions.current.as_ref());
+        let outbound = outbound.map(|(live, session)| OutboundLink {
+            keys: Arc::clone(&session.hop.sender),
+            endpoint: live.destination(),
+            datagram_max: live.mtu.datagram_max(live.endpoint.remote),
+            traffic: Arc::clone(&live.traffic),
+        });
+        let inbound = link.sessions.iter().map(|session| Arc::clone(&session.hop.receiver));
+        self.plane.set_link(peer, outbound, inbound);
+    }
+
+    /// Handles the data plane's events. The threads that move packets must have this called when
+    /// [`DataPlane::has_events`](crate::data_plane::DataPlane::has_events) is true.
+    pub fn handle_plane_events(&mut self, now: Moment) {
+        for event in self.plane.take_events() {
+            match event {
+                PlaneEvent::SessionWanted(peer) => self.want_session(now, peer),
+                PlaneEvent::SessionUsed { peer, index } => self.session_used(now, peer, index),
+                PlaneEvent::SessionUnknown { peer, neighbour } => {
+                    self.session_unknown(now, peer, neighbour);
+                }
+                PlaneEvent::LinkUsed { peer, index, source } => {
+                    self.link_used(now, peer, index, source);
+                }
+                PlaneEvent::LinkMoved { peer, index, source } => {
+                    self.link_moved(now, peer, index, source);
+                }
+                PlaneEvent::LinkLoaded(peer) => self.expect_proof(now, peer),
+                PlaneEvent::LinkWorn(peer) => self.schedule.set_by(Timer::Link(peer), now),
+            }
+        }
+    }
+
+    /// Records that packets use the link to `peer`, so that it is pinged soon unless it has just answered.
+    pub(super) fn expect_proof(&mut self, now: Moment, peer: Ipv6Addr) {
+        let live = self.links.active_mut(peer);
+        if let Some(live) = live
+            && live.quality.used(now)
+        {
+            self.schedule.set_by(Timer::Link(peer), live.ping_due(&self.settings));
+        }
+    }
+
+    fn link_used(&mut self, now: Moment, peer: Ipv6Addr, index: u32, source: Endpoint) {
+        if self.links.get(&peer).is_some_and(|link| link.sessions.is_next(index)) {
+            self.promote(now, peer, source);
+            self.ping(now, peer);
+            self.reschedule(now, peer);
+        }
+    }
+
+    fn link_moved(&mut self, now: Moment, peer: Ipv6Addr, index: u32, source: Endpoint) {
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        let current = link.sessions.current.as_ref();
+        if current.is_some_and(|session| session.local_index == index)
+            && let Some(live) = &mut link.live
+        {
+            live.follow(now, source);
+            link.last_endpoint = Some(source.remote);
+            self.publish_link(peer);
+        }
+    }
 }

@@ -17,7 +17,7 @@ use zeroize::Zeroize;
 
 use crate::core::Mesh;
 use crate::output::{MeshOutput, SendError};
-use crate::token_bucket::{Rate, TokenBucket};
+use crate::rate_limit::{Rate, TokenBucket};
 use crate::wire::{Reader, RoutedPayload};
 
 /// Protocol number of routed payloads that are echoes.

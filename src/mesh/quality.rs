@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use raptor_model::Moment;
 
-use crate::least_rtt::LeastRtt;
 use crate::metric::Metric;
-use crate::packet_loss::LossTracker;
 use crate::settings::MeshSettings;
 
 /// Most pings that wait for an answer.
@@ -366,6 +364,89 @@ impl LinkQuality {
     /// Counts data packets in both directions.
     pub fn carried(&mut self, packets: u64) {
         self.carried = self.carried.saturating_add(packets);
+    }
+}
+
+/// The minimum rises only if all samples of this time were higher.
+const WINDOW: Duration = Duration::from_secs(60);
+/// The same for a busy link: its queue can last for minutes, and another path would have one too.
+const WINDOW_BUSY: Duration = Duration::from_secs(600);
+
+/// A running minimum over a time window.
+#[derive(Debug, Default)]
+pub struct LeastRtt {
+    /// The minimum in microseconds, and when its window began.
+    least: Option<(u32, Moment)>,
+    /// The minimum since then.
+    next: Option<u32>,
+}
+
+impl LeastRtt {
+    /// The minimum in microseconds; None before the first sample.
+    pub fn rtt_us(&self) -> Option<u32> {
+        self.least.map(|(least, _)| least)
+    }
+
+    /// Adds a round-trip time in microseconds.
+    pub fn take(&mut self, sample: u32, now: Moment, is_busy: bool) {
+        let Some((least, since)) = self.least.filter(|(least, _)| sample > *least) else {
+            (self.least, self.next) = (Some((sample, now)), None);
+            return;
+        };
+        let next = self.next.map_or(sample, |next| next.min(sample));
+        let window = if is_busy { WINDOW_BUSY } else { WINDOW };
+        if now.since(since) < window {
+            (self.least, self.next) = (Some((least, since)), Some(next));
+        } else {
+            (self.least, self.next) = (Some((next, now)), None);
+        }
+    }
+}
+
+/// Loss is computed over at least this many packets, and smoothed with this weight.
+const LOSS_PACKETS: u64 = 32;
+const LOSS_WEIGHT: i32 = 4;
+
+/// Counts received and missing packets.
+#[derive(Debug, Default)]
+pub struct LossTracker {
+    expected: u64,
+    received: u64,
+    /// Lost packets of 65,536, smoothed. The value is negative while more packets arrive late than are lost.
+    /// Cutting it at zero would count reordered packets as lost for ever.
+    loss: Option<i32>,
+}
+
+impl LossTracker {
+    /// Counts `received` packets of `expected` that were sent.
+    pub fn counted(&mut self, expected: u64, received: u64) {
+        self.expected = self.expected.saturating_add(expected);
+        self.received = self.received.saturating_add(received);
+    }
+
+    /// Excludes this many expected packets from the loss.
+    pub fn excluded(&mut self, packets: u64) {
+        self.expected = self.expected.saturating_sub(packets);
+    }
+
+    /// Updates the loss once enough packets were counted.
+    pub fn judge(&mut self) {
+        if self.expected < LOSS_PACKETS {
+            return;
+        }
+        let share = |count: u64| {
+            let share = u128::from(count) * 65_536 / u128::from(self.expected);
+            i32::try_from(share.min(2 * 65_536)).unwrap_or(0)
+        };
+        let sample = 65_536 - share(self.received);
+        let before = self.loss.unwrap_or(0);
+        self.loss = Some(before - before / LOSS_WEIGHT + sample / LOSS_WEIGHT);
+        (self.expected, self.received) = (0, 0);
+    }
+
+    /// Lost packets of 65,536; None before enough packets were counted.
+    pub fn loss(&self) -> Option<u32> {
+        self.loss.map(|loss| u32::try_from(loss).unwrap_or(0))
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use bytes::Bytes;
 use raptor_model::Moment;
 
-use crate::core::{Mesh, SessionIndexOwner};
+use crate::core::{Mesh, SessionIndexOwner, transmit};
 use crate::data_plane::{PacketAction, PayloadType};
 use crate::echo::PROTOCOL_ECHO;
 use crate::endpoint::Endpoint;
@@ -13,9 +13,8 @@ use crate::handshake::{HandshakePurpose, ResponderState};
 use crate::output::{AgentProtocol, MeshOutput};
 use crate::path_mtu::{DATAGRAM_MAX, PADDED_MIN};
 use crate::quality::PingResult;
-use crate::send::transmit;
 use crate::session::Session;
-use crate::timer_queue::Timer;
+use crate::timers::Timer;
 use crate::wire::{
     Frame, PROTOCOL_RENDEZVOUS, PROTOCOL_SESSION, Packet, PingPayload, RoutedPayload,
     write_response,

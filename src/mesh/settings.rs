@@ -85,7 +85,7 @@ impl Default for MeshSettings {
             explore_interval: Duration::from_secs(1),
             join_timeout: Duration::from_secs(60),
             mtu: MTU_MAX,
-            suites: Suites::of_processor(),
+            suites: Suites::detect(),
             link_mode: LinkMode::Full,
         }
     }

@@ -3,25 +3,22 @@
 //! Uses generic receive offload (GRO) and segmentation offload (GSO) through `quinn-udp`, which works without
 //! them if the kernel has neither.
 
-mod backlog;
 pub mod data_socket;
-mod sending;
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quinn_udp::RecvMeta;
+use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::endpoint::Endpoint;
-use crate::socket::backlog::Backlog;
 use crate::socket::data_socket::{DataSocket, DataSocketCounters, source_of};
-use crate::socket::sending::DatagramSender;
 
 /// Buffers for one receive call, each large enough for a whole GRO batch. Memory is only used once a batch
 /// fills it.
@@ -367,6 +364,189 @@ pub fn without_mapping(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), address.port()),
         IpAddr::V6(_) => address,
+    }
+}
+
+/// After the kernel has refused a local address, it is tried again after this time.
+const RETRY_ADDRESS: Duration = Duration::from_secs(1);
+/// The same for segmentation offload. One refusal does not mean that no path supports it: the interface's MTU
+/// may have been reduced at that moment.
+const RETRY_OFFLOAD: Duration = Duration::from_secs(10);
+
+/// The sending side of one socket handle.
+#[derive(Debug)]
+struct DatagramSender {
+    state: UdpSocketState,
+    /// The last refused local address, and when that was.
+    gone: Option<(IpAddr, Instant)>,
+    /// Since when the kernel has refused segmentation offload that worked before.
+    single_since: Option<Instant>,
+    segments_best: usize,
+}
+
+impl DatagramSender {
+    /// Prepares `io`. `quinn-udp` forbids IP fragments for its datagrams, as RFC 8899 requires.
+    fn new<S: AsFd>(io: &S) -> io::Result<Self> {
+        let state = UdpSocketState::new(io.into())?;
+        let segments_best = state.max_gso_segments();
+        Ok(Self { state, gone: None, single_since: None, segments_best })
+    }
+
+    /// Most datagrams in one call.
+    fn segments_max(&self) -> usize {
+        self.state.max_gso_segments().max(1)
+    }
+
+    /// Sends datagrams of `segment` bytes in one call; the last can be shorter. The remote address must be in
+    /// the format of the socket's family.
+    fn send<S: AsFd>(
+        &mut self,
+        io: &S,
+        destination: &Endpoint,
+        contents: &[u8],
+        segment: usize,
+    ) -> io::Result<()> {
+        self.renew(io);
+        let is_segmented = contents.len() > segment;
+        let is_gone = |ip: &IpAddr| {
+            self.gone.is_some_and(|(gone, since)| gone == *ip && since.elapsed() < RETRY_ADDRESS)
+        };
+        let local = destination.local.filter(|ip| !is_gone(ip));
+        let transmit = |src_ip| Transmit {
+            destination: destination.remote,
+            ecn: None,
+            contents,
+            segment_size: is_segmented.then_some(segment),
+            src_ip,
+        };
+        match (self.state.try_send(io.into(), &transmit(local)), local) {
+            // The machine may have another address now. If the datagram is too long, another address does not
+            // help.
+            (Err(error), Some(ip)) if !is_segmented && !is_about_size(&error) => {
+                self.gone = Some((ip, Instant::now()));
+                self.state.try_send(io.into(), &transmit(None))
+            }
+            (sent, _) => sent,
+        }
+    }
+
+    /// Tries segmentation offload again some time after the kernel has refused it.
+    fn renew<S: AsFd>(&mut self, io: &S) {
+        if self.state.max_gso_segments() >= self.segments_best {
+            return;
+        }
+        let since = *self.single_since.get_or_insert_with(Instant::now);
+        if since.elapsed() >= RETRY_OFFLOAD
+            && let Ok(state) = UdpSocketState::new(io.into())
+        {
+            (self.state, self.single_since) = (state, None);
+        }
+    }
+}
+
+fn is_about_size(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::WouldBlock
+        || error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error())
+}
+
+/// Largest batch: slightly less than one UDP datagram of IPv4 (65,507 bytes), the kernel's limit for one
+/// segmented send.
+const BATCH_BYTES_MAX: usize = 65_000;
+
+/// Datagrams to one destination, all of the same size except for a shorter last one. Generic segmentation
+/// offload (GSO) sends them in one call.
+#[derive(Debug)]
+struct DatagramBatch {
+    destination: Endpoint,
+    segment_bytes: usize,
+    contents: Vec<u8>,
+    sent_bytes: usize,
+}
+
+impl DatagramBatch {
+    fn new(destination: Endpoint, datagram: &[u8]) -> Self {
+        Self {
+            destination,
+            segment_bytes: datagram.len().max(1),
+            contents: datagram.to_vec(),
+            sent_bytes: 0,
+        }
+    }
+
+    /// Adds `datagram` if the batch has room for it, with at most `segments_max` in total.
+    fn take_in(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
+        let is_open = destination.offload
+            && self.sent_bytes == 0
+            && !self.contents.is_empty()
+            && self.contents.len().is_multiple_of(self.segment_bytes)
+            && self.contents.len() / self.segment_bytes < segments_max;
+        let fits = self.destination == destination
+            && (1..=self.segment_bytes).contains(&datagram.len())
+            && self.contents.len() + datagram.len() <= BATCH_BYTES_MAX;
+        if is_open && fits {
+            self.contents.extend_from_slice(datagram);
+        }
+        is_open && fits
+    }
+
+    /// The next datagrams to send, at most `segments_max`.
+    fn next(&self, segments_max: usize) -> &[u8] {
+        let rest = self.contents.get(self.sent_bytes..).unwrap_or_default();
+        let length = rest.len().min(self.segment_bytes.saturating_mul(segments_max.max(1)));
+        rest.get(..length).unwrap_or_default()
+    }
+}
+
+/// A bounded queue of batches.
+#[derive(Debug)]
+struct Backlog {
+    batches: VecDeque<DatagramBatch>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Backlog {
+    fn new(bytes_max: usize) -> Self {
+        Self { batches: VecDeque::new(), bytes: 0, bytes_max }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Adds a datagram. Returns `false` if there is no room.
+    fn push(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
+        if self.bytes + datagram.len() > self.bytes_max {
+            return false;
+        }
+        self.bytes += datagram.len();
+        let taken_in = self
+            .batches
+            .back_mut()
+            .is_some_and(|batch| batch.take_in(destination, datagram, segments_max));
+        if !taken_in {
+            self.batches.push_back(DatagramBatch::new(destination, datagram));
+        }
+        true
+    }
+
+    /// The oldest batch.
+    fn front(&self) -> Option<&DatagramBatch> {
+        self.batches.front()
+    }
+
+    /// Removes the first `bytes` of the oldest batch. Returns the number of datagrams in them.
+    fn advance(&mut self, bytes: usize) -> u64 {
+        let Some(batch) = self.batches.front_mut() else {
+            return 0;
+        };
+        self.bytes = self.bytes.saturating_sub(bytes);
+        batch.sent_bytes += bytes;
+        let datagrams = bytes.div_ceil(batch.segment_bytes).max(1);
+        if batch.sent_bytes >= batch.contents.len() {
+            self.batches.pop_front();
+        }
+        u64::try_from(datagrams).unwrap_or(u64::MAX)
     }
 }
 

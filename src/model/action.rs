@@ -11,7 +11,7 @@ use crate::identity::NodeId;
 use crate::label::Labels;
 use crate::machine::RequestId;
 use crate::name::Name;
-use crate::ssh_destination::{JumpHosts, SshDestination};
+use crate::ssh::{JumpHosts, SshDestination};
 
 /// One action of a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

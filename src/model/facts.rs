@@ -1,5 +1,6 @@
 //! Facts that a machine reports about itself. It signs them; others only store them.
 
+use std::fmt;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -7,9 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::identity::{NodeId, SecretKey, Signature, SigningDomain};
 use crate::label::Labels;
-use crate::link_mode::LinkMode;
 use crate::name::Name;
-use crate::nat::NatKind;
 use crate::time::Timestamp;
 
 /// One machine's facts. `rest` keeps fields of newer versions.
@@ -141,5 +140,114 @@ impl SignedFacts {
             return Err(malformed("header and body disagree".to_owned()));
         }
         Ok(facts)
+    }
+}
+
+/// How a router translates a machine's addresses, as far as it matters for who can dial it. In the words of
+/// RFC 4787, *endpoint-independent mapping* is [`Easy`](Self::Easy), and every endpoint-dependent one is
+/// [`Symmetric`](Self::Symmetric).
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum NatKind {
+    /// No translation: peers see the machine's own address.
+    None,
+    /// One public address for all peers: a peer that knows it can connect, once this machine has sent to the
+    /// peer.
+    Easy,
+    /// A different public port for every peer, so nobody can know the next one.
+    Symmetric,
+    /// Too few peers have reported an address, or a newer version uses another word.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl NatKind {
+    /// Its byte in the network protocol.
+    pub fn to_byte(self) -> u8 {
+        match self {
+            Self::Unknown => 0,
+            Self::None => 1,
+            Self::Easy => 2,
+            Self::Symmetric => 3,
+        }
+    }
+
+    /// Reads that byte; values of newer versions become unknown.
+    pub fn from_byte(byte: u8) -> Self {
+        match byte {
+            1 => Self::None,
+            2 => Self::Easy,
+            3 => Self::Symmetric,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+impl fmt::Display for NatKind {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Unknown => "unknown",
+            Self::None => "none",
+            Self::Easy => "easy",
+            Self::Symmetric => "symmetric",
+        })
+    }
+}
+
+/// Which links a member has. Packets for others use them like any other link.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum LinkMode {
+    /// It dials others, and others dial it.
+    #[default]
+    Full,
+    /// It dials others, and nobody dials it.
+    Outbound,
+    /// It has one link, which it dials: to its parent.
+    Leaf,
+}
+
+impl LinkMode {
+    /// Reads the word in a member's facts. An unknown word of a newer version counts as `full`: such a member
+    /// refuses unwanted links itself.
+    ///
+    /// # Errors
+    /// Only those of the format.
+    pub fn lenient<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let word = serde_json::Value::deserialize(from)?;
+        Ok(serde_json::from_value(word).unwrap_or_default())
+    }
+}
+
+impl fmt::Display for LinkMode {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Full => "full",
+            Self::Outbound => "outbound",
+            Self::Leaf => "leaf",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nat_kind_round_trips_as_byte_and_json() {
+        for kind in [NatKind::Unknown, NatKind::None, NatKind::Easy, NatKind::Symmetric] {
+            assert_eq!(NatKind::from_byte(kind.to_byte()), kind);
+            let json = serde_json::to_string(&kind).unwrap();
+            assert_eq!(json, format!("\"{kind}\""));
+            assert_eq!(serde_json::from_str::<NatKind>(&json).unwrap(), kind);
+        }
+        assert_eq!(NatKind::from_byte(9), NatKind::Unknown);
+        assert_eq!(serde_json::from_str::<NatKind>("\"quantum\"").unwrap(), NatKind::Unknown);
     }
 }

@@ -3,22 +3,15 @@
 //! Each member of a computer hands in its own part, and the gateway merges them. So members that share a
 //! computer share a published port as well.
 
-mod container_network;
-mod tls;
-
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroize;
 
 use crate::identity::NodeId;
-
-pub use container_network::ContainerNetwork;
-pub use tls::{
-    ACME_CHALLENGE_PATH, GatewayTls, HTTP_PORT, HTTPS_PORT, PrivateKeyPem, TlsCertificate,
-};
 
 /// Version of the control messages and of the table on disk.
 pub const GATEWAY_VERSION: u32 = 1;
@@ -364,4 +357,170 @@ pub struct HandedSocket {
     pub address: SocketAddr,
     /// Whether it is a UDP socket.
     pub is_udp: bool,
+}
+
+/// The usual ports of HTTP and of HTTP over TLS.
+pub const HTTP_PORT: u16 = 80;
+/// See [`HTTP_PORT`].
+pub const HTTPS_PORT: u16 = 443;
+
+/// Where ACME looks for the answer to its challenge (RFC 8555, 8.3).
+pub const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+
+/// What one member knows about TLS. The gateway keeps the keys in memory only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GatewayTls {
+    /// The port of each host that is published as `https`, as its visitors see it. Their requests to
+    /// `http` are redirected there.
+    pub hosts: BTreeMap<String, u16>,
+    /// The certificates by host.
+    pub certificates: BTreeMap<String, TlsCertificate>,
+    /// The thumbprint of the ACME account's key. With it, every gateway can answer every challenge for this
+    /// account.
+    pub acme_thumbprint: Option<String>,
+    /// Where the gateway listens for what visitors send to port 80.
+    pub http_port: u16,
+    /// The same for port 443.
+    pub https_port: u16,
+}
+
+impl Default for GatewayTls {
+    fn default() -> Self {
+        Self {
+            hosts: BTreeMap::new(),
+            certificates: BTreeMap::new(),
+            acme_thumbprint: None,
+            http_port: HTTP_PORT,
+            https_port: HTTPS_PORT,
+        }
+    }
+}
+
+/// A certificate with its key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsCertificate {
+    /// The certificate and those between it and its root, as PEM.
+    pub chain: String,
+    /// The private key.
+    pub key: PrivateKeyPem,
+}
+
+/// A private key as PEM. Its text is in no log.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct PrivateKeyPem(String);
+
+impl PrivateKeyPem {
+    /// Takes the text.
+    pub fn new(pem: String) -> Self {
+        Self(pem)
+    }
+
+    /// The text.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for PrivateKeyPem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("(private key)")
+    }
+}
+
+impl Drop for PrivateKeyPem {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
+/// Networks with longer prefixes have too few addresses to share.
+const PREFIX_LENGTH_MAX: u32 = 27;
+
+/// A network of containers on this machine. The upper half of its addresses belongs to the gateway.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ContainerNetwork {
+    /// The machine's bridge, such as `br-0123456789ab`.
+    pub bridge: String,
+    /// The first address of the network.
+    pub subnet: Ipv4Addr,
+    /// How many bits of an address all have in common.
+    pub prefix_length: u32,
+}
+
+impl ContainerNetwork {
+    /// The network with this subnet, such as `172.18.0.0/16`. None if it cannot be shared.
+    pub fn new(bridge: &str, subnet: &str) -> Option<Self> {
+        let (subnet, prefix_length) = subnet.split_once('/')?;
+        let network = Self {
+            bridge: bridge.to_owned(),
+            subnet: subnet.parse().ok()?,
+            prefix_length: prefix_length.parse().ok()?,
+        };
+        network.is_valid().then_some(network)
+    }
+
+    /// Whether the bridge can have this name, and the subnet this size.
+    pub fn is_valid(&self) -> bool {
+        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        (1..=15).contains(&self.bridge.len())
+            && self.bridge.bytes().all(is_letter)
+            && (8..=PREFIX_LENGTH_MAX).contains(&self.prefix_length)
+            && u32::from(self.subnet).trailing_zeros() >= 32 - self.prefix_length
+    }
+
+    /// The lower half, for containers: `172.18.0.0/17`.
+    pub fn containers(&self) -> String {
+        format!("{}/{}", self.subnet, self.prefix_length + 1)
+    }
+
+    /// The upper half, for the gateway: `172.18.128.0/17`.
+    pub fn gateway(&self) -> String {
+        format!("{}/{}", Ipv4Addr::from(self.middle()), self.prefix_length + 1)
+    }
+
+    /// The address with this number from 1, if the upper half has so many.
+    pub fn address(&self, number: u32) -> Option<Ipv4Addr> {
+        // The last is for broadcasts.
+        let is_there = (1..self.half() - 1).contains(&number);
+        is_there.then(|| Ipv4Addr::from(self.middle() + number))
+    }
+
+    fn half(&self) -> u32 {
+        1 << (31 - self.prefix_length)
+    }
+
+    fn middle(&self) -> u32 {
+        u32::from(self.subnet) | self.half()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upper_half_of_a_network_belongs_to_the_gateway() {
+        let network = ContainerNetwork::new("br-0", "172.18.0.0/16").unwrap();
+        assert_eq!(network.containers(), "172.18.0.0/17");
+        assert_eq!(network.gateway(), "172.18.128.0/17");
+        assert_eq!(network.address(1).unwrap().to_string(), "172.18.128.1");
+        assert_eq!(network.address(32_766).unwrap().to_string(), "172.18.255.254");
+        assert_eq!((network.address(0), network.address(32_767)), (None, None));
+    }
+
+    #[test]
+    fn network_that_cannot_be_shared_is_refused() {
+        for (bridge, subnet) in [
+            ("br-0", "10.0.0.0/28"),
+            ("br-0", "10.0.0.1/16"),
+            ("br-0", "0.0.0.0/0"),
+            ("br-0", "fd00::/64"),
+            ("../x", "10.0.0.0/16"),
+            ("", "10.0.0.0/16"),
+        ] {
+            assert_eq!(ContainerNetwork::new(bridge, subnet), None, "{bridge} {subnet}");
+        }
+    }
 }

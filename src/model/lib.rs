@@ -6,10 +6,8 @@ pub mod action;
 pub mod app;
 pub mod backoff;
 pub mod certificate;
-pub mod challenge;
 pub mod cluster;
 pub mod facts;
-pub mod field_change;
 pub mod field_path;
 pub mod gateway;
 pub mod hook;
@@ -17,19 +15,15 @@ pub mod identity;
 pub mod image;
 pub mod json;
 pub mod label;
-pub mod lifecycle;
-pub mod link_mode;
 pub mod machine;
 pub mod member;
 pub mod name;
-pub mod nat;
 pub mod progress;
 pub mod root_cause;
 pub mod scaling_rule;
 pub mod secret;
 pub mod service;
-pub mod ssh_destination;
-pub mod ssh_key;
+pub mod ssh;
 pub mod task;
 pub mod text_decoding;
 pub mod time;
@@ -37,30 +31,25 @@ pub mod time;
 pub use action::{Plan, PlanAction};
 pub use app::{AppRecord, AppRecords, Attempt, Deploy, Fingerprint, Revision, StoredSpec};
 pub use certificate::{CertificateRecord, CertificateRecords};
-pub use challenge::Challenge;
 pub use cluster::{ClusterId, Genesis};
-pub use facts::{FACTS_SIZE_MAX, Facts, SignedFacts};
-pub use field_change::{FieldChange, FieldChangeError};
-pub use field_path::{DEPTH_MAX, FieldPath, KEY_LENGTH_MAX};
+pub use facts::{FACTS_SIZE_MAX, Facts, LinkMode, NatKind, SignedFacts};
+pub use field_path::{DEPTH_MAX, FieldChange, FieldChangeError, FieldPath, KEY_LENGTH_MAX};
 pub use hook::{Hook, HookEvent, Hooks};
-pub use identity::{IdentityError, NodeId, SecretKey, Signature, SigningDomain};
+pub use identity::{Challenge, IdentityError, NodeId, SecretKey, Signature, SigningDomain};
 pub use image::ImageReference;
 pub use json::Json;
 pub use label::{Label, Labels, Selectable, Selector};
-pub use lifecycle::{CreationLease, Lifecycle, RemovalMark, Tombstone};
-pub use link_mode::LinkMode;
 pub use machine::{
-    Machine, MachineAccess, MachineRecord, MachineRecords, MachineSpec, RequestId, Tombstones,
+    CreationLease, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, MachineSpec,
+    RemovalMark, RequestId, Tombstone, Tombstones,
 };
 pub use member::{Member, Role, Status, is_mass_failure};
 pub use name::Name;
-pub use nat::NatKind;
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_WORDS};
 pub use secret::{EncryptedValue, SecretExposure, SecretRecord, SecretRecords};
 pub use service::{AppSpec, ServiceSpec};
-pub use ssh_destination::{JumpHosts, SshDestination, SshDestinationError};
-pub use ssh_key::SshKey;
+pub use ssh::{JumpHosts, SshDestination, SshDestinationError, SshKey};
 pub use task::{
     Health, LogLine, LogQuery, LogStream, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus,
 };

@@ -5,10 +5,10 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::facts::NatKind;
 use crate::identity::NodeId;
 use crate::label::{Labels, Selectable};
 use crate::name::Name;
-use crate::nat::NatKind;
 use crate::time::Timestamp;
 
 /// A member's status, as the other members see it.

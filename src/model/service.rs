@@ -4,20 +4,16 @@
 //! Values that equal their default are left out of the JSON, so that a new field changes no old revision.
 
 mod app;
-mod health;
 mod mount;
-mod port;
-mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 pub use app::{AppSpec, FolderOwner, NetworkSpec, SECRET_REFERENCE, VolumeSpec};
-pub use health::{HealthTest, Healthcheck};
 pub use mount::{CarriedFile, Mount, MountSource, SecretMount};
-pub use port::{HttpRoute, PortProtocol, PublishedPort};
-pub use update::{FailureAction, RestartCondition, RestartPolicy, UpdateOrder, UpdatePolicy};
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
 pub const PORT_VARIABLE: &str = "$PORT";
@@ -358,6 +354,189 @@ const fn yes() -> bool {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
 const fn is_true(value: &bool) -> bool {
     *value
+}
+
+/// How a task shows that it is ready. What is none comes from the image, else it is the engine's default:
+/// every 30 s, 30 s at most, 3 failures.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Healthcheck {
+    /// What is tried.
+    #[serde(skip_serializing_if = "is_default")]
+    pub test: HealthTest,
+    /// Time between two tries.
+    #[serde(skip_serializing_if = "is_default")]
+    pub interval_ms: Option<u64>,
+    /// How long one try may take.
+    #[serde(skip_serializing_if = "is_default")]
+    pub timeout_ms: Option<u64>,
+    /// How many failures in a row make it unhealthy.
+    #[serde(skip_serializing_if = "is_default")]
+    pub retries: Option<u32>,
+    /// How long after its start failures do not count.
+    #[serde(skip_serializing_if = "is_default")]
+    pub start_period_ms: Option<u64>,
+    /// Time between two tries in this period.
+    #[serde(skip_serializing_if = "is_default")]
+    pub start_interval_ms: Option<u64>,
+}
+
+/// What a health check tries.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HealthTest {
+    /// The test of the image; without one, whether its port accepts.
+    #[default]
+    Default,
+    /// Only whether its port accepts, whatever the image says.
+    Disabled,
+    /// A program and its arguments, run in the task.
+    Command(Vec<String>),
+    /// A command line for the task's shell.
+    Shell(String),
+    /// `GET` of this path on the task's port gives a status below 400.
+    Http(String),
+}
+
+/// What happens when a task ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestartPolicy {
+    /// When it is started again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub condition: RestartCondition,
+    /// Time before a restart; none: 0.5 s, doubling to 1 min.
+    #[serde(skip_serializing_if = "is_default")]
+    pub delay_ms: Option<u64>,
+    /// Most restarts; none: no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_attempts: Option<u32>,
+    /// How long a task must run for its restarts to be forgotten.
+    #[serde(skip_serializing_if = "is_default")]
+    pub window_ms: Option<u64>,
+}
+
+/// When a task is started again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestartCondition {
+    /// Never.
+    Never,
+    /// When its exit status is not 0. Holds for services that name no policy: a server comes back, and a job
+    /// that is done stays done.
+    #[default]
+    OnFailure,
+    /// Always (`always`, `unless-stopped`).
+    Always,
+}
+
+/// How a new revision replaces the old one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdatePolicy {
+    /// The order as written. `ServiceSpec::update_order` also knows the default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub order: Option<UpdateOrder>,
+    /// How many tasks are replaced at once; 0: all.
+    pub parallelism: u32,
+    /// Time between two groups.
+    #[serde(skip_serializing_if = "is_default")]
+    pub delay_ms: u64,
+    /// How long a new task is watched after it became ready; none: the planner's default.
+    #[serde(skip_serializing_if = "is_default")]
+    pub monitor_ms: Option<u64>,
+    /// What happens when a new task does not become ready.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failure_action: FailureAction,
+}
+
+impl Default for UpdatePolicy {
+    fn default() -> Self {
+        Self {
+            order: None,
+            parallelism: 1,
+            delay_ms: 0,
+            monitor_ms: None,
+            failure_action: FailureAction::Rollback,
+        }
+    }
+}
+
+/// Which task goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UpdateOrder {
+    /// The new one starts and is ready before the old one stops.
+    StartFirst,
+    /// The old one stops before the new one starts.
+    StopFirst,
+}
+
+/// What happens when a new task does not become ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureAction {
+    /// The old revision comes back.
+    #[default]
+    Rollback,
+    /// The update stops where it is.
+    Pause,
+    /// The update goes on.
+    Continue,
+}
+
+/// A port that gateways open for a service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PublishedPort {
+    /// The address to listen on; none: all.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub host_ip: Option<IpAddr>,
+    /// The port to listen on; none: any free one, or the usual ones of HTTP if there is a route.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub published: Option<u16>,
+    /// The port on which the task listens.
+    pub target: u16,
+    /// The transport.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protocol: PortProtocol,
+    /// Which HTTP requests it gets; none: every connection.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub http: Option<HttpRoute>,
+}
+
+/// TCP or UDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PortProtocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+/// Which HTTP requests a service gets.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HttpRoute {
+    /// The host name of the request; empty: any.
+    #[serde(skip_serializing_if = "is_default")]
+    pub host: String,
+    /// The beginning of the path; empty: any.
+    #[serde(skip_serializing_if = "is_default")]
+    pub path: String,
+    /// Whether the gateway speaks TLS, with a certificate for the host.
+    #[serde(skip_serializing_if = "is_default")]
+    pub https: bool,
+}
+
+impl fmt::Display for PortProtocol {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        })
+    }
 }
 
 #[cfg(test)]

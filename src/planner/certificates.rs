@@ -1,15 +1,13 @@
 //! Decides when a certificate is ordered, and whether a host leads to the cluster. Pure.
 
-mod reachability;
-mod validity;
-
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use raptor_model::{CertificateRecord, Timestamp};
+use raptor_model::{CertificateRecord, Name, Timestamp};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
-
-pub use reachability::{HostAnswer, MemberAddresses, reachability_problem};
-pub use validity::Validity;
 
 /// The issuer that is the cluster's own certificate authority.
 pub const INTERNAL: &str = "internal";
@@ -108,8 +106,173 @@ pub fn unsupported_by_acme(host: &str) -> Option<String> {
     })
 }
 
+/// Most addresses in an advice.
+const ADVISED_MAX: usize = 3;
+
+/// What answered at port 80 of one of a host's addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HostAnswer {
+    /// A gateway of the cluster.
+    Gateway,
+    /// Another program.
+    Other,
+    /// Nobody; and why.
+    Nobody(String),
+}
+
+/// The addresses of the members.
+#[derive(Debug, Clone, Default)]
+pub struct MemberAddresses {
+    /// Which member has an address.
+    pub all: BTreeMap<IpAddr, Name>,
+    /// Those of the member that asks. Its router may not let it reach its own public address.
+    pub own: BTreeSet<IpAddr>,
+}
+
+impl MemberAddresses {
+    /// Where a DNS record could lead.
+    fn advice(&self) -> String {
+        let public = self.all.iter().filter(|(address, _)| is_public(**address));
+        let public: Vec<String> =
+            public.take(ADVISED_MAX).map(|(address, name)| format!("{address} ({name})")).collect();
+        if public.is_empty() {
+            "the public address of a member, or of a router that forwards the ports 80 and 443 to one"
+                .to_owned()
+        } else {
+            public.join(" or ")
+        }
+    }
+}
+
+/// What is wrong with the DNS record of `host`, and what to do; none if an ACME server may look.
+pub fn reachability_problem(
+    host: &str,
+    answers: &BTreeMap<IpAddr, HostAnswer>,
+    members: &MemberAddresses,
+) -> Option<String> {
+    if answers.is_empty() {
+        let advice = members.advice();
+        return Some(format!("{host} has no DNS record: add one that leads to {advice}"));
+    }
+    answers.iter().find_map(|(address, answer)| {
+        let why = match (answer, members.all.get(address)) {
+            (HostAnswer::Gateway, _) => return None,
+            _ if members.own.contains(address) => return None,
+            (HostAnswer::Nobody(why), Some(member)) => {
+                return Some(format!(
+                    "{host} leads to {member} ({address}), whose port 80 does not answer ({why}): open the \
+                     ports 80 and 443 in its firewall, or forward them in its router"
+                ));
+            }
+            (HostAnswer::Nobody(why), None) => format!("whose port 80 does not answer ({why})"),
+            (HostAnswer::Other, _) => "where another program answers at port 80".to_owned(),
+        };
+        let advice = members.advice();
+        Some(format!("{host} leads to {address}, {why}: change its DNS record to {advice}"))
+    })
+}
+
+fn is_public(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => {
+            let [first, second, ..] = address.octets();
+            let is_shared = first == 100 && (64..128).contains(&second);
+            !address.is_private()
+                && !address.is_loopback()
+                && !address.is_link_local()
+                && !is_shared
+        }
+        // Global unicast.
+        IpAddr::V6(address) => address.segments()[0] & 0xe000 == 0x2000,
+    }
+}
+
+/// Tags of DER.
+const SEQUENCE: u8 = 0x30;
+const VERSION: u8 = 0xa0;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+
+/// When a certificate is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    /// Not before.
+    pub from: Timestamp,
+    /// Not after.
+    pub until: Timestamp,
+}
+
+impl Validity {
+    /// That of the first certificate in a PEM text.
+    pub fn of_pem(chain: &str) -> Option<Self> {
+        Self::of_der(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
+    }
+
+    fn of_der(der: &[u8]) -> Option<Self> {
+        let certificate = Der(der).expect(SEQUENCE)?;
+        let mut fields = Der(Der(certificate).expect(SEQUENCE)?);
+        if fields.0.first() == Some(&VERSION) {
+            fields.next()?;
+        }
+        // The serial number, the signature's algorithm and the issuer.
+        for _ in 0..3 {
+            fields.next()?;
+        }
+        let mut times = Der(fields.expect(SEQUENCE)?);
+        Some(Self { from: time(times.next()?)?, until: time(times.next()?)? })
+    }
+}
+
+/// The rest of a DER encoding.
+struct Der<'a>(&'a [u8]);
+
+impl<'a> Der<'a> {
+    /// The next element: its tag and content.
+    fn next(&mut self) -> Option<(u8, &'a [u8])> {
+        let (tag, rest) = self.0.split_first()?;
+        let (first, mut rest) = rest.split_first()?;
+        let mut length = usize::from(*first);
+        if *first >= 0x80 {
+            let (digits, after) = rest.split_at_checked(usize::from(first & 0x7f))?;
+            if digits.is_empty() || digits.len() > 4 {
+                return None;
+            }
+            length = digits.iter().fold(0, |length, digit| (length << 8) | usize::from(*digit));
+            rest = after;
+        }
+        let (content, rest) = rest.split_at_checked(length)?;
+        self.0 = rest;
+        Some((*tag, content))
+    }
+
+    fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
+        self.next().filter(|(found, _)| *found == tag).map(|(_, content)| content)
+    }
+}
+
+/// `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`.
+fn time((tag, content): (u8, &[u8])) -> Option<Timestamp> {
+    let digits = std::str::from_utf8(content).ok()?.strip_suffix('Z')?;
+    let full = match tag {
+        UTC_TIME if digits < "50" => format!("20{digits}"),
+        UTC_TIME => format!("19{digits}"),
+        GENERALIZED_TIME => digits.to_owned(),
+        _ => return None,
+    };
+    if full.len() != 14 || !full.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let part = |from: usize| &full[from..from + 2];
+    let (year, month, day) = (&full[..4], part(4), part(6));
+    let text = format!("{year}-{month}-{day}T{}:{}:{}Z", part(8), part(10), part(12));
+    humantime::parse_rfc3339(&text).ok().map(Timestamp::from)
+}
+
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
     use super::*;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -192,6 +355,81 @@ mod tests {
         }
         for host in ["shop.example.org", "mylocal.org", "xlocal.com", "lan.net"] {
             assert!(!is_private_host(host), "{host}");
+        }
+    }
+
+    fn problem(answers: &[(&str, HostAnswer)]) -> Option<String> {
+        let address = |text: &str| text.parse::<IpAddr>().unwrap();
+        let member = |text: &str, name: &str| (address(text), name.parse::<Name>().unwrap());
+        let members = MemberAddresses {
+            all: [
+                member("198.51.100.1", "a"),
+                member("192.168.1.7", "b"),
+                member("203.0.113.9", "c"),
+            ]
+            .into(),
+            own: [address("203.0.113.9")].into(),
+        };
+        let answers = answers.iter().map(|(at, answer)| (address(at), answer.clone())).collect();
+        reachability_problem("shop.org", &answers, &members)
+    }
+
+    #[test]
+    fn dns_record_that_leads_elsewhere_is_reported_with_what_to_do() {
+        let nobody = || HostAnswer::Nobody("timed out".to_owned());
+        assert_eq!(problem(&[("192.0.2.1", HostAnswer::Gateway)]), None);
+        // A router may not let a member reach itself by its public address.
+        assert_eq!(problem(&[("203.0.113.9", nobody())]), None);
+        for (answers, expected) in [
+            (
+                &[][..],
+                "shop.org has no DNS record: add one that leads to 198.51.100.1 (a) or 203.0.113.9 (c)",
+            ),
+            (
+                &[("192.0.2.1", HostAnswer::Other)],
+                "shop.org leads to 192.0.2.1, where another program answers at port 80: change its DNS \
+                 record to 198.51.100.1 (a) or 203.0.113.9 (c)",
+            ),
+            (
+                &[("198.51.100.1", nobody())],
+                "shop.org leads to a (198.51.100.1), whose port 80 does not answer (timed out): open the \
+                 ports 80 and 443 in its firewall, or forward them in its router",
+            ),
+        ] {
+            assert_eq!(problem(answers).as_deref(), Some(expected));
+        }
+        // Each address must lead to the cluster, because the server chooses one.
+        let answers = [("192.0.2.1", HostAnswer::Gateway), ("192.0.2.2", nobody())];
+        assert!(problem(&answers).unwrap().contains("192.0.2.2"));
+    }
+
+    fn certificate(from: (i32, u8, u8), until: (i32, u8, u8)) -> rcgen::Certificate {
+        let mut params = CertificateParams::new(vec!["a.org".to_owned()]).unwrap();
+        params.not_before = date_time_ymd(from.0, from.1, from.2);
+        params.not_after = date_time_ymd(until.0, until.1, until.2);
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn validity_is_read_in_both_formats_of_times() {
+        // From 2050 on, certificates use the longer format.
+        let made = certificate((2026, 12, 23), (2051, 2, 3));
+        let validity = Validity::of_pem(&made.pem()).unwrap();
+        assert_eq!(validity.from.to_string(), "2026-12-23T00:00:00.000Z");
+        assert_eq!(validity.until.to_string(), "2051-02-03T00:00:00.000Z");
+        assert_eq!(Validity::of_pem("no certificate"), None);
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_certificates_do_not_panic(
+            place in 0usize..120,
+            byte in any::<u8>(),
+            bytes in prop::collection::vec(any::<u8>(), 0..40),
+        ) {
+            let mut der = certificate((2026, 1, 1), (2027, 1, 1)).der().to_vec();
+            der[place] = byte;
+            let _ = (Validity::of_der(&der), Validity::of_der(&bytes));
         }
     }
 }

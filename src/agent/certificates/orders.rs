@@ -99,7 +99,7 @@ impl Orders {
     /// Whether this member orders; none while it does not know the cluster.
     async fn is_chosen(&self) -> Option<bool> {
         let fleet = self.handle.ask(Command::Fleet).await.ok()?;
-        if fleet.half_knowledge.is_some() {
+        if fleet.not_synced.is_some() {
             return None;
         }
         let living = fleet

@@ -162,7 +162,7 @@ impl BackupScheduler<'_> {
             .iter()
             .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
         let lowest = living.map(|(node, _)| *node).min()?;
-        (lowest == fleet.me && fleet.half_knowledge.is_none()).then_some(lowest)
+        (lowest == fleet.me && fleet.not_synced.is_none()).then_some(lowest)
     }
 
     async fn make(&self) -> Result<(ArchiveHeader, Vec<u8>), String> {

@@ -30,7 +30,7 @@ pub struct FleetObservation {
     /// The document's layer of the configuration.
     pub config: Arc<Value>,
     /// Why this member must not act yet.
-    pub half_knowledge: Option<String>,
+    pub not_synced: Option<String>,
     /// Whether this member has had time to see who answers.
     pub is_settled: bool,
     /// The members whose tasks must go to others.
@@ -196,7 +196,7 @@ impl FleetObserver {
             listings: self.show_listings(now),
             busy,
             data: inputs.data,
-            half_knowledge: inputs.half_knowledge,
+            not_synced: inputs.not_synced,
         };
         if view.has_nothing_to_tend() {
             self.tended = None;
@@ -267,7 +267,7 @@ mod tests {
             tombstones: Tombstones::new(),
             members: BTreeMap::new(),
             config: Arc::new(config),
-            half_knowledge: None,
+            not_synced: None,
             clocks: Vec::new(),
         };
         let view = sight.view(Moment::START, Timestamp::from_millis(0), inputs, BTreeSet::new());
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(bounds("default"), Some((4, Some(4))), "nobody is taken away who is needed");
         assert_eq!((bounds("web"), bounds("db")), (None, Some((1, None))));
         assert_eq!(view.limits, FleetLimits { max: 3, ..FleetLimits::default() });
-        assert_eq!(view.half_knowledge, None);
+        assert_eq!(view.not_synced, None);
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Core {
             (*node, seen)
         });
         let members: BTreeMap<_, _> = members.collect();
-        let half_knowledge = self.not_synced_reason(&members);
+        let not_synced = self.not_synced_reason(&members);
         let is_settled = self.is_ready()
             && members.contains_key(&me)
             && self.initial_sync.is_over(self.now().elapsed(), &members);
@@ -61,7 +61,7 @@ impl Core {
             tombstones: records.tombstones.clone(),
             members,
             config: Arc::clone(&records.config),
-            half_knowledge,
+            not_synced,
             is_settled,
             drained: records.drained.clone(),
             data: records.data.clone(),

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use raptor_api::error::chain;
-use raptor_mesh::tun::icmp::unreachable;
+use raptor_mesh::tun::packet::unreachable;
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, MTU_MIN, MeshSocket,
     PacketEncryptor, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::executor::{ClusterClient, ClusterError, DestroyContext, MachineExecutor};
 use raptor_model::{Name, Plan};
-use raptor_planner::machines::{destroy, prune, replacement_warning};
+use raptor_planner::machines::remove;
 use raptor_sys::clock::wall_clock;
 
 use crate::cli::connect::Endpoint;
@@ -26,13 +26,13 @@ pub(super) fn plan_destroy(
     request: &DestroyRequest,
 ) -> Result<Plan, CliError> {
     let wanted = if request.all {
-        destroy::DestroyRequest::All
+        remove::DestroyRequest::All
     } else {
-        destroy::DestroyRequest::Named(request.nodes.clone())
+        remove::DestroyRequest::Named(request.nodes.clone())
     };
-    let plan = destroy::plan_destroy(&wanted, &known.world)
+    let plan = remove::plan_destroy(&wanted, &known.world)
         .map_err(|error| user(&error).with_hint("`raptor members` lists all members"))?;
-    for replacement in replacement_warning::replacements(&plan, &known.world, &known.config.rules) {
+    for replacement in remove::replacements(&plan, &known.world, &known.config.rules) {
         globals.note(&replacement);
     }
     if let Some(connection) = known.connection.as_ref().filter(|_| !request.all) {
@@ -47,21 +47,21 @@ pub(super) fn plan_prune(
     known: &ClusterSnapshot,
     request: &PruneRequest,
 ) -> Result<Plan, CliError> {
-    let wanted = prune::PruneRequest {
+    let wanted = remove::PruneRequest {
         names: request.nodes.clone(),
         force: request.force,
         dead_for: BOOT_TIMEOUT,
         restart_timeout: Duration::from_millis(known.config.fleet.replace_stopped_after_ms),
         now: wall_clock(),
     };
-    let pruned = prune::plan_prune(&wanted, &known.world)
+    let pruned = remove::plan_prune(&wanted, &known.world)
         .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
     pruned.kept.iter().for_each(|why| globals.note(why));
     Ok(pruned.plan)
 }
 
-fn prune_hint(error: &prune::PruneError) -> String {
-    let prune::PruneError::MayBeCutOff { missed, .. } = error else {
+fn prune_hint(error: &remove::PruneError) -> String {
+    let remove::PruneError::MayBeCutOff { missed, .. } = error else {
         return "`raptor members` lists all members".to_owned();
     };
     let names: Vec<&str> = missed.iter().map(Name::as_str).collect();

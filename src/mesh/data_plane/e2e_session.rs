@@ -11,9 +11,8 @@ use crate::data_plane::header::{
     BOUND_PLACE, HEADROOM, Header, OVERHEAD, PayloadType, SEALED_PLACE, TTL,
 };
 use crate::data_plane::hop_mac::{REFUSE_AFTER_PACKETS, REKEY_AFTER_PACKETS};
-use crate::data_plane::keys::DirectionKeys;
-use crate::data_plane::suite::{Suite, nonce};
-use crate::replay::ReplayWindow;
+use crate::data_plane::suite::{DirectionKeys, Suite, nonce};
+use crate::session::ReplayWindow;
 use crate::wire::TAG_LENGTH;
 
 const LABEL: &[u8] = b"raptor/1 session";

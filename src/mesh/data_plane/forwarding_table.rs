@@ -9,9 +9,9 @@ use std::time::Duration;
 use raptor_model::Moment;
 
 use crate::data_plane::e2e_session::E2eSession;
-use crate::data_plane::event::{PendingEvents, PlaneEvent};
-use crate::data_plane::header::OVERHEAD;
-use crate::data_plane::hop_mac::{HopSigner, HopVerifier};
+use crate::data_plane::fragment::{self, Fragments};
+use crate::data_plane::header::{self, Header, OVERHEAD, PayloadType, is_carried, write_ttl};
+use crate::data_plane::hop_mac::{CheckedPacket, HopSigner, HopVerifier};
 use crate::endpoint::Endpoint;
 use crate::wire::DATAGRAM_LENGTH_MAX;
 
@@ -259,5 +259,313 @@ impl DataPlane {
 
     fn write(&self) -> RwLockWriteGuard<'_, ForwardingTables> {
         self.tables.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The responder of a session waits a twelfth longer before replacing it, so that usually only one side
+/// begins.
+const GRACE_SHARE: u32 = 12;
+
+/// Sends payloads to one destination. Keep it for one batch only, because keys and routes change.
+pub struct PacketEncryptor {
+    own: Ipv6Addr,
+    session: Arc<E2eSession>,
+    hop: OutboundLink,
+}
+
+impl DataPlane {
+    /// A sender for `destination`. Returns None if there is no route or no session. The mesh is then asked to
+    /// create a session, and the caller queues or drops the packet.
+    pub fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
+        let tables = self.read();
+        let session = tables.sealing(destination).cloned();
+        let hop = tables.first_hop(destination).map(|(peer, outbound)| (peer, outbound.clone()));
+        drop(tables);
+        let hop = hop.map(|(peer, mut outbound)| {
+            if peer != destination {
+                // The MTU of the other links on the path is unknown here.
+                outbound.datagram_max = outbound.datagram_max.min(DATAGRAM_LENGTH_MAX);
+            }
+            (peer, outbound)
+        });
+        let age = session.as_ref().map(|session| now.since(session.created_at));
+        let usable = age.is_some_and(|age| age < self.reject_after);
+        let aged = session.as_ref().is_none_or(|session| {
+            let grace = u32::from(!session.initiator);
+            let rekey_after = self.rekey_after + self.rekey_after / GRACE_SHARE * grace;
+            now.since(session.created_at) >= rekey_after || session.is_worn()
+        });
+        if aged && destination != self.own {
+            self.push(PlaneEvent::SessionWanted(destination));
+        }
+        let session = session.filter(|_| usable)?;
+        let (peer, hop) = hop?;
+        if hop.keys.is_worn() {
+            self.push(PlaneEvent::LinkWorn(peer));
+        }
+        if hop.traffic.load() {
+            self.push(PlaneEvent::LinkLoaded(peer));
+        }
+        Some(PacketEncryptor { own: self.own, session, hop })
+    }
+}
+
+impl PacketEncryptor {
+    /// Free bytes needed before the payload in a datagram.
+    pub const HEADROOM: usize = header::HEADROOM;
+    /// Free bytes needed after it.
+    pub const TAILROOM: usize = header::TAILROOM;
+
+    /// The next hop's address.
+    pub fn endpoint(&self) -> Endpoint {
+        self.hop.endpoint
+    }
+
+    /// Longest payload that fits into a datagram to the first hop, in bytes.
+    pub fn payload_max(&self) -> usize {
+        self.hop.datagram_max.saturating_sub(OVERHEAD)
+    }
+
+    /// Encrypts `datagram`, which consists of [`Self::HEADROOM`] free bytes, the payload and
+    /// [`Self::TAILROOM`] free bytes. Returns None if a key is used up or the datagram is too short.
+    pub fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
+        self.session.seal(self.own, protocol, datagram)?;
+        self.hop.keys.sign(datagram)?;
+        self.hop.traffic.sent(datagram.len());
+        Some(())
+    }
+
+    /// Splits an encrypted datagram into fragments. Returns None if it fits the path to the first hop.
+    pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
+        self.hop.keys.fragment(datagram, self.hop.datagram_max)
+    }
+}
+
+/// What to do with a received datagram.
+#[derive(Debug, PartialEq, Eq)]
+pub enum PacketAction<'a> {
+    /// Deliver it: it is for this machine, authentic and new.
+    Deliver {
+        /// The member that sent it.
+        source: Ipv6Addr,
+        /// Its type.
+        protocol: PayloadType,
+        /// The payload.
+        payload: &'a mut [u8],
+    },
+    /// Forward it: it was rewritten in place for the next hop.
+    Forward {
+        /// The next hop.
+        destination: Endpoint,
+        /// Its fragments to send instead, if it is longer than the path allows.
+        fragments: Option<Fragments>,
+    },
+    /// This datagram was the last fragment. Handle the complete one as if it had arrived in one piece.
+    Whole(Vec<u8>),
+    /// It is of another kind: pass it to the mesh.
+    Control,
+    /// Drop it: it is forged, repeated, invalid or has no route.
+    Drop,
+}
+
+impl DataPlane {
+    /// Authenticates a datagram, then decrypts it in place or prepares it for the next hop.
+    pub fn receive<'a>(
+        &self,
+        now: Moment,
+        source: Endpoint,
+        datagram: &'a mut [u8],
+    ) -> PacketAction<'a> {
+        if !is_carried(datagram) {
+            return match fragment::FragmentHeader::read(datagram) {
+                Some(header) => self.receive_fragment(now, source, &header, datagram),
+                None => PacketAction::Control,
+            };
+        }
+        let Some(header) = Header::read(datagram) else { return PacketAction::Drop };
+        let tables = self.read();
+        let Some(peer) = self.check(&tables, now, source, &header, datagram) else {
+            return PacketAction::Drop;
+        };
+        if header.destination != self.own {
+            return self.pass_on(&tables, peer, &header, datagram);
+        }
+        let Some(session) = tables.opening.get(&header.session) else {
+            drop(tables);
+            self.push(PlaneEvent::SessionUnknown { peer: header.source, neighbour: peer });
+            return PacketAction::Drop;
+        };
+        if session.peer != header.source || header.source == self.own {
+            return PacketAction::Drop;
+        }
+        let session = Arc::clone(session);
+        drop(tables);
+        let Some(opened) = session.open(header.session_counter, datagram) else {
+            return PacketAction::Drop;
+        };
+        if opened.first {
+            let (peer, index) = (session.peer, session.local_index);
+            self.push(PlaneEvent::SessionUsed { peer, index });
+        }
+        match opened.protocol {
+            None | Some(PayloadType::Nothing) => PacketAction::Drop,
+            Some(protocol) => {
+                PacketAction::Deliver { source: session.peer, protocol, payload: opened.payload }
+            }
+        }
+    }
+
+    /// Authenticates the hop. Returns the neighbour.
+    fn check(
+        &self,
+        tables: &ForwardingTables,
+        now: Moment,
+        source: Endpoint,
+        header: &Header,
+        datagram: &[u8],
+    ) -> Option<Ipv6Addr> {
+        let inbound = tables.inbound.get(&header.receiver)?;
+        let checked = inbound.keys.check(header.counter, datagram)?;
+        self.note(tables, now, source, inbound, datagram.len(), checked);
+        Some(inbound.peer)
+    }
+
+    /// Records an authentic datagram from a neighbour.
+    pub(super) fn note(
+        &self,
+        tables: &ForwardingTables,
+        now: Moment,
+        source: Endpoint,
+        inbound: &InboundLink,
+        length: usize,
+        checked: CheckedPacket,
+    ) {
+        let (peer, index) = (inbound.peer, inbound.keys.index());
+        if checked.first {
+            self.push(PlaneEvent::LinkUsed { peer, index, source });
+        }
+        if let Some(outbound) = tables.outbound(peer) {
+            outbound.traffic.received(now, length, checked.advance);
+            if checked.newest && !outbound.endpoint.is_at(&source) {
+                self.push(PlaneEvent::LinkMoved { peer, index, source });
+            }
+        }
+    }
+
+    fn pass_on<'a>(
+        &self,
+        tables: &ForwardingTables,
+        came_from: Ipv6Addr,
+        header: &Header,
+        datagram: &mut [u8],
+    ) -> PacketAction<'a> {
+        if header.ttl <= 1 || header.source == self.own {
+            return PacketAction::Drop;
+        }
+        // A route leads back only while members disagree about the links.
+        let hop = tables.first_hop(header.destination).filter(|(hop, _)| *hop != came_from);
+        let Some((peer, outbound)) = hop else { return PacketAction::Drop };
+        write_ttl(datagram, header.ttl - 1);
+        if outbound.keys.sign(datagram).is_none() {
+            return PacketAction::Drop;
+        }
+        if outbound.keys.is_worn() {
+            self.push(PlaneEvent::LinkWorn(peer));
+        }
+        if outbound.traffic.load() {
+            self.push(PlaneEvent::LinkLoaded(peer));
+        }
+        outbound.traffic.sent(datagram.len());
+        let fragments = outbound.keys.fragment(datagram, outbound.datagram_max);
+        PacketAction::Forward { destination: outbound.endpoint, fragments }
+    }
+}
+
+/// Most events kept of one kind. More are dropped; the next packets cause them again.
+const EVENTS_MAX: usize = 256;
+
+/// An event for the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlaneEvent {
+    /// There is a packet for this member, but no session, or one that must be replaced.
+    SessionWanted(Ipv6Addr),
+    /// The peer has used a session for the first time.
+    SessionUsed {
+        /// The peer.
+        peer: Ipv6Addr,
+        /// The session's local index.
+        index: u32,
+    },
+    /// A packet arrived for a session that does not exist here.
+    SessionUnknown {
+        /// Its unverified source.
+        peer: Ipv6Addr,
+        /// The neighbour that delivered it.
+        neighbour: Ipv6Addr,
+    },
+    /// A neighbour has used a link's keys for the first time.
+    LinkUsed {
+        /// The neighbour.
+        peer: Ipv6Addr,
+        /// The keys' local index.
+        index: u32,
+        /// The packet's source address.
+        source: Endpoint,
+    },
+    /// A neighbour's newest packet came from a new address.
+    LinkMoved {
+        /// The neighbour.
+        peer: Ipv6Addr,
+        /// The local index of the keys that it used.
+        index: u32,
+        /// The packet's source address.
+        source: Endpoint,
+    },
+    /// The keys of a link must be replaced.
+    LinkWorn(Ipv6Addr),
+    /// The first packet since the last answered ping was sent over a link.
+    LinkLoaded(Ipv6Addr),
+}
+
+impl PlaneEvent {
+    fn kind(&self) -> u8 {
+        match self {
+            Self::SessionWanted(_) => 0,
+            Self::SessionUsed { .. } => 1,
+            Self::SessionUnknown { .. } => 2,
+            Self::LinkUsed { .. } => 3,
+            Self::LinkMoved { .. } => 4,
+            Self::LinkWorn(_) => 5,
+            Self::LinkLoaded(_) => 6,
+        }
+    }
+
+    fn about(&self) -> Ipv6Addr {
+        match self {
+            Self::SessionWanted(peer)
+            | Self::SessionUsed { peer, .. }
+            | Self::SessionUnknown { peer, .. }
+            | Self::LinkUsed { peer, .. }
+            | Self::LinkMoved { peer, .. }
+            | Self::LinkWorn(peer)
+            | Self::LinkLoaded(peer) => *peer,
+        }
+    }
+}
+
+/// Pending events: for each machine at most the latest of each kind.
+#[derive(Debug, Default)]
+pub(super) struct PendingEvents([BTreeMap<Ipv6Addr, PlaneEvent>; 7]);
+
+impl PendingEvents {
+    pub(super) fn push(&mut self, event: PlaneEvent) {
+        let events = &mut self.0[usize::from(event.kind())];
+        if events.len() < EVENTS_MAX || events.contains_key(&event.about()) {
+            events.insert(event.about(), event);
+        }
+    }
+
+    pub(super) fn take(&mut self) -> Vec<PlaneEvent> {
+        self.0.iter_mut().flat_map(|events| std::mem::take(events).into_values()).collect()
     }
 }

@@ -11,8 +11,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use raptor_model::Moment;
 
-use crate::data_plane::forwarding_table::DataPlane;
-use crate::data_plane::receive::PacketAction;
+use crate::data_plane::forwarding_table::{DataPlane, PacketAction};
 use crate::endpoint::Endpoint;
 use crate::path_mtu::DATAGRAM_MAX;
 use crate::wire::{Reader, VERSION};

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use crate::data_plane::fragment::{self, Fragments, Reassembly};
 use crate::data_plane::header::{MAC_PLACE, OVERHEAD, ROUTE_PLACE, SEALED_PLACE, write_hop};
 use crate::data_plane::suite::derive;
-use crate::replay::ReplayWindow;
+use crate::session::ReplayWindow;
 use crate::wire::TAG_LENGTH;
 
 /// A key must be replaced after this many packets: half of what RFC 9001, appendix B, allows for AES-GCM with

@@ -8,26 +8,20 @@
 //! There is no I/O here. The time is an argument, and only short locks can block.
 
 pub mod e2e_session;
-pub mod event;
 pub mod forwarding_table;
 pub mod fragment;
 pub mod header;
 pub mod hop_mac;
-pub mod keys;
-pub mod packet_encryptor;
-pub mod receive;
 pub mod suite;
 
 pub use e2e_session::{E2eSession, SessionIds};
-pub use event::PlaneEvent;
-pub use forwarding_table::{DataPlane, OutboundLink, Traffic, TrafficCounts};
+pub use forwarding_table::{
+    DataPlane, OutboundLink, PacketAction, PacketEncryptor, PlaneEvent, Traffic, TrafficCounts,
+};
 pub use fragment::Fragments;
 pub use header::{KIND_CARRIED, OVERHEAD, PayloadType, TTL};
 pub use hop_mac::{HopSigner, HopVerifier};
-pub use keys::DirectionKeys;
-pub use packet_encryptor::PacketEncryptor;
-pub use receive::PacketAction;
-pub use suite::{Suite, Suites};
+pub use suite::{DirectionKeys, Suite, Suites};
 
 #[cfg(test)]
 mod tests;

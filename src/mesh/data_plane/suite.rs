@@ -23,7 +23,7 @@ impl Suites {
     pub const ALL: Self = Self(Self::PORTABLE.0 | 1 << (Suite::Aes256Gcm as u8 - 1));
 
     /// The ciphers that are fast on this machine's processor.
-    pub fn of_processor() -> Self {
+    pub fn detect() -> Self {
         if has_aes_instructions() { Self::ALL } else { Self::PORTABLE }
     }
 
@@ -101,6 +101,16 @@ pub fn nonce(counter: u64) -> aead::Nonce {
     aead::Nonce::assume_unique_for_key(bytes)
 }
 
+/// One secret for each direction. All keys are derived from them.
+pub struct DirectionKeys {
+    /// For packets that this side sends.
+    pub sending: Zeroizing<[u8; 32]>,
+    /// For packets that this side receives.
+    pub receiving: Zeroizing<[u8; 32]>,
+    /// The agreed cipher for data packets.
+    pub suite: Suite,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,7 +122,7 @@ mod tests {
         assert_eq!(Suites::PORTABLE.choose(Suites::ALL), Some(Suite::ChaCha20Poly1305));
         assert_eq!(Suites::ALL.choose(Suites::from_byte(0b1111_1100)), None);
         assert_eq!(Suites::ALL.choose(Suites::from_byte(0xff)), Some(Suite::Aes256Gcm));
-        assert!(Suites::of_processor().contains(Suite::ChaCha20Poly1305));
+        assert!(Suites::detect().contains(Suite::ChaCha20Poly1305));
         for suite in [Suite::ChaCha20Poly1305, Suite::Aes256Gcm] {
             assert_eq!(Suite::from_byte(suite as u8), Some(suite));
         }

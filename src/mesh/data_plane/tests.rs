@@ -8,15 +8,13 @@ use raptor_model::Moment;
 use zeroize::Zeroizing;
 
 use crate::data_plane::e2e_session::{E2eSession, SessionIds};
-use crate::data_plane::event::PlaneEvent;
-use crate::data_plane::forwarding_table::{DataPlane, OutboundLink};
+use crate::data_plane::forwarding_table::{
+    DataPlane, OutboundLink, PacketAction, PacketEncryptor, PlaneEvent,
+};
 use crate::data_plane::fragment::Fragments;
 use crate::data_plane::header::PayloadType;
 use crate::data_plane::hop_mac::{HopSigner, HopVerifier};
-use crate::data_plane::keys::DirectionKeys;
-use crate::data_plane::packet_encryptor::PacketEncryptor;
-use crate::data_plane::receive::PacketAction;
-use crate::data_plane::suite::Suite;
+use crate::data_plane::suite::{DirectionKeys, Suite};
 use crate::endpoint::Endpoint;
 
 mod hostile;

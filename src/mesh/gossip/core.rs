@@ -4,19 +4,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
+use foca::{Incarnation, Member, State, Timer};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_model::{Facts, Moment, NodeId, SignedFacts, Status, Timestamp};
 
-use crate::gossip::broadcast::{Broadcast, BroadcastQueue};
-use crate::gossip::digest::StateDigest;
-use crate::gossip::facts::{EncodedFacts, FactsStore};
-use crate::gossip::identity::MemberIdentity;
+use crate::gossip::broadcast::{Broadcast, BroadcastQueue, EncodedFacts, FactsStore};
 use crate::gossip::member_list::MemberList;
 use crate::gossip::packet::{GossipPacket, SwimPacket};
+use crate::gossip::push_pull::StateDigest;
 use crate::gossip::settings::{GossipSettings, transmissions};
-use crate::gossip::swim::Swim;
-use crate::gossip::timers::{GossipTimer, Timers};
+use crate::gossip::swim::{GENERATION_MAX, MemberIdentity, Swim};
 
 /// Members contacted at once while some are not alive.
 const GREETINGS: usize = 3;
@@ -347,5 +345,291 @@ impl Gossip {
                 self.timers.insert(now + REACH_INTERVAL_MAX, GossipTimer::ReachOut);
             }
         }
+    }
+}
+
+impl Gossip {
+    /// Handles a packet from the mesh, which has authenticated `source`. Invalid packets and those from
+    /// unknown machines are dropped.
+    pub fn handle_packet(&mut self, now: Moment, source: NodeId, packet: &[u8]) {
+        let Some(address) = self.members.address(source) else { return };
+        if self.has_left {
+            return;
+        }
+        self.timers.notice_pause(now);
+        match GossipPacket::decode(packet) {
+            Some(GossipPacket::Swim(packet)) => self.handle_swim(address, packet),
+            Some(GossipPacket::Broadcasts(broadcasts)) => {
+                for broadcast in broadcasts {
+                    self.handle_broadcast(now, source, broadcast);
+                }
+            }
+            Some(GossipPacket::Suspected { generation, incarnation }) => {
+                self.handle_suspicion(address, generation, incarnation);
+            }
+            Some(GossipPacket::Superseded { generation })
+                if generation > self.swim.me().generation =>
+            {
+                self.live_past(generation);
+            }
+            Some(GossipPacket::Superseded { .. }) | None => {}
+        }
+        self.settle(now);
+    }
+
+    fn handle_swim(&mut self, source: Ipv6Addr, mut packet: SwimPacket) {
+        let sender = packet.header.src;
+        let known_third = packet
+            .third_party()
+            .is_none_or(|third| third == self.address || self.members.contains(third));
+        if sender.address != source || !known_third {
+            return;
+        }
+        let latest = self.swim.get(source).map(|member| member.id().generation);
+        if let Some(generation) = latest.filter(|latest| *latest > sender.generation) {
+            self.send(source, GossipPacket::frame_superseded(generation));
+            return;
+        }
+        if let Some(updates) = packet.updates.take() {
+            packet.updates = Some(self.filter_updates(updates));
+        }
+        self.swim.receive(&packet);
+    }
+
+    /// Removes updates that contain nothing new, updates about unknown members, and those about earlier runs
+    /// of this member. If there is one about a later run, this member takes an even later generation.
+    pub(super) fn filter_updates(
+        &mut self,
+        mut updates: Vec<Member<MemberIdentity>>,
+    ) -> Vec<Member<MemberIdentity>> {
+        let mine = self.swim.me().generation;
+        let own = updates.iter().filter(|update| update.id().address == self.address);
+        let latest = own.map(|update| update.id().generation).max();
+        if let Some(generation) = latest.filter(|generation| *generation > mine) {
+            self.live_past(generation);
+        }
+        let me = self.swim.me();
+        updates.retain(|update| {
+            let is_own = *update.id() == me;
+            is_own || self.swim.is_news(update) && self.members.contains(update.id().address)
+        });
+        updates
+    }
+
+    /// Changes this member's generation to one above `generation`, unless it already is higher.
+    pub(super) fn live_past(&mut self, generation: u64) {
+        let is_past = generation < self.swim.me().generation;
+        if !is_past && generation < GENERATION_MAX && !self.has_left {
+            self.swim.renew_past(generation);
+        }
+    }
+
+    /// Handles a failed probe by the sender: refutes the suspicion to all members, and answers the sender
+    /// directly.
+    fn handle_suspicion(&mut self, source: Ipv6Addr, generation: u64, incarnation: Incarnation) {
+        let me = self.swim.me();
+        if me.generation == generation {
+            self.swim.apply(vec![Member::new(me, incarnation, State::Suspect)], true);
+        }
+        self.swim.announce(source);
+    }
+
+    fn handle_broadcast(&mut self, now: Moment, source: NodeId, broadcast: Broadcast) {
+        match broadcast {
+            Broadcast::Left { address, generation } => {
+                let identity = MemberIdentity { address, generation };
+                if address == self.address {
+                    self.live_past(generation);
+                } else if identity.is_sound() && self.handle_goodbye(now, identity) {
+                    self.spread(now, &broadcast);
+                }
+            }
+            Broadcast::Facts(encoded) => {
+                if self.keep_facts(&encoded) {
+                    self.spread(now, &Broadcast::Facts(encoded));
+                }
+            }
+            Broadcast::FactsHeld { address, version } => {
+                if self.members.contains(address) && version > self.facts.version(address) {
+                    self.partner = Some(source);
+                    let soon = now + self.settings.gossip_interval;
+                    self.timers.replace(soon, GossipTimer::Exchange);
+                }
+            }
+        }
+    }
+
+    /// Records that a member has left. Returns whether that is new.
+    pub(super) fn handle_goodbye(&mut self, now: Moment, identity: MemberIdentity) -> bool {
+        let is_news = self.members.say_goodbye(identity);
+        if is_news {
+            self.swim.apply(vec![Member::down(identity)], false);
+            for address in self.swim.refresh() {
+                self.report(now, address);
+            }
+            // The member may have been declared dead before its goodbye arrived.
+            self.report(now, identity.address);
+        }
+        is_news
+    }
+
+    /// Stores another member's facts if they are new and valid. Its own facts are never taken from others.
+    pub(super) fn keep_facts(&mut self, encoded: &EncodedFacts) -> bool {
+        if encoded.address == self.address {
+            // Also earlier ones: another machine with this key may have published them, and this one later
+            // facts of its own before it heard of them.
+            let facts = self.facts.differing(encoded).map(Box::new);
+            self.outputs.extend(facts.map(GossipOutput::OwnFacts));
+            return false;
+        }
+        let Some(entry) = self.members.get(encoded.address) else { return false };
+        let node = entry.node;
+        let is_kept = self.facts.accept(encoded);
+        if is_kept {
+            self.state_digest.touch(encoded.address);
+            self.outputs.push_back(GossipOutput::FactsChanged { node });
+        }
+        is_kept
+    }
+}
+
+/// A timer that fires this late means that the process was paused or had no processor time.
+const PAUSE_MIN: Duration = Duration::from_millis(150);
+
+/// Extra time after a pause, in which waiting packets are read before any timeout applies.
+const GRACE: Duration = Duration::from_millis(50);
+
+/// The purpose of a timer.
+#[derive(Debug, Clone)]
+pub(super) enum GossipTimer {
+    /// A timer of foca.
+    Swim(Timer<MemberIdentity>),
+    /// Send broadcasts.
+    Broadcasts,
+    /// Contact members that are not alive.
+    ReachOut,
+    /// Exchange states with another member.
+    Exchange,
+    /// Notify a member again that it is suspected because it did not answer a probe.
+    Notice {
+        /// The member.
+        identity: MemberIdentity,
+        /// The suspected incarnation.
+        incarnation: Incarnation,
+        /// Number of further notices.
+        repeats: u8,
+    },
+}
+
+impl GossipTimer {
+    /// Whether the timer is useless while there are no updates. It then waits for the next other timer, so
+    /// that an idle process can sleep longer.
+    fn passes_on_news(&self) -> bool {
+        matches!(self, Self::Swim(Timer::PeriodicGossip(_)))
+    }
+}
+
+/// Timers by due time.
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    queue: BTreeMap<(Moment, u64), GossipTimer>,
+    sequence: u64,
+}
+
+impl Timers {
+    pub(super) fn insert(&mut self, due: Moment, event: GossipTimer) {
+        self.sequence = self.sequence.wrapping_add(1);
+        self.queue.insert((due, self.sequence), event);
+    }
+
+    /// Moves the only timer of its type to `due`.
+    pub(super) fn replace(&mut self, due: Moment, event: GossipTimer) {
+        let kind = std::mem::discriminant(&event);
+        self.queue.retain(|_, queued| std::mem::discriminant(queued) != kind);
+        self.insert(due, event);
+    }
+
+    /// Whether there is a timer like this.
+    pub(super) fn contains(&self, event: &GossipTimer) -> bool {
+        let kind = std::mem::discriminant(event);
+        self.queue.values().any(|queued| std::mem::discriminant(queued) == kind)
+    }
+
+    /// When the next timer is due. Sending updates only counts if there are any.
+    pub(super) fn next_due(&self, has_news: bool) -> Option<Moment> {
+        let mut wanted = self.queue.iter().filter(|(_, event)| has_news || !event.passes_on_news());
+        wanted.next().map(|((due, _), _)| *due)
+    }
+
+    pub(super) fn pop_due(&mut self, now: Moment) -> Option<GossipTimer> {
+        let entry = self.queue.first_entry()?;
+        (entry.key().0 <= now).then(|| entry.remove())
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.queue.clear();
+    }
+
+    /// Delays all timers by the length of a pause, because answers that came in time may still be unread in
+    /// the socket. (For the same reason Lifeguard, section IV-A, considers that the member itself may be
+    /// slow.)
+    pub(super) fn notice_pause(&mut self, now: Moment) {
+        let Some(due) = self.next_due(false) else { return };
+        let late = now.since(due);
+        if late >= PAUSE_MIN {
+            let queue = std::mem::take(&mut self.queue);
+            self.queue = queue
+                .into_iter()
+                .map(|((due, sequence), event)| ((due + late + GRACE, sequence), event))
+                .collect();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Moment {
+        Moment::at(Duration::from_millis(millis))
+    }
+
+    #[test]
+    fn gossip_timers_fire_in_order_of_due_time() {
+        let mut timers = Timers::default();
+        timers.insert(at(20), GossipTimer::Broadcasts);
+        timers.insert(at(10), GossipTimer::Exchange);
+        assert_eq!(timers.next_due(true), Some(at(10)));
+        assert!(timers.pop_due(at(9)).is_none());
+        assert!(matches!(timers.pop_due(at(20)), Some(GossipTimer::Exchange)));
+        assert!(matches!(timers.pop_due(at(20)), Some(GossipTimer::Broadcasts)));
+    }
+
+    #[test]
+    fn periodic_gossip_timer_is_ignored_without_pending_updates() {
+        let mut timers = Timers::default();
+        timers.insert(at(10), GossipTimer::Swim(Timer::PeriodicGossip(0)));
+        assert_eq!(timers.next_due(false), None);
+        timers.insert(at(1_000), GossipTimer::Exchange);
+        assert_eq!(
+            (timers.next_due(false), timers.next_due(true)),
+            (Some(at(1_000)), Some(at(10)))
+        );
+        timers.notice_pause(at(1_000));
+        assert_eq!(timers.next_due(true), Some(at(10)), "to wait for news is no pause");
+        assert!(matches!(timers.pop_due(at(1_000)), Some(GossipTimer::Swim(_))));
+    }
+
+    #[test]
+    fn long_pause_of_the_process_postpones_gossip_timers() {
+        let mut timers = Timers::default();
+        timers.insert(at(100), GossipTimer::Exchange);
+        timers.insert(at(500), GossipTimer::Broadcasts);
+        timers.notice_pause(at(200));
+        assert_eq!(timers.next_due(true), Some(at(100)), "a small delay is no pause");
+        timers.notice_pause(at(2_100));
+        assert_eq!(timers.next_due(true), Some(at(2_150)));
+        assert!(timers.pop_due(at(2_150)).is_some());
+        assert_eq!(timers.next_due(true), Some(at(2_550)));
     }
 }

@@ -8,7 +8,7 @@ use raptor_model::{Moment, NodeId, Timestamp};
 
 use crate::gossip::core::Gossip;
 use crate::gossip::packet::GossipPacket;
-use crate::gossip::push_pull_message::{PushPullRequest, PushPullResponse, decode};
+use crate::gossip::push_pull::{PushPullRequest, PushPullResponse, decode};
 use crate::gossip::settings::GossipSettings;
 use crate::gossip::sim::{EPOCH_MILLIS, key};
 

@@ -6,21 +6,12 @@
 //! what lost packets have caused (`push_pull.rs`).
 
 pub(crate) mod broadcast;
-mod codec;
 pub mod core;
-pub(crate) mod digest;
-pub mod error;
-mod facts;
-pub(crate) mod identity;
 pub(crate) mod member_list;
-mod member_table;
 mod packet;
-pub(crate) mod push_pull;
-pub(crate) mod push_pull_message;
-pub(crate) mod receive;
+pub mod push_pull;
 pub mod settings;
-mod swim;
-mod timers;
+pub(crate) mod swim;
 
 pub use self::core::{Gossip, GossipOutput};
 pub use settings::GossipSettings;

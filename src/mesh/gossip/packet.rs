@@ -6,8 +6,7 @@ use std::num::NonZeroUsize;
 use foca::{Codec, Header, Incarnation, Member, Message};
 
 use crate::gossip::broadcast::Broadcast;
-use crate::gossip::codec::{PaddedCodec, padding};
-use crate::gossip::identity::MemberIdentity;
+use crate::gossip::swim::{MemberIdentity, PaddedCodec, padding};
 
 /// Protocol version, the first byte of every packet.
 const VERSION: u8 = 1;

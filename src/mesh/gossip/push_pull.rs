@@ -1,21 +1,18 @@
 //! Both sides of a state exchange.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
-use foca::State;
+use foca::{Incarnation, Member, State};
 use raptor_model::{Moment, NodeId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha512};
 
-use crate::gossip::broadcast::Broadcast;
+use crate::gossip::broadcast::{Broadcast, EncodedFacts, FactsStore};
 use crate::gossip::core::Gossip;
-use crate::gossip::digest::{fingerprint, print};
-use crate::gossip::error::GossipError;
-use crate::gossip::facts::{EncodedFacts, FactsStore};
-use crate::gossip::member_list::MemberList;
-use crate::gossip::push_pull_message::{
-    FACTS_BUDGET, MemberEntry, PushPullRequest, PushPullResponse, SwimState, decode, encode,
-};
-use crate::gossip::swim::Swim;
+use crate::gossip::member_list::{MemberList, MemberTable};
+use crate::gossip::swim::{MemberIdentity, Swim};
 
 /// Most updates from an exchange that are forwarded. A larger number means that this member was away, and the
 /// others already know them.
@@ -234,4 +231,257 @@ fn known(
     });
     let is_named = members.contains(address);
     is_named.then(|| MemberEntry { address, known, facts: facts.version(address) })
+}
+
+/// Protocol version, the first byte of every message.
+const VERSION: u8 = 1;
+
+/// Largest message in bytes: the entries of 10,000 members and the facts that fit beside them.
+pub(super) const EXCHANGE_SIZE_MAX: usize = 4 * 1024 * 1024;
+
+/// Most bytes of facts in one message. The rest follows in the next exchange.
+pub(super) const FACTS_BUDGET: usize = 2 * 1024 * 1024;
+
+/// One side's knowledge about a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemberEntry {
+    pub(super) address: Ipv6Addr,
+    /// None if the member was never seen.
+    pub(super) known: Option<SwimState>,
+    /// Version of its facts; 0 if there are none.
+    pub(super) facts: u64,
+}
+
+/// The SWIM state of a member, and whether it left gracefully.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SwimState {
+    pub(super) generation: u64,
+    pub(super) incarnation: Incarnation,
+    pub(super) state: State,
+    pub(super) has_left: bool,
+}
+
+impl SwimState {
+    /// Whether this state replaces `other` by the rules of SWIM (section 4.2 of its paper).
+    fn outranks(&self, other: &Self) -> bool {
+        let rank = |known: &Self| {
+            let is_down = known.state == State::Down;
+            let order = if is_down { 0 } else { known.incarnation };
+            (known.generation, is_down, known.has_left, order, known.state == State::Suspect)
+        };
+        rank(self) > rank(other)
+    }
+}
+
+impl MemberEntry {
+    /// Converts this state to foca's type.
+    pub(super) fn member(&self) -> Option<Member<MemberIdentity>> {
+        let known = self.known?;
+        let identity = MemberIdentity { address: self.address, generation: known.generation };
+        Some(Member::new(identity, known.incarnation, known.state))
+    }
+
+    /// Whether this contains anything that `other` lacks.
+    pub(super) fn is_news_to(&self, other: Option<&Self>) -> bool {
+        match (self.known, other.and_then(|other| other.known)) {
+            (Some(mine), Some(theirs)) => mine.outranks(&theirs),
+            (mine, _) => mine.is_some(),
+        }
+    }
+}
+
+/// A request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PushPullRequest {
+    /// Asks whether both states are equal.
+    Compare {
+        /// The digest of the sender's state, see [`crate::gossip::push_pull`].
+        fingerprint: [u8; 16],
+    },
+    /// Sends what the other member lacks, and asks for what is missing here.
+    Reconcile {
+        /// Entries that the other member lacks.
+        entries: Vec<MemberEntry>,
+        /// Facts that it lacks.
+        facts: Vec<EncodedFacts>,
+        /// Members whose facts are missing here.
+        wanted: Vec<Ipv6Addr>,
+    },
+}
+
+/// An answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PushPullResponse {
+    /// Both states are equal.
+    Same,
+    /// They differ. These are the sender's entries.
+    Digest(Vec<MemberEntry>),
+    /// The requested facts.
+    Facts(Vec<EncodedFacts>),
+}
+
+/// Encodes a message. Postcard cannot fail for these types.
+pub(super) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
+    postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
+}
+
+/// Decodes a message from `node`.
+pub(super) fn decode<T: DeserializeOwned>(node: NodeId, bytes: &[u8]) -> Result<T, GossipError> {
+    if bytes.len() > EXCHANGE_SIZE_MAX {
+        let limit = EXCHANGE_SIZE_MAX;
+        return Err(GossipError::TooLarge { node, size: bytes.len(), limit });
+    }
+    match bytes.split_first() {
+        Some((&VERSION, body)) => {
+            postcard::from_bytes(body).map_err(|_| GossipError::Malformed(node))
+        }
+        Some((&version, _)) => Err(GossipError::Version { node, version }),
+        None => Err(GossipError::Malformed(node)),
+    }
+}
+
+/// The sum over the other members, updated when it is needed.
+#[derive(Debug, Default)]
+pub(super) struct StateDigest {
+    of: MemberTable<Ipv6Addr, u128>,
+    sum: u128,
+    touched: BTreeSet<Ipv6Addr>,
+}
+
+impl StateDigest {
+    /// Marks a member whose state may have changed.
+    pub(super) fn touch(&mut self, address: Ipv6Addr) {
+        self.touched.insert(address);
+    }
+
+    /// The sum. `known` returns the state of a member, or None if it is gone.
+    pub(super) fn sum(&mut self, known: impl Fn(Ipv6Addr) -> Option<MemberEntry>) -> u128 {
+        for address in std::mem::take(&mut self.touched) {
+            let later = known(address).map(|entry| print(&entry));
+            let earlier = match later {
+                Some(later) => self.of.insert(address, later),
+                None => self.of.swap_remove(&address),
+            };
+            self.sum = self.sum.wrapping_sub(earlier.unwrap_or_default());
+            self.sum = self.sum.wrapping_add(later.unwrap_or_default());
+        }
+        self.sum
+    }
+}
+
+/// The hash of one member's state.
+pub(super) fn print(entry: &MemberEntry) -> u128 {
+    let mut hash = Sha512::new();
+    hash.update(entry.address.octets());
+    if let Some(known) = &entry.known {
+        hash.update([1, u8::from(known.state == State::Down), u8::from(known.has_left)]);
+        hash.update(known.generation.to_le_bytes());
+    } else {
+        hash.update([0]);
+    }
+    hash.update(entry.facts.to_le_bytes());
+    let digest = hash.finalize();
+    let mut short = [0u8; 16];
+    short.copy_from_slice(&digest[..16]);
+    u128::from_le_bytes(short)
+}
+
+/// The digest of all entries.
+pub(super) fn fingerprint(digest: &[MemberEntry]) -> [u8; 16] {
+    digest.iter().map(print).fold(0, u128::wrapping_add).to_le_bytes()
+}
+
+/// An error in the other member's message. None of its content was used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GossipError {
+    /// The document does not name the other machine.
+    #[error("{0:?} is not a member")]
+    NotAMember(NodeId),
+    /// The message is too large.
+    #[error("a state exchange of {size} bytes from {node:?} exceeds the limit of {limit}")]
+    TooLarge {
+        /// The sender.
+        node: NodeId,
+        /// Its size in bytes.
+        size: usize,
+        /// The limit in bytes.
+        limit: usize,
+    },
+    /// The message has the format of a later version.
+    #[error(
+        "{node:?} uses version {version} of the state exchange, which this build does not support"
+    )]
+    Version {
+        /// The sender.
+        node: NodeId,
+        /// The message's version.
+        version: u8,
+    },
+    /// The message cannot be decoded.
+    #[error("cannot read the state exchange from {0:?}")]
+    Malformed(NodeId),
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn entry(generation: u64, state: State) -> MemberEntry {
+        let known = SwimState { generation, incarnation: 0, state, has_left: false };
+        MemberEntry { address: Ipv6Addr::LOCALHOST, known: Some(known), facts: 3 }
+    }
+
+    #[test]
+    fn failure_replaces_the_alive_state_and_a_restart_replaces_the_failure() {
+        let alive = entry(1, State::Alive);
+        let down = entry(1, State::Down);
+        let reborn = entry(2, State::Alive);
+        assert!(down.is_news_to(Some(&alive)) && !alive.is_news_to(Some(&down)));
+        assert!(reborn.is_news_to(Some(&down)) && !down.is_news_to(Some(&reborn)));
+        assert!(alive.is_news_to(None) && !alive.is_news_to(Some(&alive)));
+    }
+
+    fn digest_entry(last: u16, generation: u64, state: State) -> MemberEntry {
+        let known = SwimState { generation, incarnation: 0, state, has_left: false };
+        let address = Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, last);
+        MemberEntry { address, known: Some(known), facts: 3 }
+    }
+
+    #[test]
+    fn state_digest_covers_members_and_facts_but_not_suspicion() {
+        let print = |entry: MemberEntry| fingerprint(&[entry]);
+        let alive = digest_entry(1, 1, State::Alive);
+        assert_eq!(print(alive), print(digest_entry(1, 1, State::Suspect)));
+        assert_ne!(print(alive), print(digest_entry(1, 1, State::Down)));
+        assert_ne!(print(alive), print(digest_entry(1, 2, State::Alive)));
+        assert_ne!(print(alive), print(digest_entry(2, 1, State::Alive)));
+        assert_ne!(print(alive), print(MemberEntry { facts: 4, ..alive }));
+        assert_ne!(print(alive), print(MemberEntry { known: None, ..alive }));
+        // Two members that have swapped states result in another sum.
+        let swapped = [digest_entry(1, 2, State::Alive), digest_entry(2, 1, State::Alive)];
+        assert_ne!(fingerprint(&[alive, digest_entry(2, 2, State::Alive)]), fingerprint(&swapped));
+    }
+
+    #[test]
+    fn incrementally_updated_digest_equals_the_full_digest() {
+        let mut state_digest = StateDigest::default();
+        let mut known = BTreeMap::new();
+        for step in 0..200u16 {
+            let member = step * 7 % 10;
+            let address = digest_entry(member, 0, State::Alive).address;
+            if step % 5 == 4 {
+                known.remove(&address);
+            } else {
+                known.insert(address, digest_entry(member, u64::from(step), State::Alive));
+            }
+            state_digest.touch(address);
+            if step % 3 == 0 {
+                let all: Vec<MemberEntry> = known.values().copied().collect();
+                let sum = state_digest.sum(|address| known.get(&address).copied());
+                assert_eq!(sum.to_le_bytes(), fingerprint(&all));
+            }
+        }
+    }
 }

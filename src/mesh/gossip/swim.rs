@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
+use bytes::{Buf, BufMut};
 use foca::{
-    Config, Foca, Incarnation, Member, NoCustomBroadcast, Notification, Runtime, State, Timer,
+    Codec, Config, Foca, Header, Identity, Incarnation, Member, NoCustomBroadcast, Notification,
+    PostcardCodec, Runtime, State, Timer,
 };
 use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
 
-use crate::gossip::codec::PaddedCodec;
-use crate::gossip::identity::MemberIdentity;
-use crate::gossip::member_table::MemberTable;
-use crate::gossip::packet::SwimPacket;
+use crate::gossip::member_list::MemberTable;
+use crate::gossip::packet::{SWIM_SIZE_MAX, SwimPacket};
 
 /// The outputs of foca during one call.
 #[derive(Debug, Default)]
@@ -208,5 +209,160 @@ impl Swim {
             &mut self.effects,
             SwimOutput { touched, is_connected, ..SwimOutput::default() },
         )
+    }
+}
+
+/// Highest accepted generation. Milliseconds since 1970 reach it in the year 10889. A higher limit would
+/// allow generations that the owner could never exceed.
+pub(super) const GENERATION_MAX: u64 = 1 << 48;
+
+/// One generation of a member: from the start of its agent until it is declared dead.
+///
+/// In SWIM a dead member cannot return. If a member is restarted, or declared dead by mistake, it continues
+/// with the next generation, which replaces the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct MemberIdentity {
+    /// The member's mesh address. It is derived from the member's key and identifies it.
+    pub(super) address: Ipv6Addr,
+    /// When its agent started, in milliseconds since 1970, plus one for every renewal.
+    pub(super) generation: u64,
+}
+
+impl MemberIdentity {
+    /// Whether the owner can still exceed the generation.
+    pub(super) fn is_sound(&self) -> bool {
+        self.generation < GENERATION_MAX
+    }
+}
+
+impl Identity for MemberIdentity {
+    type Addr = Ipv6Addr;
+
+    fn renew(&self) -> Option<Self> {
+        Some(Self { address: self.address, generation: self.generation.saturating_add(1) })
+    }
+
+    fn addr(&self) -> Ipv6Addr {
+        self.address
+    }
+
+    fn win_addr_conflict(&self, adversary: &Self) -> bool {
+        self.generation > adversary.generation
+    }
+}
+
+/// Length of a typical update: the address, a generation before the year 2109, an incarnation below 128 and
+/// the state. Updates of another length work too, but take longer to find.
+const UPDATE_SIZE: usize = 16 + 6 + 1 + 1;
+
+/// Length of the update count, which comes before the updates.
+const COUNT_SIZE: usize = 2;
+
+/// Padding after a header of `length` bytes.
+pub(super) fn padding(length: usize) -> usize {
+    SWIM_SIZE_MAX.get().saturating_sub(length + COUNT_SIZE) % UPDATE_SIZE
+}
+
+/// Postcard with padded headers.
+#[derive(Debug)]
+pub(super) struct PaddedCodec;
+
+impl Codec<MemberIdentity> for PaddedCodec {
+    type Error = postcard::Error;
+
+    fn encode_header(
+        &mut self,
+        header: &Header<MemberIdentity>,
+        mut buffer: impl BufMut,
+    ) -> Result<(), Self::Error> {
+        let room = buffer.remaining_mut();
+        PostcardCodec.encode_header(header, &mut buffer)?;
+        let padding = padding(room - buffer.remaining_mut());
+        if padding > buffer.remaining_mut() {
+            return Err(postcard::Error::SerializeBufferFull);
+        }
+        buffer.put_bytes(0, padding);
+        Ok(())
+    }
+
+    fn decode_header(
+        &mut self,
+        mut buffer: impl Buf,
+    ) -> Result<Header<MemberIdentity>, Self::Error> {
+        let size = buffer.remaining();
+        let header = PostcardCodec.decode_header(&mut buffer)?;
+        let padding = padding(size - buffer.remaining());
+        if padding > buffer.remaining() {
+            return Err(postcard::Error::DeserializeUnexpectedEnd);
+        }
+        buffer.advance(padding);
+        Ok(header)
+    }
+
+    fn encode_member(
+        &mut self,
+        member: &Member<MemberIdentity>,
+        buffer: impl BufMut,
+    ) -> Result<(), Self::Error> {
+        PostcardCodec.encode_member(member, buffer)
+    }
+
+    fn decode_member(&mut self, buffer: impl Buf) -> Result<Member<MemberIdentity>, Self::Error> {
+        PostcardCodec.decode_member(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use foca::{Message, State};
+
+    use super::*;
+    use crate::gossip::packet::GossipPacket;
+
+    fn identity(last: u16) -> MemberIdentity {
+        // A time of the year 2026.
+        let generation = 1_795_246_200_000;
+        MemberIdentity { address: Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, last), generation }
+    }
+
+    #[test]
+    fn gossip_packet_holds_whole_updates_and_padding_is_not_sent() {
+        let origin = identity(3);
+        for message in [
+            Message::Ping(7),
+            Message::Gossip,
+            Message::Feed,
+            Message::ForwardedAck { origin, probe_number: 200 },
+        ] {
+            let header = Header { src: identity(1), src_incarnation: 3, dst: identity(2), message };
+            let mut written = Vec::new().limit(SWIM_SIZE_MAX.get());
+            PaddedCodec.encode_header(&header, &mut written).unwrap();
+            written.put_u16(0);
+            let mut updates = 0;
+            while written.has_remaining_mut() {
+                let update = Member::new(identity(updates), 127, State::Down);
+                PaddedCodec.encode_member(&update, &mut written).unwrap();
+                updates += 1;
+            }
+            let mut body = written.into_inner();
+            assert!(updates > 45 && body.len() == SWIM_SIZE_MAX.get());
+            let mut rest = body.as_slice();
+            assert_eq!(PaddedCodec.decode_header(&mut rest).unwrap(), header);
+            assert_eq!(rest.len(), COUNT_SIZE + usize::from(updates) * UPDATE_SIZE);
+            let place = body.len() - rest.len();
+            body[place..place + COUNT_SIZE].copy_from_slice(&updates.to_be_bytes());
+            let Some(GossipPacket::Swim(read)) =
+                GossipPacket::decode(&GossipPacket::frame_swim(&body))
+            else {
+                panic!("not read");
+            };
+            assert_eq!(
+                (&read.header, read.updates.as_ref().map(Vec::len)),
+                (&header, Some(updates.into()))
+            );
+            assert_eq!(read.encode().unwrap(), body);
+        }
     }
 }

@@ -7,7 +7,7 @@ use foca::{Member, State};
 use raptor_model::{Moment, Status, Timestamp};
 
 use crate::gossip::core::{Gossip, GossipOutput};
-use crate::gossip::error::GossipError;
+use crate::gossip::push_pull::GossipError;
 use crate::gossip::settings::GossipSettings;
 use crate::gossip::sim::{EPOCH_MILLIS, FaultProfile, GossipSimulation, facts, key};
 

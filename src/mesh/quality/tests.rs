@@ -253,3 +253,32 @@ fn too_high_first_rtt_is_corrected_within_seconds() {
     });
     assert_eq!((corrected, quality.metric().rtt_us()), (Some(5), 1_000));
 }
+
+fn at_second(second: u64) -> Moment {
+    Moment::at(Duration::from_secs(second))
+}
+
+#[test]
+fn lower_rtt_counts_at_once_and_higher_rtt_after_a_minute() {
+    let mut least = LeastRtt::default();
+    assert_eq!(least.rtt_us(), None);
+    least.take(500, at_second(0), false);
+    least.take(90, at_second(1), false);
+    assert_eq!(least.rtt_us(), Some(90));
+    for second in 2..61 {
+        least.take(9_000 - u32::try_from(second).unwrap(), at_second(second), false);
+        assert_eq!(least.rtt_us(), Some(90));
+    }
+    least.take(9_000, at_second(61), false);
+    assert_eq!(least.rtt_us(), Some(8_940));
+}
+
+#[test]
+fn higher_rtt_of_a_busy_link_counts_only_after_ten_minutes() {
+    let mut least = LeastRtt::default();
+    least.take(90, at_second(0), false);
+    (1..600).for_each(|second| least.take(16_000, at_second(second), true));
+    assert_eq!(least.rtt_us(), Some(90));
+    least.take(16_000, at_second(600), true);
+    assert_eq!(least.rtt_us(), Some(16_000));
+}

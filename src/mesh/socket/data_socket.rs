@@ -11,8 +11,7 @@ use quinn_udp::RecvMeta;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::endpoint::Endpoint;
-use crate::socket::sending::DatagramSender;
-use crate::socket::{Family, SocketCounters, endpoint_for};
+use crate::socket::{DatagramSender, Family, SocketCounters, endpoint_for};
 
 /// A batch is dropped if the kernel's buffer stays full for this long, as in a router's queue.
 const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };

@@ -1,6 +1,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use proptest::prelude::*;
+
 use super::*;
 
 fn local(text: &str) -> MeshSocket {
@@ -231,4 +233,72 @@ fn addresses_are_converted_to_the_family_of_the_socket() {
     assert_eq!(name(Family::V4, "[::ffff:192.0.2.1]:9").unwrap(), "192.0.2.1:9");
     assert_eq!(name(Family::V4, "[2001:db8::1]:9"), None);
     assert_eq!(name(Family::V6, "192.0.2.1:9"), None);
+}
+
+fn address(port: u16) -> Endpoint {
+    std::net::SocketAddr::from(([192, 0, 2, 1], port)).into()
+}
+
+#[test]
+fn datagrams_of_one_size_to_one_destination_share_a_batch() {
+    let mut backlog = Backlog::new(1 << 20);
+    for length in [100, 100, 40, 100] {
+        assert!(backlog.push(address(1), &vec![0; length], 64));
+    }
+    assert!(backlog.push(address(2), &[0; 100], 64));
+    let mut lengths = Vec::new();
+    while let Some(batch) = backlog.front() {
+        let bytes = batch.next(64).len();
+        lengths.push((batch.destination.remote.port(), bytes));
+        backlog.advance(bytes);
+    }
+    assert_eq!(lengths, [(1, 240), (1, 100), (2, 100)]);
+}
+
+#[test]
+fn datagrams_are_not_batched_when_offload_is_disabled() {
+    let mut backlog = Backlog::new(1 << 20);
+    let alone = Endpoint { offload: false, ..address(1) };
+    assert!((0..3).all(|_| backlog.push(alone, &[0; 100], 64)));
+    assert_eq!(backlog.batches.len(), 3);
+}
+
+#[test]
+fn full_send_backlog_rejects_datagrams_until_there_is_room() {
+    let mut backlog = Backlog::new(250);
+    assert!(backlog.push(address(1), &[0; 100], 1));
+    assert!(backlog.push(address(1), &[0; 100], 1));
+    assert!(!backlog.push(address(1), &[0; 100], 1));
+    assert_eq!(backlog.advance(100), 1);
+    assert!(backlog.push(address(1), &[0; 100], 1));
+}
+
+proptest! {
+    #[test]
+    fn send_backlog_returns_each_datagram_once_and_in_order(
+        datagrams in proptest::collection::vec((0u16..3, 0usize..4), 0..200),
+        queued_segments in 1usize..80,
+        sent_segments in 1usize..80,
+    ) {
+        let mut backlog = Backlog::new(usize::MAX);
+        let mut expected = Vec::new();
+        for (index, (port, size)) in datagrams.into_iter().enumerate() {
+            let datagram = vec![u8::try_from(index).unwrap(); [0, 1, 700, 1_400][size]];
+            prop_assert!(backlog.push(address(port), &datagram, queued_segments));
+            expected.push((port, datagram));
+        }
+        let mut actual = Vec::new();
+        while let Some(batch) = backlog.front() {
+            let (port, segment_bytes) = (batch.destination.remote.port(), batch.segment_bytes);
+            let part = batch.next(sent_segments).to_vec();
+            if part.is_empty() {
+                actual.push((port, Vec::new()));
+            }
+            actual.extend(part.chunks(segment_bytes).map(|one| (port, one.to_vec())));
+            let datagrams = backlog.advance(part.len());
+            prop_assert!(datagrams <= u64::try_from(sent_segments).unwrap());
+        }
+        prop_assert_eq!(actual, expected);
+        prop_assert_eq!(backlog.bytes, 0);
+    }
 }

@@ -1,24 +1,28 @@
 //! Opens and accepts QUIC connections between machines.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{Connection, Endpoint, Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt};
+use quinn::{
+    Connection, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, IdleTimeout,
+    Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt, VarIntBoundsExceeded,
+};
 use raptor_model::{NodeId, SecretKey};
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
+use ring::hmac;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::stream::error::StreamError;
-use crate::stream::overlay_socket::{OverlaySocket, overlay_address};
-use crate::stream::packet_channel::PacketChannel;
-use crate::stream::peer_connections::{CloseCode, ConnectionAttempt, PeerConnections, close};
-use crate::stream::tls::{TlsIdentity, peer_of};
-use crate::stream::transport::{Side, endpoint_config, transport};
-use crate::stream::trust::TrustPolicy;
+use crate::stream::packet_channel::{OverlaySocket, PacketChannel, overlay_address};
+use crate::stream::tls::{TlsIdentity, TrustPolicy, peer_of};
 
 /// Most handshakes in progress, including those that are complete but not accepted yet. Further ones are
 /// ignored, and the other side repeats them.
@@ -55,7 +59,7 @@ impl Default for StreamSettings {
 /// [`connect`](Self::connect) opens a new one.
 ///
 /// Only the side that has connected opens streams, and all are bidirectional. The other side answers them. A
-/// wait longer than the idle limit needs a [`KeepAlive`](crate::stream::keep_alive::KeepAlive).
+/// wait longer than the idle limit needs a [`KeepAlive`](crate::stream::endpoint::KeepAlive).
 #[derive(Debug, Clone)]
 pub struct StreamEndpoint {
     inner: Arc<Inner>,
@@ -69,7 +73,7 @@ struct Inner {
     handshake_limit: Duration,
     dialler_transport: Arc<TransportConfig>,
     connections: Arc<PeerConnections>,
-    accepted: Mutex<mpsc::Receiver<(NodeId, Connection)>>,
+    accepted: tokio::sync::Mutex<mpsc::Receiver<(NodeId, Connection)>>,
 }
 
 impl fmt::Debug for Inner {
@@ -128,7 +132,7 @@ impl StreamEndpoint {
             handshake_limit: settings.handshake_limit,
             dialler_transport: transport_of(Side::Dialler, settings.idle_limit)?,
             connections,
-            accepted: Mutex::new(accepted),
+            accepted: tokio::sync::Mutex::new(accepted),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -323,3 +327,296 @@ impl StreamEndpoint {
         self.inner.connections.peers()
     }
 }
+
+/// Most connections that one machine can open to this one. It needs one; after a restart or an outage the old
+/// ones stay until their streams end or time out.
+const ACCEPTED_MAX: usize = 16;
+
+/// A connection attempt or its result, shared by all callers that connect to the same machine.
+pub(super) type ConnectionAttempt = Shared<BoxFuture<'static, Result<Connection, StreamError>>>;
+
+/// The error code with which a connection is closed.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum CloseCode {
+    /// The agent stops.
+    Shutdown = 0,
+    /// The peer is not a member.
+    Untrusted = 1,
+    /// The connection is not needed.
+    Dropped = 2,
+}
+
+pub(super) fn close(connection: &Connection, closing: CloseCode) {
+    let reason: &[u8] = match closing {
+        CloseCode::Shutdown => b"shutdown",
+        CloseCode::Untrusted => b"no member",
+        CloseCode::Dropped => b"dropped",
+    };
+    connection.close(VarInt::from_u32(closing as u32), reason);
+}
+
+/// The open connections.
+#[derive(Debug, Default)]
+pub(super) struct PeerConnections {
+    peers: Mutex<BTreeMap<NodeId, Peer>>,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    dial: Option<ConnectionAttempt>,
+    /// Connections whose streams go on, while new streams use a newer one.
+    replaced: Vec<Connection>,
+    accepted: Vec<Connection>,
+}
+
+impl Peer {
+    /// Removes finished attempts and closed connections.
+    fn prune(&mut self) {
+        if self.dial.as_ref().is_some_and(|dial| !is_usable(dial)) {
+            self.dial = None;
+        }
+        self.accepted.retain(|connection| connection.close_reason().is_none());
+        self.replaced.retain(|connection| connection.close_reason().is_none());
+    }
+
+    fn close(&self, closing: CloseCode) {
+        let dialled = self.dial.as_ref().and_then(|dial| dial.peek()?.as_ref().ok());
+        for connection in dialled.into_iter().chain(&self.replaced).chain(&self.accepted) {
+            close(connection, closing);
+        }
+    }
+}
+
+/// In progress, or with an open connection.
+fn is_usable(dial: &ConnectionAttempt) -> bool {
+    match dial.peek() {
+        None => true,
+        Some(Ok(connection)) => connection.close_reason().is_none(),
+        Some(Err(_)) => false,
+    }
+}
+
+impl PeerConnections {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Peer>> {
+        // A poisoned lock is safe to use: the map is valid after each step under it.
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The current attempt or connection to `node`, or else a new one from `begin`.
+    pub(super) fn dial(
+        &self,
+        node: NodeId,
+        begin: impl FnOnce() -> ConnectionAttempt,
+    ) -> ConnectionAttempt {
+        let mut peers = self.lock();
+        let peer = peers.entry(node).or_default();
+        match &peer.dial {
+            Some(dial) if is_usable(dial) => dial.clone(),
+            _ => peer.dial.insert(begin()).clone(),
+        }
+    }
+
+    /// Makes the next [`Self::dial`] open a new connection to `node`. The streams of the old one go on.
+    pub(super) fn replace(&self, node: NodeId) {
+        let mut peers = self.lock();
+        let Some(peer) = peers.get_mut(&node) else { return };
+        peer.prune();
+        let Some(Ok(connection)) = peer.dial.as_ref().and_then(|dial| dial.peek().cloned()) else {
+            return;
+        };
+        peer.dial = None;
+        if peer.replaced.len() >= ACCEPTED_MAX {
+            close(&peer.replaced.remove(0), CloseCode::Dropped);
+        }
+        peer.replaced.push(connection);
+    }
+
+    /// Adds a connection that `node` has opened, if it is still a member. If there are too many, the oldest
+    /// is closed.
+    pub(super) fn admit(
+        &self,
+        node: NodeId,
+        connection: &Connection,
+        trust: &dyn TrustPolicy,
+    ) -> bool {
+        let mut peers = self.lock();
+        // Check this under the lock: machines evicted later are handled by `drop_untrusted`.
+        if !trust.is_trusted(node) {
+            return false;
+        }
+        let peer = peers.entry(node).or_default();
+        peer.prune();
+        if peer.accepted.len() >= ACCEPTED_MAX {
+            close(&peer.accepted.remove(0), CloseCode::Dropped);
+        }
+        peer.accepted.push(connection.clone());
+        true
+    }
+
+    /// Removes what is finished or closed for `node`.
+    pub(super) fn prune(&self, node: NodeId) {
+        let mut peers = self.lock();
+        if let Some(peer) = peers.get_mut(&node) {
+            peer.prune();
+            if peer.dial.is_none() && peer.accepted.is_empty() && peer.replaced.is_empty() {
+                peers.remove(&node);
+            }
+        }
+    }
+
+    /// Closes all connections with `node`.
+    pub(super) fn close_peer(&self, node: NodeId) {
+        if let Some(peer) = self.lock().remove(&node) {
+            peer.close(CloseCode::Dropped);
+        }
+    }
+
+    /// Closes all connections with machines that are not members.
+    pub(super) fn drop_untrusted(&self, trust: &dyn TrustPolicy) {
+        self.lock().retain(|node, peer| {
+            let is_trusted = trust.is_trusted(*node);
+            if !is_trusted {
+                peer.close(CloseCode::Untrusted);
+            }
+            is_trusted
+        });
+    }
+
+    /// Number of machines with a connection or an attempt.
+    #[cfg(test)]
+    pub(super) fn peers(&self) -> usize {
+        self.lock().len()
+    }
+}
+
+/// Room for a few unread packets, including QUIC's own overhead for each.
+pub(super) const PULSE_BUFFER_BYTES: usize = 512;
+
+/// Well below the idle timeout of 30 s, so that two lost packets do no harm.
+const PULSE_INTERVAL: Duration = Duration::from_secs(8);
+
+/// Prevents the idle timeout of a connection until it is dropped.
+///
+/// Idle connections carry no packets and end after the idle timeout. Use this guard while waiting for a slow
+/// answer, such as the end of a command that runs for minutes.
+#[derive(Debug)]
+pub struct KeepAlive(AbortHandle);
+
+impl KeepAlive {
+    /// Starts to send a small packet every few seconds.
+    pub fn new(connection: &Connection) -> Self {
+        let connection = connection.clone();
+        let pulse = async move {
+            while connection.close_reason().is_none() {
+                tokio::time::sleep(PULSE_INTERVAL).await;
+                // The peer acknowledges a datagram without reading it, and discards old ones.
+                if connection.send_datagram(Bytes::from_static(&[0])).is_err() {
+                    return;
+                }
+            }
+        };
+        Self(tokio::spawn(pulse).abort_handle())
+    }
+}
+
+impl Drop for KeepAlive {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Size of every full packet. If the path allows less, the mesh sends it in fragments.
+pub(super) const PACKET_BYTES: u16 = 1_300;
+
+/// Most open streams from one peer. A busy service has one for each request that waits for its answer.
+const STREAMS_MAX: u32 = 1024;
+
+/// Unread bytes of one stream: 100 ms at 80 Mbit/s.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+
+/// Unread bytes of one connection: those of many streams, so that a slow reader only delays its own stream.
+const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
+
+/// Unacknowledged bytes of one connection: 100 ms at 640 Mbit/s.
+const SEND_WINDOW_BYTES: u64 = 8 << 20;
+
+/// Used until the first measurement. With QUIC's default of 333 ms the first lost packet would cost a second.
+const RTT_ASSUMED: Duration = Duration::from_millis(100);
+
+/// Shortest time between two answers to packets for unknown connections. Such packets come from members only,
+/// so attackers cannot use the answers for amplification.
+const RESET_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The side of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    /// Connects, and opens the streams.
+    Dialler,
+    /// Accepts, and answers the streams.
+    Listener,
+}
+
+/// The transport settings of one side. An idle connection sends nothing and ends after `idle`.
+///
+/// # Errors
+/// If `idle` is longer than 2^62 ms.
+pub(super) fn transport(
+    side: Side,
+    idle: Duration,
+) -> Result<Arc<TransportConfig>, VarIntBoundsExceeded> {
+    let mut transport = TransportConfig::default();
+    let streams = if side == Side::Listener { STREAMS_MAX } else { 0 };
+    transport
+        .max_concurrent_bidi_streams(VarInt::from_u32(streams))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .max_idle_timeout(Some(IdleTimeout::try_from(idle)?))
+        .keep_alive_interval(None)
+        .initial_rtt(RTT_ASSUMED)
+        .initial_mtu(PACKET_BYTES)
+        .min_mtu(PACKET_BYTES)
+        .mtu_discovery_config(None)
+        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
+        .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
+        .send_window(SEND_WINDOW_BYTES)
+        .datagram_receive_buffer_size(Some(PULSE_BUFFER_BYTES))
+        .allow_spin(false);
+    Ok(Arc::new(transport))
+}
+
+/// The endpoint settings of the machine with `key`.
+///
+/// The key for stateless resets (RFC 9000, section 10.3) is derived from the machine's key. So a restarted
+/// agent can tell its peers at once that their connections are gone.
+pub(super) fn endpoint_config(key: &SecretKey) -> EndpointConfig {
+    let seed = key.to_seed();
+    let derived = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, seed.as_slice()),
+        b"raptor/1 stateless reset",
+    );
+    let reset_key = hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref());
+    let mut config = EndpointConfig::new(Arc::new(reset_key));
+    config.min_reset_interval(RESET_INTERVAL).cid_generator(|| Box::new(RandomConnectionIds));
+    config
+}
+
+/// Random connection ids. QUIC's default marks its ids with a random key from each start and ignores all
+/// others. It would ignore packets for connections from before a restart.
+#[derive(Debug)]
+struct RandomConnectionIds;
+
+impl ConnectionIdGenerator for RandomConnectionIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        ConnectionId::new(&rand::random::<[u8; CONNECTION_ID_BYTES]>())
+    }
+
+    fn cid_len(&self) -> usize {
+        CONNECTION_ID_BYTES
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+/// The same as QUIC's default.
+const CONNECTION_ID_BYTES: usize = 8;

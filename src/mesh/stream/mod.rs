@@ -10,15 +10,9 @@
 pub mod endpoint;
 pub mod error;
 pub mod frame;
-pub mod keep_alive;
 pub mod packet_channel;
-pub(crate) mod peer_connections;
-pub mod trust;
 
-mod overlay_socket;
-mod queue;
-mod tls;
-mod transport;
+pub mod tls;
 
 #[cfg(test)]
 mod tests;

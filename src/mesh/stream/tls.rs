@@ -1,6 +1,7 @@
 //! TLS 1.3 with raw public keys (RFC 7250): the node key replaces the certificate.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::sync::Arc;
 
 use quinn::Connection;
@@ -20,8 +21,6 @@ use rustls::{
     PeerMisbehaved, ServerConfig, SignatureScheme,
 };
 use zeroize::Zeroizing;
-
-use crate::stream::trust::TrustPolicy;
 
 /// The application protocol. A peer with another one is refused in the handshake.
 const ALPN: &[u8] = b"raptor/1";
@@ -216,6 +215,19 @@ impl ClientCertVerifier for ClientKeyVerifier {
     }
 
     raw_public_keys_only!();
+}
+
+/// The members of the cluster. Every new connection asks again, so a change applies at once. To close
+/// existing connections use
+/// [`drop_untrusted`](crate::stream::endpoint::StreamEndpoint::drop_untrusted).
+///
+/// The endpoint calls this while it holds locks. Implementations must not call the endpoint or wait for it.
+pub trait TrustPolicy: Send + Sync {
+    /// Whether `node` is a member.
+    fn is_trusted(&self, node: NodeId) -> bool;
+
+    /// The member with this mesh address.
+    fn node_at(&self, address: Ipv6Addr) -> Option<NodeId>;
 }
 
 #[cfg(test)]

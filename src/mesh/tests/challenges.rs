@@ -3,8 +3,7 @@
 use std::net::{Ipv6Addr, SocketAddr};
 
 use super::*;
-use crate::challenge::write_initiation;
-use crate::cookie;
+use crate::cookie::{self, write_initiation};
 use crate::fixture::cluster;
 use crate::handshake::mac_key;
 use crate::wire::{CHALLENGE_LENGTH, MAC_LENGTH, write_challenge};

@@ -7,7 +7,7 @@ use super::*;
 use crate::data_plane::Suites;
 use crate::fixture::cluster;
 use crate::handshake::{HandshakePurpose, Handshaker, SESSION_PROLOGUE};
-use crate::session_message::SessionMessage;
+use crate::peer_sessions::SessionMessage;
 
 /// Initiations for a session with machine 0, signed with the key of machine `by`.
 fn initiations(count: u64, by: usize) -> Vec<Vec<u8>> {

@@ -5,13 +5,17 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::Ipv6Addr;
+use std::net::{Ipv6Addr, UdpSocket};
 
 use rustix::io::Errno;
 
+use crate::tun::device::DeviceFile;
 use crate::tun::netfilter;
-use crate::tun::netlink::Netlink;
-use crate::tun::routing::{self, RULE_PREFERENCE};
+use crate::tun::netlink::{self, Netlink, RULE_PREFERENCE};
+use crate::tun::packet::{
+    IPV6_HEADER, UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, complete_checksum, partial_checksum,
+    pseudo_header_sum, put_u16,
+};
 
 /// Most routes that are checked in one turn.
 const TURN: usize = 64;
@@ -104,7 +108,7 @@ impl AddressProtection {
     /// If the kernel refuses the rule.
     pub fn lead(&mut self, member: Ipv6Addr, index: u32) -> io::Result<bool> {
         remove_rules(&mut self.routes);
-        self.routes.ask(routing::add_rule(None))?;
+        self.routes.ask(netlink::add_rule(None))?;
         Ok(self.leads(member, index))
     }
 
@@ -115,17 +119,17 @@ impl AddressProtection {
 
     /// Whether packets to `member` go to the interface `index`.
     pub fn leads(&mut self, member: Ipv6Addr, index: u32) -> bool {
-        let answers = self.routes.exchange(&[routing::way_to(member)]).unwrap_or_default();
-        answers.iter().find_map(routing::interface_of) == Some(index)
+        let answers = self.routes.exchange(&[netlink::way_to(member)]).unwrap_or_default();
+        answers.iter().find_map(netlink::interface_of) == Some(index)
     }
 
     fn set_unreachable(&mut self, members: &[Ipv6Addr]) -> io::Result<()> {
-        let messages: Vec<_> = members.iter().copied().map(routing::add_unreachable).collect();
+        let messages: Vec<_> = members.iter().copied().map(netlink::add_unreachable).collect();
         self.routes.ask_each(&messages, Errno::EXIST)
     }
 
     fn set_rule(&mut self) -> io::Result<()> {
-        let rule = routing::add_rule(Some(RULE_PREFERENCE));
+        let rule = netlink::add_rule(Some(RULE_PREFERENCE));
         match self.routes.ask_each(&[rule], Errno::EXIST) {
             // A kernel without routing rules has none of other networks either.
             Err(error) if error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error()) => Ok(()),
@@ -169,7 +173,7 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
     let mut routes = Netlink::open()?;
     let mut gone = unreachable(&mut routes)?;
     gone.retain(|address| !has_others || members.contains(address));
-    let gone: Vec<_> = gone.into_iter().map(routing::remove_unreachable).collect();
+    let gone: Vec<_> = gone.into_iter().map(netlink::remove_unreachable).collect();
     routes.ask_each(&gone, Errno::SRCH)?;
     if !has_others {
         remove_rules(&mut routes);
@@ -186,7 +190,7 @@ pub fn is_filtered(own: Ipv6Addr) -> bool {
 /// The kernel removes one matching rule at a time, and fails when there is none.
 fn remove_rules(routes: &mut Netlink) {
     let mut left = RULES_MAX;
-    while left > 0 && routes.ask(routing::remove_rule()).is_ok() {
+    while left > 0 && routes.ask(netlink::remove_rule()).is_ok() {
         left -= 1;
     }
 }
@@ -200,6 +204,84 @@ pub fn protected() -> io::Result<Vec<Ipv6Addr>> {
 }
 
 fn unreachable(routes: &mut Netlink) -> io::Result<Vec<Ipv6Addr>> {
-    let answers = routes.exchange(&[routing::all_routes()])?;
-    Ok(answers.iter().filter_map(routing::unreachable_by).collect())
+    let answers = routes.exchange(&[netlink::all_routes()])?;
+    Ok(answers.iter().filter_map(netlink::unreachable_by).collect())
+}
+
+/// The datagram's content, for people who see it in a log.
+const CONTENT: &[u8] = b"raptor: does this machine's firewall let members in?";
+/// After this many lost datagrams in a row, the firewall is reported.
+const LOST_MIN: u32 = 2;
+
+/// The repeated check.
+#[derive(Debug)]
+pub struct FirewallCheck {
+    own: Ipv6Addr,
+    /// The socket that should have received the last datagram.
+    socket: Option<UdpSocket>,
+    lost: u32,
+}
+
+impl FirewallCheck {
+    /// The check for the machine with the mesh address `own`.
+    pub fn new(own: Ipv6Addr) -> Self {
+        Self { own, socket: None, lost: 0 }
+    }
+
+    /// Checks whether the last datagram has arrived, and sends the next one with the address of `member`.
+    /// Returns whether the firewall drops them.
+    pub fn probe(&mut self, device: &DeviceFile, member: Ipv6Addr) -> bool {
+        if let Some(socket) = self.socket.take() {
+            let has_arrived = socket.recv(&mut [0; CONTENT.len()]).is_ok();
+            self.lost = if has_arrived { 0 } else { self.lost.saturating_add(1) };
+        }
+        // Without a socket or a device there is no result, and the next call tries again.
+        self.socket = self.send(device, member).ok();
+        self.lost >= LOST_MIN
+    }
+
+    /// Use another port each time, so that a firewall rule for a single port does not change the result.
+    fn send(&self, device: &DeviceFile, member: Ipv6Addr) -> io::Result<UdpSocket> {
+        let socket = UdpSocket::bind((self.own, 0))?;
+        socket.set_nonblocking(true)?;
+        let port = socket.local_addr()?.port();
+        socket.connect((member, port))?;
+        device.write_packet(&datagram(member, self.own, port))?;
+        Ok(socket)
+    }
+}
+
+/// [`CONTENT`] from `port` of `source` to the same port of `destination`.
+fn datagram(source: Ipv6Addr, destination: Ipv6Addr, port: u16) -> Vec<u8> {
+    const LENGTH: usize = UDP_HEADER + CONTENT.len();
+    const HOP_LIMIT: u8 = 64;
+    let length = u16::try_from(LENGTH).unwrap_or_default().to_be_bytes();
+    let mut packet = vec![0x60, 0, 0, 0, length[0], length[1], UDP, HOP_LIMIT];
+    packet.extend_from_slice(&source.octets());
+    packet.extend_from_slice(&destination.octets());
+    for field in [port.to_be_bytes(), port.to_be_bytes(), length, [0; 2]] {
+        packet.extend_from_slice(&field);
+    }
+    packet.extend_from_slice(CONTENT);
+    let sum = partial_checksum(pseudo_header_sum(&packet, UDP), LENGTH);
+    put_u16(&mut packet, IPV6_HEADER + UDP_CHECKSUM_OFFSET, sum);
+    complete_checksum(&mut packet, IPV6_HEADER, UDP_CHECKSUM_OFFSET);
+    packet
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tun::packet::{Transport, addresses, fold, sum, transport};
+
+    #[test]
+    fn firewall_probe_datagram_is_valid() {
+        let (member, own) = ("fc00::1".parse().unwrap(), "fc00::2".parse().unwrap());
+        let packet = datagram(member, own, 40_001);
+        assert_eq!(addresses(&packet), Some((member, own)));
+        assert_eq!(transport(&packet), Some((Transport::Udp, IPV6_HEADER + UDP_HEADER)));
+        let length = u32::try_from(packet.len() - IPV6_HEADER).unwrap();
+        let total = sum(pseudo_header_sum(&packet, UDP) + length, &packet[IPV6_HEADER..]);
+        assert_eq!(fold(total), 0xffff);
+    }
 }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::tun::icmp::MTU_MIN;
-use crate::tun::netlink::Netlink;
-use crate::tun::virtio::VirtioHeader;
-use crate::tun::{kernel, routing};
+use crate::tun::kernel;
+use crate::tun::netlink::{self, Netlink};
+use crate::tun::offload::VirtioHeader;
+use crate::tun::packet::MTU_MIN;
 
 /// The kernel's file for creating TUN devices.
 const TUN_FILE: &str = "/dev/net/tun";
@@ -142,15 +142,15 @@ impl Device {
         allow_ipv6(name);
         let (mtu_field, segments_field) = (as_u32(mtu), as_u32(segments));
         netlink
-            .ask(routing::prepare_link(index, mtu_field, segments_field, QUEUE_LENGTH))
+            .ask(netlink::prepare_link(index, mtu_field, segments_field, QUEUE_LENGTH))
             .map_err(refused("set its properties"))?;
-        netlink.ask(routing::add_address(index, address)).map_err(|error| {
+        netlink.ask(netlink::add_address(index, address)).map_err(|error| {
             match error.raw_os_error() {
                 Some(libc::EACCES) => DeviceError::NoIpv6,
                 _ => refused("set its address")(error),
             }
         })?;
-        netlink.ask(routing::raise_link(index)).map_err(refused("bring it up"))?;
+        netlink.ask(netlink::raise_link(index)).map_err(refused("bring it up"))?;
         let file = DeviceFile { file: Arc::new(file) };
         let (name, routes) = (name.to_owned(), BTreeMap::new());
         Ok(Self { file, name, index, address, netlink, routes, mtu, segments })
@@ -188,13 +188,13 @@ impl Device {
             .map(|(member, mtu)| (*member, Some((*mtu).max(MTU_MIN)).filter(|mtu| *mtu < own)))
             .collect();
         let gone = self.routes.keys().filter(|known| !wanted.contains_key(known));
-        let gone: Vec<_> = gone.map(|gone| routing::remove_route(self.index, *gone)).collect();
+        let gone: Vec<_> = gone.map(|gone| netlink::remove_route(self.index, *gone)).collect();
         // The route may already be gone.
         let _ = self.netlink.ask_each(&gone, Errno::SRCH);
         self.routes.retain(|known, _| wanted.contains_key(known));
         let new = wanted.iter().filter(|(member, mtu)| self.routes.get(member) != Some(mtu));
         let add = |(member, mtu): (&Ipv6Addr, &Option<usize>)| {
-            routing::add_route(self.index, *member, self.address, mtu.map(as_u32))
+            netlink::add_route(self.index, *member, self.address, mtu.map(as_u32))
         };
         let new: Vec<_> = new.map(add).collect();
         self.netlink.ask_each(&new, Errno::EXIST)?;
@@ -219,7 +219,7 @@ impl Device {
         if (mtu, segments) == (self.mtu, self.segments) {
             return Ok(());
         }
-        self.netlink.ask(routing::resize_link(self.index, as_u32(mtu), as_u32(segments)))?;
+        self.netlink.ask(netlink::resize_link(self.index, as_u32(mtu), as_u32(segments)))?;
         (self.mtu, self.segments) = (mtu, segments);
         Ok(())
     }

@@ -9,23 +9,16 @@
 pub mod address_protection;
 pub mod device;
 pub mod dns_redirect;
-pub(crate) mod event_fd;
-pub mod firewall_check;
-pub mod gro;
-pub mod gso;
-pub mod icmp;
+pub mod offload;
 pub mod packet;
 pub mod packet_transport;
 pub(crate) mod rx;
 pub(crate) mod tx;
-pub mod virtio;
 pub mod worker;
-pub(crate) mod workers;
 
 pub(super) mod kernel;
 mod netfilter;
 mod netlink;
-mod routing;
 
 #[cfg(test)]
 mod tests;

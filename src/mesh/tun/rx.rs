@@ -10,11 +10,10 @@ use raptor_model::Moment;
 use crate::data_plane::{Fragments, PacketAction, PayloadType};
 use crate::endpoint::Endpoint;
 use crate::socket::data_socket::{DataSocket, source_of};
-use crate::tun::gro::CoalescedPackets;
+use crate::tun::offload::CoalescedPackets;
 use crate::tun::packet::addresses;
 use crate::tun::packet_transport::PacketTransport;
-use crate::tun::worker::{ControlEvent, WorkerContext};
-use crate::tun::workers::PollResult;
+use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
 /// Most batches in one receive call.
 const BUFFERS: usize = 16;

@@ -2,13 +2,13 @@ use std::io::IoSlice;
 
 use proptest::prelude::*;
 
-use crate::tun::gro::CoalescedPackets;
-use crate::tun::gso::{Segmenter, needs_completion};
+use crate::tun::offload::{
+    CoalescedPackets, Segmentation, Segmenter, VirtioHeader, needs_completion,
+};
 use crate::tun::packet::{
     ACK, CWR, FIN, IPV6_HEADER, PSH, SYN, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport, addresses,
     complete_checksum, fold, partial_checksum, pseudo_header_sum, put_u16, sum,
 };
-use crate::tun::virtio::{Segmentation, VirtioHeader};
 
 /// A packet as the kernel provides it, with an incomplete checksum.
 fn packet(transport: Transport, options: usize, payload: &[u8]) -> Vec<u8> {
@@ -148,7 +148,7 @@ fn survive(mut bytes: Vec<u8>, kind: u8) {
     }
     let Some((header, packet)) = VirtioHeader::read(&bytes) else { return };
     let _ = needs_completion(&header, packet);
-    let _ = crate::tun::icmp::packet_too_big(packet, 1_280);
+    let _ = crate::tun::packet::packet_too_big(packet, 1_280);
     if let Some((start, offset)) = header.checksum {
         complete_checksum(&mut packet.to_vec(), usize::from(start), usize::from(offset));
     }

@@ -7,13 +7,10 @@ use std::net::{Ipv6Addr, SocketAddr};
 use crate::data_plane::{Fragments, PayloadType};
 use crate::endpoint::Endpoint;
 use crate::socket::data_socket::{DataSocket, SEND_BYTES_MAX};
-use crate::tun::gso::{Segmenter, needs_completion};
-use crate::tun::icmp::{MTU_MIN, packet_too_big};
-use crate::tun::packet::{addresses, complete_checksum};
+use crate::tun::offload::{HEADER_LENGTH, Segmenter, VirtioHeader, needs_completion};
+use crate::tun::packet::{MTU_MIN, addresses, complete_checksum, packet_too_big};
 use crate::tun::packet_transport::{PacketTransport, Seal};
-use crate::tun::virtio::{HEADER_LENGTH, VirtioHeader};
-use crate::tun::worker::{ControlEvent, WorkerContext};
-use crate::tun::workers::PollResult;
+use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
 /// Room for the longest packet from the device: a full IPv6 packet with its header.
 const READ_BYTES: usize = HEADER_LENGTH + 40 + 65_535;

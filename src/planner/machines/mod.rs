@@ -2,13 +2,8 @@
 //! function of the request and of the [`crate::machines::cluster_state::ClusterState`] as it is known.
 
 pub mod cluster_state;
-pub mod destroy;
-pub mod evict;
 pub mod fleet;
-mod names;
-pub mod prune;
-pub mod replacement_warning;
-pub mod resolve;
+pub mod remove;
 pub mod slave;
 pub mod spawn;
 

@@ -7,9 +7,7 @@ use raptor_model::identity::testing::key;
 use raptor_model::{MachineAccess, MachineRecord, NodeId, Plan, RequestId, Status, Timestamp};
 
 use crate::machines::cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
-use crate::machines::destroy::{DestroyRequest, plan_destroy};
-use crate::machines::evict::plan_evict;
-use crate::machines::prune::{PruneRequest, plan_prune};
+use crate::machines::remove::{DestroyRequest, PruneRequest, plan_destroy, plan_evict, plan_prune};
 use crate::machines::slave::{SlaveRequest, SlaveTarget, plan_slave};
 use crate::machines::spawn::{SpawnRequest, plan_spawn};
 

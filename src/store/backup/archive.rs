@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-use crate::backup::error::ArchiveError;
+use crate::backup::ArchiveError;
 use crate::secrets::{AgeIdentity, AgeRecipient, BackupMacKey, PROOF_SIZE, SealError, age};
 
 const MAGIC: &[u8; 8] = b"raptBKUP";

@@ -1,12 +1,14 @@
 //! Writes, verifies, reads and deletes backups.
 
-use raptor_model::Name;
-use serde::Serialize;
+use std::collections::BTreeSet;
 
-use crate::backup::archive::ArchiveHeader;
-use crate::backup::error::BackupStoreError;
-use crate::backup::index::{ArchiveEntry, ArchiveIndex, choose, name_of};
-use crate::backup::store::BackupLocation;
+use futures_util::StreamExt;
+use raptor_model::{ClusterId, Name, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::BackupStoreError;
+use crate::backup::archive::{AncestorClusters, ArchiveHeader};
+use crate::backup::store::{BackupLocation, ENDING};
 
 /// Largest archive, in bytes.
 pub const ARCHIVE_SIZE_MAX: u64 = 1024 * 1024 * 1024;
@@ -141,5 +143,296 @@ pub async fn read(
         Some(bytes) => Ok(FoundArchive { name, bytes, older, passed_over }),
         None if older.is_empty() => Err(fail(format!("there is no {name}"))),
         None => Err(fail(format!("{name} does not exist; older ones are {}", older.join(", ")))),
+    }
+}
+
+const INDEX: &str = "raptor.index.json";
+const INDEX_VERSION: u32 = 1;
+
+/// Most archives to read when rebuilding an index: the latest.
+const REBUILT_MAX: usize = 64;
+
+/// Archives to read at the same time for that.
+const CONCURRENT: usize = 4;
+
+/// Longest valid name of an archive.
+const NAME_LENGTH_MAX: usize = 200;
+
+/// The archives of a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ArchiveIndex {
+    version: u32,
+    #[serde(default)]
+    pub(super) archives: Vec<ArchiveEntry>,
+}
+
+/// One archive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveEntry {
+    /// Its file name.
+    pub name: String,
+    /// The cluster's name.
+    pub cluster: Name,
+    /// The cluster's id.
+    pub cluster_id: ClusterId,
+    /// When it was created.
+    pub created_at: Timestamp,
+    /// The clusters from whose backups this one was restored.
+    #[serde(default, skip_serializing_if = "AncestorClusters::is_empty")]
+    pub ancestors: AncestorClusters,
+}
+
+impl ArchiveEntry {
+    pub(super) fn new(name: String, head: &ArchiveHeader) -> Self {
+        Self {
+            name,
+            cluster: head.cluster.clone(),
+            cluster_id: head.cluster_id,
+            created_at: head.created_at,
+            ancestors: head.ancestors.clone(),
+        }
+    }
+
+    fn is_of(&self, cluster: Option<&Name>) -> bool {
+        cluster.is_none_or(|cluster| self.cluster == *cluster)
+    }
+}
+
+/// The archives to restore from, where several clusters keep theirs.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct RestoreCandidates<'e> {
+    /// Archives of the chosen cluster, then those of its ancestors from before it was restored; latest first.
+    pub(super) archives: Vec<&'e ArchiveEntry>,
+    /// The latest archive of each ancestor that kept running after the restore.
+    pub(super) passed_over: Vec<&'e ArchiveEntry>,
+}
+
+impl ArchiveIndex {
+    /// Reads the target's index. If it lists no archive (of `cluster`), searches the target for archives: an
+    /// index that can be read may still be wrong.
+    pub(super) async fn read(
+        target: &BackupLocation,
+        cluster: Option<&Name>,
+    ) -> Result<Self, BackupStoreError> {
+        let text = target.store.get(INDEX).await?.unwrap_or_default();
+        let fail = |why: String| BackupStoreError::new(&target.title, format!("read {INDEX}"), why);
+        let mut index = match serde_json::from_slice::<Self>(&text) {
+            Ok(index) if index.version > INDEX_VERSION => {
+                let why = format!(
+                    "a newer version of raptor wrote it (format version {})",
+                    index.version
+                );
+                return Err(fail(why));
+            }
+            Ok(index) => index,
+            Err(_) => Self { version: INDEX_VERSION, archives: Vec::new() },
+        };
+        // Drop names that contain a path.
+        index.archives.retain(|entry| names_in(entry.name.as_bytes()).contains(&entry.name));
+        if !index.archives.iter().any(|entry| entry.is_of(cluster)) {
+            let found = find(target, &text, cluster).await;
+            index.archives.extend(found);
+        }
+        index.sort();
+        Ok(index)
+    }
+
+    pub(super) async fn write(&self, target: &BackupLocation) -> Result<(), BackupStoreError> {
+        let text = serde_json::to_vec_pretty(self).map_err(|error| {
+            BackupStoreError::new(&target.title, "list the backups", error.to_string())
+        })?;
+        target.store.put(INDEX, &text).await
+    }
+
+    /// Adds an archive. Removes the cluster's older ones beyond `keep` from the list and returns them.
+    pub(super) fn add(&mut self, entry: ArchiveEntry, keep: usize) -> Vec<ArchiveEntry> {
+        let cluster_id = entry.cluster_id;
+        self.archives.retain(|known| known.name != entry.name);
+        self.archives.push(entry);
+        self.sort();
+        let mut kept = 0;
+        let mut surplus = Vec::new();
+        self.archives.retain(|entry| {
+            let is_ours = entry.cluster_id == cluster_id;
+            kept += usize::from(is_ours);
+            let stays = !is_ours || kept <= keep;
+            if !stays {
+                surplus.push(entry.clone());
+            }
+            stays
+        });
+        surplus
+    }
+
+    /// Adds archives again that could not be deleted.
+    pub(super) fn restore(&mut self, entries: Vec<ArchiveEntry>) {
+        self.archives.extend(entries);
+        self.sort();
+    }
+
+    fn sort(&mut self) {
+        self.archives.sort_by(|left, right| {
+            (right.created_at, &right.name).cmp(&(left.created_at, &left.name))
+        });
+    }
+}
+
+/// Chooses one cluster where several keep their archives: the one that was restored from backups of all the
+/// others. It replaced them, even if they kept running.
+///
+/// # Errors
+/// The latest archive of each cluster, if no cluster replaced all others. Then a person has to choose.
+pub(super) fn choose<'e>(
+    archives: &'e [ArchiveEntry],
+    cluster: Option<&Name>,
+) -> Result<RestoreCandidates<'e>, Vec<&'e ArchiveEntry>> {
+    let found: Vec<&ArchiveEntry> = archives.iter().filter(|entry| entry.is_of(cluster)).collect();
+    if found.is_empty() {
+        return Ok(RestoreCandidates::default());
+    }
+    let mut seen = BTreeSet::new();
+    let latest: Vec<&ArchiveEntry> =
+        found.iter().copied().filter(|entry| seen.insert(entry.cluster_id)).collect();
+    let is_last = |entry: &&&ArchiveEntry| {
+        let precedes = |other: &&ArchiveEntry| other.ancestors.contains_key(&entry.cluster_id);
+        !latest.iter().any(precedes)
+    };
+    let last: Vec<&ArchiveEntry> = latest.iter().filter(is_last).copied().collect();
+    let [last] = last.as_slice() else { return Err(latest) };
+    let is_own = |entry: &ArchiveEntry| entry.cluster_id == last.cluster_id;
+    let was_before = |entry: &ArchiveEntry| {
+        last.ancestors.get(&entry.cluster_id).is_some_and(|at| entry.created_at <= *at)
+    };
+    let own = found.iter().filter(|entry| is_own(entry));
+    let before = found.iter().filter(|entry| !is_own(entry) && was_before(entry));
+    Ok(RestoreCandidates {
+        archives: own.chain(before).copied().collect(),
+        passed_over: latest.into_iter().filter(|it| !is_own(it) && !was_before(it)).collect(),
+    })
+}
+
+/// Finds archives (of `cluster`) by name, in the target's list of files and in the rest of the `damaged`
+/// index. Only names that raptor generates count: other files belong to the user.
+async fn find(
+    target: &BackupLocation,
+    damaged: &[u8],
+    cluster: Option<&Name>,
+) -> Vec<ArchiveEntry> {
+    // If the target cannot list files, the backup continues all the same.
+    let listing = target.store.listing().await.unwrap_or_default();
+    let mut names: Vec<String> = names_in(&listing).union(&names_in(damaged)).cloned().collect();
+    names.retain(|name| cluster.is_none_or(|cluster| name.starts_with(&format!("{cluster}-"))));
+    // The end of a name is its time.
+    names.sort_by(|left, right| time_in(right).cmp(time_in(left)));
+    names.truncate(REBUILT_MAX);
+    let entries = names.into_iter().map(|name| async move {
+        let head = ArchiveHeader::read(&target.store.get(&name).await.ok()??).ok()?;
+        let entry = (name == name_of(&head)).then(|| ArchiveEntry::new(name, &head));
+        entry.filter(|entry| entry.is_of(cluster))
+    });
+    futures_util::stream::iter(entries)
+        .buffered(CONCURRENT)
+        .filter_map(|it| async { it })
+        .collect()
+        .await
+}
+
+/// All names of archives in a text of any format.
+fn names_in(text: &[u8]) -> BTreeSet<String> {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+    let words =
+        text.split(|byte| !is_plain(byte)).filter_map(|word| std::str::from_utf8(word).ok());
+    words
+        .filter(|word| word.ends_with(ENDING) && word.len() <= NAME_LENGTH_MAX)
+        .map(str::to_owned)
+        .collect()
+}
+
+fn time_in(name: &str) -> &str {
+    name.rsplit_once('-').map_or(name, |(_, time)| time)
+}
+
+/// `default-20261121T180000.123Z.raptor`
+pub(super) fn name_of(head: &ArchiveHeader) -> String {
+    let time: String =
+        head.created_at.to_string().chars().filter(|letter| !"-:".contains(*letter)).collect();
+    format!("{}-{time}{ENDING}", head.cluster)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(cluster: u64, created_ms: u64, ancestors: &[(u64, u64)]) -> ArchiveEntry {
+        let name: Name = "default".parse().unwrap();
+        let id = |nonce| ClusterId::derive(nonce, &"default".parse().unwrap());
+        let restored = |(nonce, at): &(u64, u64)| (id(*nonce), Timestamp::from_millis(*at));
+        ArchiveEntry {
+            name: format!("{cluster}-{created_ms}{ENDING}"),
+            cluster: name,
+            cluster_id: id(cluster),
+            created_at: Timestamp::from_millis(created_ms),
+            ancestors: ancestors.iter().map(restored).collect(),
+        }
+    }
+
+    fn index(archives: Vec<ArchiveEntry>) -> ArchiveIndex {
+        let mut index = ArchiveIndex { version: INDEX_VERSION, archives };
+        index.sort();
+        index
+    }
+
+    #[test]
+    fn cluster_deletes_only_its_own_old_backups() {
+        let mut index = index(vec![entry(1, 1, &[]), entry(1, 2, &[])]);
+        for at in 3..9 {
+            assert!(index.add(entry(2, at, &[(1, 2)]), 6).is_empty());
+        }
+        let surplus = index.add(entry(2, 9, &[(1, 2)]), 3);
+        assert_eq!(surplus.len(), 4);
+        assert!(surplus.iter().all(|entry| entry.cluster_id == index.archives[0].cluster_id));
+        assert_eq!(index.archives.len(), 5, "two of the first cluster, three of the second");
+    }
+
+    #[test]
+    fn backups_of_a_restored_cluster_are_preferred_to_those_of_the_original() {
+        let chosen = |archives: Vec<ArchiveEntry>| {
+            let archives = index(archives).archives;
+            let names = |found: Vec<&ArchiveEntry>| -> Vec<String> {
+                found.into_iter().map(|entry| entry.name.replace(ENDING, "")).collect()
+            };
+            let both =
+                |choice: RestoreCandidates<'_>| (names(choice.archives), names(choice.passed_over));
+            choose(&archives, None).map(both).map_err(names)
+        };
+        let names =
+            |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let some = |found: &[&str], passed_over: &[&str]| Ok((names(found), names(passed_over)));
+        assert_eq!(chosen(vec![]), some(&[], &[]));
+        let restored = vec![entry(1, 10, &[]), entry(2, 30, &[(1, 20)])];
+        assert_eq!(chosen(restored.clone()), some(&["2-30", "1-10"], &[]));
+        for later in [25, 35] {
+            let both_live = [restored.clone(), vec![entry(1, later, &[])]].concat();
+            assert_eq!(chosen(both_live), some(&["2-30", "1-10"], &[&format!("1-{later}")]));
+        }
+        let again = [restored.clone(), vec![entry(3, 50, &[(1, 20), (2, 40)])]].concat();
+        assert_eq!(chosen(again), some(&["3-50", "2-30", "1-10"], &[]));
+        let twins = [restored, vec![entry(3, 50, &[(1, 40)])]].concat();
+        assert_eq!(chosen(twins), Err(names(&["3-50", "2-30", "1-10"])));
+        let strangers = vec![entry(1, 10, &[]), entry(2, 30, &[])];
+        assert_eq!(chosen(strangers), Err(names(&["2-30", "1-10"])));
+    }
+
+    #[test]
+    fn backup_names_are_found_in_any_kind_of_listing() {
+        let name = "default-20261121T180000.123Z.raptor";
+        for text in [
+            format!("{{\"archives\": [{{\"name\": \"{name}\", \"clus"),
+            format!("<Key>folder/{name}</Key><Key>folder/other.txt</Key>"),
+            format!("<a href=\"{name}\">{name}</a>"),
+            format!("-rw-r--r-- 1 me me 7 Nov 21 18:00 {name}\r\n"),
+        ] {
+            assert_eq!(names_in(text.as_bytes()), [name.to_owned()].into(), "{text}");
+        }
     }
 }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use raptor_model::root_cause::innermost;
 use raptor_sys::http;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
+use serde_json::{Value, json};
 
+use crate::backup::BackupStoreError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::credentials::Credentials;
-use crate::backup::error::BackupStoreError;
+use crate::backup::store::{BackupStore, Credentials, StoreFuture, with_scheme};
 
 /// Time without any data after which a connection counts as broken.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -114,4 +115,188 @@ impl HttpStore {
 fn client(stays_here: bool) -> Result<Client, String> {
     let builder = http::client(stays_here).map_err(|error| error.to_string())?;
     builder.read_timeout(SILENCE_TIMEOUT).build().map_err(|error| error.to_string())
+}
+
+pub(super) struct WebDav {
+    web: HttpStore,
+    makes_folders: bool,
+}
+
+impl WebDav {
+    /// Plain HTTP.
+    pub(super) fn plain(
+        url: Url,
+        credentials: Option<Credentials>,
+    ) -> Result<Self, BackupStoreError> {
+        Ok(Self { web: HttpStore::open(url, credentials)?, makes_folders: false })
+    }
+
+    /// `webdav://`, and `webdavs://` over TLS.
+    pub(super) fn open(
+        url: &Url,
+        credentials: Option<Credentials>,
+    ) -> Result<Self, BackupStoreError> {
+        let web = HttpStore::open(with_scheme(url, url.scheme() == "webdavs")?, credentials)?;
+        Ok(Self { web, makes_folders: true })
+    }
+
+    /// Creates the folder and its parents. Errors about existing ones do not matter.
+    async fn make_folders(&self, step: &str) -> Result<(), BackupStoreError> {
+        let place = self.web.url("./")?;
+        let mut path = String::from("/");
+        for part in place.path().split('/').filter(|part| !part.is_empty()) {
+            path.push_str(part);
+            path.push('/');
+            let mut url = place.clone();
+            url.set_path(&path);
+            let method = Method::from_bytes(b"MKCOL")
+                .map_err(|error| self.web.fail(step, error.to_string()))?;
+            self.web.send(step, self.web.request(method, url)).await?;
+        }
+        Ok(())
+    }
+}
+
+impl BackupStore for WebDav {
+    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
+        Box::pin(async move {
+            let step = format!("read {name}");
+            let request = self.web.request(Method::GET, self.web.url(name)?);
+            let answer = self.web.send(&step, request).await?;
+            match answer.status {
+                status if status.is_success() => Ok(Some(answer.body)),
+                StatusCode::NOT_FOUND | StatusCode::GONE => Ok(None),
+                _ => Err(self.web.refused(&step, &answer)),
+            }
+        })
+    }
+
+    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
+        Box::pin(async move {
+            let step = format!("write {name}");
+            let url = self.web.url(name)?;
+            let put = || self.web.request(Method::PUT, url.clone()).body(bytes.to_vec());
+            let mut answer = self.web.send(&step, put()).await?;
+            let lacks_folder =
+                [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&answer.status);
+            if lacks_folder && self.makes_folders {
+                self.make_folders(&step).await?;
+                answer = self.web.send(&step, put()).await?;
+            }
+            let is_done = answer.status.is_success();
+            if is_done { Ok(()) } else { Err(self.web.refused(&step, &answer)) }
+        })
+    }
+
+    /// A plain server may answer with a page of links.
+    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            let step = "list the backups";
+            let method = if self.makes_folders { &b"PROPFIND"[..] } else { b"GET" };
+            let method = Method::from_bytes(method)
+                .map_err(|error| self.web.fail(step, error.to_string()))?;
+            let request = self.web.request(method, self.web.url("./")?).header("depth", "1");
+            let answer = self.web.send(step, request).await?;
+            let is_done = answer.status.is_success();
+            if is_done { Ok(answer.body) } else { Err(self.web.refused(step, &answer)) }
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
+        Box::pin(async move {
+            let step = format!("remove {name}");
+            let request = self.web.request(Method::DELETE, self.web.url(name)?);
+            let answer = self.web.send(&step, request).await?;
+            match answer.status {
+                status if status.is_success() => Ok(()),
+                StatusCode::NOT_FOUND | StatusCode::GONE => Ok(()),
+                _ => Err(self.web.refused(&step, &answer)),
+            }
+        })
+    }
+}
+
+/// The attachment's name.
+const ATTACHMENT: &str = "archive";
+
+/// A database.
+pub struct CouchDb(HttpStore);
+
+impl CouchDb {
+    /// `couchdb://HOST:PORT/DATABASE`, and `couchdbs://` over TLS.
+    ///
+    /// # Errors
+    /// The address is invalid.
+    pub fn open(url: &Url, credentials: Option<Credentials>) -> Result<Self, BackupStoreError> {
+        HttpStore::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
+    }
+
+    /// The revision of a document, which every change must name.
+    async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupStoreError> {
+        let request = self.0.request(Method::GET, self.0.url(name)?);
+        let answer = self.0.send(step, request).await?;
+        match answer.status {
+            StatusCode::NOT_FOUND => Ok(None),
+            status if status.is_success() => {
+                let document: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+                let revision = document["_rev"].as_str().map(str::to_owned);
+                revision.map(Some).ok_or_else(|| self.0.fail(step, "the answer has no revision"))
+            }
+            _ => Err(self.0.refused(step, &answer)),
+        }
+    }
+}
+
+impl BackupStore for CouchDb {
+    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
+        Box::pin(async move {
+            let step = format!("read {name}");
+            let url = self.0.url(&format!("{name}/{ATTACHMENT}"))?;
+            let answer = self.0.send(&step, self.0.request(Method::GET, url)).await?;
+            match answer.status {
+                status if status.is_success() => Ok(Some(answer.body)),
+                StatusCode::NOT_FOUND => Ok(None),
+                _ => Err(self.0.refused(&step, &answer)),
+            }
+        })
+    }
+
+    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
+        Box::pin(async move {
+            let step = format!("write {name}");
+            let mut document = json!({ "_attachments": { ATTACHMENT: {
+                "content_type": "application/octet-stream",
+                "data": data_encoding::BASE64.encode(bytes),
+            } } });
+            if let Some(revision) = self.revision(&step, name).await? {
+                document["_rev"] = revision.into();
+            }
+            let request = self.0.request(Method::PUT, self.0.url(name)?).json(&document);
+            let answer = self.0.send(&step, request).await?;
+            let is_done = answer.status.is_success();
+            if is_done { Ok(()) } else { Err(self.0.refused(&step, &answer)) }
+        })
+    }
+
+    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            let step = "list the backups";
+            let answer = self.0.send(step, self.0.request(Method::GET, self.0.url("_all_docs")?));
+            let answer = answer.await?;
+            let is_done = answer.status.is_success();
+            if is_done { Ok(answer.body) } else { Err(self.0.refused(step, &answer)) }
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
+        Box::pin(async move {
+            let step = format!("remove {name}");
+            let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
+            let mut url = self.0.url(name)?;
+            url.query_pairs_mut().append_pair("rev", &revision);
+            let answer = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
+            let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
+            if is_gone { Ok(()) } else { Err(self.0.refused(&step, &answer)) }
+        })
+    }
 }

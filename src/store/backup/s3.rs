@@ -6,10 +6,9 @@ use raptor_sys::secret_string::SecretString;
 use raptor_sys::sigv4::{self, SignableRequest};
 use reqwest::{Method, StatusCode, Url};
 
-use crate::backup::credentials::Credentials;
-use crate::backup::error::BackupStoreError;
+use crate::backup::BackupStoreError;
 use crate::backup::http_store::{HttpAnswer, HttpStore};
-use crate::backup::store::{BackupStore, StoreFuture};
+use crate::backup::store::{BackupStore, Credentials, StoreFuture};
 
 const REGION_DEFAULT: &str = "us-east-1";
 

@@ -9,8 +9,8 @@ use reqwest::Url;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+use crate::backup::BackupStoreError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::error::BackupStoreError;
 use crate::backup::store::{BackupStore, StoreAccess, StoreFuture};
 
 /// Time limit of one transfer.

@@ -1,17 +1,19 @@
 //! The interface of backup targets: they store files by name.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
+use raptor_model::text_decoding::is_invisible;
+use raptor_sys::files;
 use reqwest::Url;
+use zeroize::Zeroizing;
 
-use crate::backup::couchdb::CouchDb;
-use crate::backup::credentials::Credentials;
-use crate::backup::error::BackupStoreError;
-use crate::backup::folder_store::FolderStore;
+use crate::backup::BackupStoreError;
+use crate::backup::catalog::ARCHIVE_SIZE_MAX;
+use crate::backup::http_store::{CouchDb, WebDav};
 use crate::backup::s3::S3;
 use crate::backup::sftp::Sftp;
-use crate::backup::webdav::WebDav;
 
 /// Suffix of an archive's name.
 pub const ENDING: &str = ".raptor";
@@ -111,6 +113,103 @@ pub(super) fn with_scheme(url: &Url, is_secure: bool) -> Result<Url, BackupStore
     let scheme = if is_secure { "https" } else { "http" };
     Url::parse(&format!("{scheme}://{rest}"))
         .map_err(|error| BackupStoreError::new(text, "use this address", error.to_string()))
+}
+
+/// Credentials as one text. Wiped when dropped, and `Debug` does not show them.
+#[derive(Clone)]
+pub struct Credentials(Zeroizing<String>);
+
+impl Credentials {
+    /// `USER:PASSWORD`, a bearer token, or, for S3, the key's id, its secret and possibly a session token,
+    /// separated by blanks.
+    pub fn new(text: &str) -> Self {
+        Self(Zeroizing::new(text.trim_matches(is_invisible).to_owned()))
+    }
+
+    /// Login and password, if the text has this form.
+    pub(super) fn pair(&self) -> Option<(&str, &str)> {
+        self.0.split_once(':')
+    }
+
+    /// The whole text.
+    pub(super) fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Credentials")
+    }
+}
+
+pub(super) struct FolderStore(PathBuf);
+
+impl FolderStore {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self(path)
+    }
+
+    fn fail(&self, step: String) -> impl FnOnce(String) -> BackupStoreError {
+        let place = self.0.display().to_string();
+        move |why| BackupStoreError { place, step, why }
+    }
+}
+
+impl BackupStore for FolderStore {
+    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
+        let (path, fail) = (self.0.join(name), self.fail(format!("read {name}")));
+        Box::pin(async move {
+            let work = move || files::read_bounded(&path, ARCHIVE_SIZE_MAX);
+            match tokio::task::spawn_blocking(work).await {
+                Ok(Ok(bytes)) => Ok(Some(bytes)),
+                Ok(Err(error)) if error.source.kind() == ErrorKind::NotFound => Ok(None),
+                Ok(Err(error)) => Err(fail(error.source.to_string())),
+                Err(error) => Err(fail(error.to_string())),
+            }
+        })
+    }
+
+    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
+        let (folder, path, bytes) = (self.0.clone(), self.0.join(name), bytes.to_vec());
+        let fail = self.fail(format!("write {name}"));
+        Box::pin(async move {
+            let work = move || {
+                files::create_folder(&folder)?;
+                files::write_atomic(&path, &bytes)
+            };
+            match tokio::task::spawn_blocking(work).await {
+                Ok(Ok(())) => Ok(()),
+                Ok(Err(error)) => Err(fail(error.source.to_string())),
+                Err(error) => Err(fail(error.to_string())),
+            }
+        })
+    }
+
+    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            let fail =
+                |error: std::io::Error| self.fail("list the backups".to_owned())(error.to_string());
+            let mut entries = tokio::fs::read_dir(&self.0).await.map_err(fail)?;
+            let mut names = Vec::new();
+            while let Some(entry) = entries.next_entry().await.map_err(fail)? {
+                names.extend_from_slice(entry.file_name().as_encoded_bytes());
+                names.push(b'\n');
+            }
+            Ok(names)
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
+        Box::pin(async move {
+            match tokio::fs::remove_file(self.0.join(name)).await {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    Err(self.fail(format!("remove {name}"))(error.to_string()))
+                }
+                _ => Ok(()),
+            }
+        })
+    }
 }
 
 #[cfg(test)]

@@ -17,8 +17,7 @@ use serde_json::{Map, Value, json};
 
 use crate::backup::archive::{AncestorClusters, ArchiveHeader};
 use crate::backup::catalog;
-use crate::backup::credentials::Credentials;
-use crate::backup::store::{self, BackupLocation, StoreAccess};
+use crate::backup::store::{self, BackupLocation, Credentials, StoreAccess};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {

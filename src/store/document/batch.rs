@@ -5,8 +5,9 @@
 //! changes`. The signature covers the version, the cluster's id, and everything after it. See
 //! `docs/document.md`.
 
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::{fmt, thread};
 
 use raptor_model::{
     ClusterId, DEPTH_MAX, Json, KEY_LENGTH_MAX, NodeId, SecretKey, Signature, SigningDomain, json,
@@ -14,8 +15,8 @@ use raptor_model::{
 use sha2::{Digest, Sha256};
 
 use crate::document::bytes::{Reader, put_count, put_text, put_varint};
-use crate::document::certificate::AdmissionProof;
 use crate::document::clock::Hlc;
+use crate::document::{Document, DocumentError};
 
 /// Largest encoded batch in bytes.
 pub const BATCH_SIZE_MAX: usize = 1024 * 1024;
@@ -359,4 +360,144 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
         json::check(value, DEPTH_MAX - path.len())
             .map_err(|_| BatchError::Malformed("a value is not JSON, or nested too deep"))
     })
+}
+
+/// Says that `issuer` admits `subject`. It has no time: it stays valid when the batch that brought it is
+/// replaced because its author's clock was wrong.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct AdmissionProof([u8; Self::LENGTH]);
+
+impl AdmissionProof {
+    /// Two keys and a signature.
+    pub(super) const LENGTH: usize = 32 + 32 + Signature::LENGTH;
+
+    pub(super) fn issue(subject: NodeId, cluster: ClusterId, key: &SecretKey) -> Self {
+        let signature =
+            key.sign(SigningDomain::Admission, &message(cluster, subject.as_bytes())).to_bytes();
+        let mut bytes = [0; Self::LENGTH];
+        bytes[..32].copy_from_slice(subject.as_bytes());
+        bytes[32..64].copy_from_slice(key.node_id().as_bytes());
+        bytes[64..].copy_from_slice(&signature);
+        Self(bytes)
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8; Self::LENGTH]) -> Self {
+        Self(*bytes)
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8; Self::LENGTH] {
+        &self.0
+    }
+
+    fn part(&self, start: usize) -> [u8; 32] {
+        let mut part = [0; 32];
+        part.copy_from_slice(&self.0[start..start + 32]);
+        part
+    }
+
+    /// The admitted public key.
+    pub(super) fn subject(&self) -> [u8; 32] {
+        self.part(0)
+    }
+
+    /// The public key of whoever admits it.
+    pub(super) fn issuer(&self) -> [u8; 32] {
+        self.part(32)
+    }
+
+    pub(super) fn is_signed(&self, cluster: ClusterId) -> bool {
+        let mut signature = [0; Signature::LENGTH];
+        signature.copy_from_slice(&self.0[64..]);
+        let message = message(cluster, &self.subject());
+        NodeId::from_bytes(&self.issuer()).is_ok_and(|issuer| {
+            issuer.verify(SigningDomain::Admission, &message, &Signature::from_bytes(signature))
+        })
+    }
+}
+
+fn message(cluster: ClusterId, subject: &[u8; 32]) -> Vec<u8> {
+    [cluster.as_bytes().as_slice(), subject].concat()
+}
+
+impl Document {
+    /// Admits authors of `batches` whose own batches have the certificates for it. This is so after somebody
+    /// has dated back the batch that admitted them.
+    pub(super) fn admit_certified(&mut self, batches: &[Batch]) {
+        let unknown: BTreeSet<&[u8; 32]> = batches
+            .iter()
+            .filter(|batch| batch.certificates().next().is_some())
+            .map(Batch::author)
+            .filter(|author| !self.admitted.contains_key(*author))
+            .collect();
+        for author in unknown {
+            let own = batches.iter().filter(|batch| batch.author() == author);
+            let certificates: Vec<AdmissionProof> = own.flat_map(Batch::certificates).collect();
+            if self.is_certified(author, &certificates)
+                && let Ok(node) = NodeId::from_bytes(author)
+            {
+                self.admitted.insert(*author, node);
+            }
+        }
+    }
+
+    /// Whether a chain of `certificates` leads from somebody who is admitted to `author`.
+    fn is_certified(&self, author: &[u8; 32], certificates: &[AdmissionProof]) -> bool {
+        let mut reached = BTreeSet::new();
+        loop {
+            let count = reached.len();
+            for certificate in certificates {
+                let issuer = certificate.issuer();
+                if self.admitted.contains_key(&issuer) || reached.contains(&issuer) {
+                    reached.insert(certificate.subject());
+                }
+            }
+            if reached.len() == count || reached.contains(author) {
+                return reached.contains(author);
+            }
+        }
+    }
+}
+
+/// Fewer signatures than this are checked on the caller's thread: some 60 microseconds each.
+const SHARE_MIN: usize = 64;
+
+/// Separates the batches that their authors signed from the errors of the others. `known` are keys that were
+/// checked before.
+pub(super) fn verify(
+    batches: Vec<Batch>,
+    known: &BTreeMap<[u8; 32], NodeId>,
+    cluster: ClusterId,
+) -> (Vec<Batch>, Vec<DocumentError>) {
+    let is_signed = |batch: &Batch| {
+        let author = known.get(batch.author()).copied();
+        let author = author.or_else(|| NodeId::from_bytes(batch.author()).ok());
+        author.is_some_and(|author| batch.is_signed_by(author, cluster))
+    };
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    let share = batches.len().div_ceil(threads).max(SHARE_MIN);
+    let signed: Vec<bool> = if batches.len() <= share {
+        batches.iter().map(is_signed).collect()
+    } else {
+        thread::scope(|scope| {
+            let check = |part: &[Batch]| part.iter().map(is_signed).collect::<Vec<bool>>();
+            let parts: Vec<_> = batches
+                .chunks(share)
+                .map(|part| (part.len(), scope.spawn(move || check(part))))
+                .collect();
+            let join = |(length, part): (usize, thread::ScopedJoinHandle<'_, Vec<bool>>)| {
+                part.join().unwrap_or_else(|_| vec![false; length])
+            };
+            parts.into_iter().flat_map(join).collect()
+        })
+    };
+    let (mut valid, mut forged) = (Vec::new(), Vec::new());
+    for (batch, is_signed) in batches.into_iter().zip(signed) {
+        if is_signed {
+            valid.push(batch);
+        } else {
+            let author = data_encoding::BASE32_NOPAD.encode(batch.author()).to_ascii_lowercase();
+            forged.push(DocumentError::Forged { author: author.chars().take(8).collect() });
+        }
+    }
+    (valid, forged)
 }

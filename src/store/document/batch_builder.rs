@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::field_change::kind;
+use raptor_model::field_path::kind;
 use raptor_model::{FieldChange, FieldChangeError, FieldPath, Json, NodeId};
 
 use crate::document::batch::{EMPTY_OBJECT, UnsignedChange};

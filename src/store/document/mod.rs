@@ -7,70 +7,47 @@
 //! [`Document::commit`]; if the disk refuses them, [`Document::abort`] undoes them. The [`store`] has the
 //! files.
 
-mod apps;
 mod batch;
 mod batch_builder;
 mod batch_sync;
 mod bytes;
-mod certificate;
 mod clock;
-mod clock_repair;
-mod error;
 mod history;
 mod merged_tree;
-mod snapshot;
+mod pending;
 pub mod store;
-mod string_interner;
-mod typed_records;
-mod unadmitted_batches;
-mod unsaved_batches;
-mod verify;
-mod version_vector;
-
-pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
-
-#[cfg(test)]
-mod convergence_tests;
-#[cfg(test)]
-mod exchange_tests;
-#[cfg(test)]
-mod test_vectors;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-#[cfg(test)]
-mod tests;
+mod typed_records;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::OnceLock;
 
 use raptor_model::{
-    ClusterId, FieldChange, FieldPath, Genesis, Json, NodeId, SecretKey, Timestamp,
+    ClusterId, FieldChange, FieldChangeError, FieldPath, Genesis, Json, NodeId, SecretKey,
+    Timestamp,
 };
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::document::batch::{EMPTY_OBJECT, UnsignedBatch};
+use crate::document::batch::{AdmissionProof, EMPTY_OBJECT, UnsignedBatch};
 use crate::document::batch_builder::BatchBuilder;
-use crate::document::certificate::AdmissionProof;
+use crate::document::batch_sync::VersionVector;
 use crate::document::history::HistoryRecorder;
 use crate::document::merged_tree::{LwwTimestamp, MergedTree};
-use crate::document::unadmitted_batches::UnadmittedBatches;
-use crate::document::unsaved_batches::UnsavedBatches;
-use crate::document::version_vector::VersionVector;
+use crate::document::pending::{UnadmittedBatches, UnsavedBatches};
 
-pub use apps::{APPS, CERTIFICATES, DRAINED};
 pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
 pub use batch_sync::{
     BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, frames,
 };
 pub use clock::{Hlc, LEAD_MAX, agreed};
-pub use error::DocumentError;
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
-pub use snapshot::Snapshot;
+pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
-    ANCESTORS, BACKUPS, CONFIG, HOST_KEYS, MACHINES, MEMBERS, MalformedRecord, MemberRecord,
-    RECOVERY, RETIRED, SECRETS, TICKETS, TicketRecord,
+    ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,
+    MalformedRecord, MemberRecord, RECOVERY, RETIRED, SECRETS, TICKETS, TicketRecord,
 };
 
 /// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.
@@ -300,7 +277,7 @@ impl Document {
         let count = new.len();
         new.retain(|batch| batch.time() <= horizon);
         received.ahead = count - new.len();
-        let (mut new, forged) = verify::verify(new, &self.admitted, self.cluster);
+        let (mut new, forged) = batch::verify(new, &self.admitted, self.cluster);
         received.refused = forged;
         new.extend(self.strangers.take());
         new.sort_by_key(|batch| (batch.time(), batch.id()));
@@ -418,3 +395,66 @@ impl fmt::Debug for Document {
             .finish_non_exhaustive()
     }
 }
+
+/// Why a write or a batch is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DocumentError {
+    /// The change does not fit the document.
+    #[error(transparent)]
+    Change(#[from] FieldChangeError),
+    /// The batch would break the format.
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    /// Signed by somebody else, or for another cluster.
+    #[error("an update that names {author} as its author is not signed by it for this cluster")]
+    Forged {
+        /// The author that it names, shortened.
+        author: String,
+    },
+    /// This machine is not a member, so nobody would accept what it writes.
+    #[error("{author:?} is not admitted to the cluster and cannot write its document")]
+    NotAdmitted {
+        /// This machine's key.
+        author: NodeId,
+    },
+    /// Too many batches wait for the admission of their authors.
+    #[error("too many updates of unknown authors wait; dropped one")]
+    StrangersFull,
+    /// The document has reached its limit. Removing or replacing values still works.
+    #[error("the document has {0} bytes; the limit is 64 MiB")]
+    Full(usize),
+}
+
+/// What the store needs to write the document anew.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    authors: VersionVector,
+    batches: Vec<Batch>,
+}
+
+impl Document {
+    /// Takes over what the store read. All of it was checked before it was stored.
+    fn load(&mut self, snapshot: Snapshot) {
+        for (author, latest) in snapshot.authors.0 {
+            self.authors.merge(author, latest);
+            self.newest = self.newest.max(latest.time);
+        }
+        self.restore(&snapshot.batches);
+    }
+
+    /// What the store needs to write the document anew. It shares memory with the document. Batches that wait
+    /// for the disk are in it, so give it to the store after them.
+    pub fn snapshot(&self) -> Snapshot {
+        let batches = self.merged.batches(Hlc::default(), Hlc(u64::MAX)).cloned().collect();
+        Snapshot { authors: self.authors.clone(), batches }
+    }
+}
+
+#[cfg(test)]
+mod convergence_tests;
+#[cfg(test)]
+mod exchange_tests;
+#[cfg(test)]
+mod test_vectors;
+#[cfg(test)]
+mod tests;

@@ -4,13 +4,11 @@
 //! decrypt. Stanzas of other types are ignored, as the format requires.
 
 use data_encoding::BASE64_NOPAD;
-use ring::hmac;
+use ring::{aead, hkdf, hmac};
 use zeroize::Zeroizing;
 
-use crate::secrets::error::SealError;
+use crate::secrets::SealError;
 use crate::secrets::key::{AgeIdentity, AgeRecipient};
-use crate::secrets::seeded_rng::{SeededBytes, hkdf};
-use crate::secrets::stream::{self, Cipher};
 
 const VERSION_LINE: &str = "age-encryption.org/v1\n";
 const X25519: &str = "X25519";
@@ -57,7 +55,7 @@ pub fn seal(
     }
     let nonce = draw.next::<NONCE>();
     let cipher = payload_cipher(&file_key, nonce.as_slice()).ok_or(SealError::WeakKey)?;
-    let payload = stream::seal(&cipher, text).ok_or(SealError::WeakKey)?;
+    let payload = seal_payload(&cipher, text).ok_or(SealError::WeakKey)?;
     Ok([header.as_bytes(), nonce.as_slice(), &payload].concat())
 }
 
@@ -73,7 +71,7 @@ pub fn open(file: &[u8], identities: &[AgeIdentity]) -> Result<Zeroizing<Vec<u8>
         .map_err(|_| SealError::Altered)?;
     let (nonce, payload) = header.rest.split_at_checked(NONCE).ok_or(SealError::Altered)?;
     let cipher = payload_cipher(&file_key, nonce).ok_or(SealError::Altered)?;
-    stream::open(&cipher, payload)
+    open_payload(&cipher, payload)
 }
 
 /// One recipient's part of a header, of the only supported type.
@@ -182,4 +180,117 @@ fn header_key(file_key: &[u8; 16]) -> hmac::Key {
 
 fn payload_cipher(file_key: &[u8; 16], nonce: &[u8]) -> Option<Cipher> {
     Cipher::new(&hkdf(file_key, nonce, b"payload"))
+}
+
+const PIECE: usize = 64 * 1024;
+const TAG: usize = 16;
+
+/// ChaCha20-Poly1305 with one key.
+pub(super) struct Cipher(aead::LessSafeKey);
+
+impl Cipher {
+    pub(super) fn new(key: &[u8; 32]) -> Option<Self> {
+        let key = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, key).ok()?;
+        Some(Self(aead::LessSafeKey::new(key)))
+    }
+
+    /// Use each nonce only once.
+    pub(super) fn seal(&self, nonce: [u8; 12], text: &[u8]) -> Option<Vec<u8>> {
+        // With room for the tag, so that no copy of the plain text stays in memory when it grows.
+        let mut bytes = Vec::with_capacity(text.len() + TAG);
+        bytes.extend_from_slice(text);
+        let nonce = aead::Nonce::assume_unique_for_key(nonce);
+        self.0.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut bytes).ok()?;
+        Some(bytes)
+    }
+
+    pub(super) fn open(&self, nonce: [u8; 12], sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+        let mut bytes = Zeroizing::new(sealed.to_vec());
+        let nonce = aead::Nonce::assume_unique_for_key(nonce);
+        let length = self.0.open_in_place(nonce, aead::Aad::empty(), &mut bytes).ok()?.len();
+        bytes.truncate(length);
+        Some(bytes)
+    }
+}
+
+/// The number of a chunk, 11 bytes, and whether it is the last.
+fn nonce(number: u64, is_last: bool) -> [u8; 12] {
+    let mut nonce = [0; 12];
+    nonce[3..11].copy_from_slice(&number.to_be_bytes());
+    nonce[11] = u8::from(is_last);
+    nonce
+}
+
+pub(super) fn seal_payload(cipher: &Cipher, text: &[u8]) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(text.len() + (text.len() / PIECE + 1) * TAG);
+    let pieces: Vec<&[u8]> =
+        if text.is_empty() { vec![text] } else { text.chunks(PIECE).collect() };
+    let last = pieces.len() - 1;
+    for (index, piece) in pieces.into_iter().enumerate() {
+        let number = u64::try_from(index).ok()?;
+        out.extend_from_slice(&cipher.seal(nonce(number, index == last), piece)?);
+    }
+    Some(out)
+}
+
+pub(super) fn open_payload(
+    cipher: &Cipher,
+    sealed: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, SealError> {
+    let mut out = Zeroizing::new(Vec::with_capacity(sealed.len()));
+    let count = sealed.len().div_ceil(PIECE + TAG);
+    for (index, piece) in sealed.chunks(PIECE + TAG).enumerate() {
+        let is_last = index + 1 == count;
+        let number = u64::try_from(index).map_err(|_| SealError::Altered)?;
+        let text = cipher.open(nonce(number, is_last), piece).ok_or(SealError::Altered)?;
+        // Only an empty file has an empty chunk.
+        if text.is_empty() && index > 0 {
+            return Err(SealError::Altered);
+        }
+        out.extend_from_slice(&text);
+    }
+    if count == 0 { Err(SealError::Altered) } else { Ok(out) }
+}
+
+/// A generator of random bytes. Only someone with the seed can predict them.
+pub(super) struct SeededBytes {
+    key: hkdf::Prk,
+    counter: u64,
+}
+
+impl SeededBytes {
+    /// Use each seed only once.
+    pub(super) fn new(seed: &[u8; 32]) -> Self {
+        let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"raptor/1 draw");
+        Self { key: salt.extract(seed), counter: 0 }
+    }
+
+    pub(super) fn next<const N: usize>(&mut self) -> Zeroizing<[u8; N]> {
+        self.counter += 1;
+        expand(&self.key, &self.counter.to_le_bytes())
+    }
+}
+
+/// HKDF with SHA-256 (RFC 5869).
+pub(super) fn hkdf<const N: usize>(
+    secret: &[u8],
+    salt: &[u8],
+    purpose: &[u8],
+) -> Zeroizing<[u8; N]> {
+    expand(&hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret), purpose)
+}
+
+/// At most 255 * 32 bytes (RFC 5869); no caller needs more than 32.
+fn expand<const N: usize>(key: &hkdf::Prk, purpose: &[u8]) -> Zeroizing<[u8; N]> {
+    struct Length(usize);
+    impl hkdf::KeyType for Length {
+        fn len(&self) -> usize {
+            self.0
+        }
+    }
+    let mut bytes = Zeroizing::new([0u8; N]);
+    let purpose = [purpose];
+    let filled = key.expand(&purpose, Length(N)).and_then(|okm| okm.fill(bytes.as_mut_slice()));
+    debug_assert!(filled.is_ok());
+    bytes
 }

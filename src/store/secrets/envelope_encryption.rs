@@ -6,10 +6,9 @@ use data_encoding::BASE64;
 use raptor_model::{EncryptedValue, NodeId, SecretKey, Timestamp};
 use zeroize::Zeroizing;
 
-use crate::secrets::age;
-use crate::secrets::error::SealError;
+use crate::secrets::SealError;
+use crate::secrets::age::{self, SeededBytes};
 use crate::secrets::key::{AgeIdentity, AgeRecipient};
-use crate::secrets::seeded_rng::SeededBytes;
 
 /// Longest value in bytes; longer ones are files, not secrets.
 pub const VALUE_SIZE_MAX: usize = 64 * 1024;

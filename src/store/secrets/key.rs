@@ -10,8 +10,8 @@ use raptor_model::text_decoding::is_invisible;
 use raptor_model::{NodeId, SecretKey};
 use zeroize::Zeroizing;
 
-use crate::secrets::error::SealError;
-use crate::secrets::seeded_rng::SeededBytes;
+use crate::secrets::SealError;
+use crate::secrets::age::SeededBytes;
 
 const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");

@@ -7,15 +7,37 @@
 pub mod age;
 pub mod backup_mac;
 pub mod envelope_encryption;
-pub mod error;
 pub mod key;
-pub(crate) mod seeded_rng;
-mod stream;
 
 pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
 pub use envelope_encryption::{Decryptor, VALUE_SIZE_MAX};
-pub use error::SealError;
 pub use key::{AgeIdentity, AgeRecipient};
+
+/// Why encryption or decryption failed. Contains nothing of the content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SealError {
+    /// The text is not a key of the expected type.
+    #[error("not a key: expected {0}")]
+    NotAKey(&'static str),
+    /// A weak key, which would give everybody or nobody access.
+    #[error("the key cannot be used for encryption")]
+    WeakKey,
+    /// There are no recipients.
+    #[error("there is no recipient to encrypt it for")]
+    NoRecipient,
+    /// The bytes are not an age file.
+    #[error("this is no file that `age` has encrypted (version 1, binary)")]
+    NotSealed,
+    /// The file is encrypted for another key.
+    #[error("this key does not decrypt it")]
+    WrongKey,
+    /// Some bytes were changed.
+    #[error("it was changed or is incomplete")]
+    Altered,
+    /// The content is not text.
+    #[error("its content is not UTF-8 text")]
+    NoText,
+}
 
 #[cfg(test)]
 mod tests;

@@ -5,10 +5,9 @@ use proptest::prelude::*;
 use raptor_model::Timestamp;
 use raptor_model::identity::testing::key;
 
-use crate::secrets::age;
 use crate::secrets::envelope_encryption::{self, Decryptor};
-use crate::secrets::error::SealError;
 use crate::secrets::key::{AgeIdentity, AgeRecipient};
+use crate::secrets::{SealError, age};
 
 /// Created with age 1.1.1: a key, a file encrypted for it, and an empty one for it and another key.
 const AGE_KEY: &str = "# created: 2026-11-21T17:42:06Z

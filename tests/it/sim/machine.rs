@@ -220,7 +220,7 @@ impl Agent {
                 (*node, seen)
             })
             .collect();
-        let half_knowledge = if !members.contains_key(&me) {
+        let not_synced = if !members.contains_key(&me) {
             Some("not reached its cluster yet")
         } else if disk_full {
             Some("the disk is full")
@@ -239,7 +239,7 @@ impl Agent {
             tombstones: records.tombstones.clone(),
             members,
             config: Arc::clone(&records.config),
-            half_knowledge: half_knowledge.map(str::to_owned),
+            not_synced: not_synced.map(str::to_owned),
             clocks: Vec::new(),
         }
     }

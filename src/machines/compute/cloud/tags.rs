@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use data_encoding::BASE32_NOPAD;
-use raptor_model::{ClusterId, Labels, Name, RequestId, ssh_key};
+use raptor_model::{ClusterId, Labels, Name, RequestId, ssh};
 
 /// Prefix of raptor's keys.
 pub(super) const PREFIX: &str = "raptor-";
@@ -66,7 +66,7 @@ impl Tags {
 
     /// The host key in the format of `known_hosts`.
     pub(super) fn host_keys(&self) -> Vec<String> {
-        self.host_key.iter().map(ssh_key::public_line).collect()
+        self.host_key.iter().map(ssh::public_line).collect()
     }
 
     /// As keys and values.

@@ -11,8 +11,8 @@ use crate::cookie;
 use crate::data_plane::suite::Suites;
 use crate::fixture::{cluster, key};
 use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, SESSION_PROLOGUE, mac_key};
+use crate::peer_sessions::SessionMessage;
 use crate::session::Session;
-use crate::session_message::SessionMessage;
 use crate::wire::{Frame, write_challenge};
 
 const BOOTS: [u64; 2] = [0x0102_0304_0506_0708, 0x1112_1314_1516_1718];
@@ -61,7 +61,7 @@ fn handshake(purpose: HandshakePurpose, suites: Suites) -> (Value, DirectionKeys
         (one, SessionMessage::Response { sender, receiver, noise: &second }.to_bytes())
     } else {
         let mac_key = mac_key(&key(1).node_id(), cluster(0));
-        let one = crate::challenge::write_initiation(INDICES[0], &first, &mac_key);
+        let one = crate::cookie::write_initiation(INDICES[0], &first, &mac_key);
         (one, crate::wire::write_response(INDICES[1], INDICES[0], &second))
     };
     let value = json!({

@@ -10,13 +10,12 @@ use raptor_model::identity::testing::key;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use crate::stream::endpoint::StreamEndpoint;
+use crate::stream::endpoint::{KeepAlive, StreamEndpoint};
 use crate::stream::error::StreamError;
 use crate::stream::frame::{read_frame, write_frame};
-use crate::stream::keep_alive::KeepAlive;
 use crate::stream::packet_channel::packet_channel;
 use crate::stream::tests::network::{Machine, Members, Network};
-use crate::stream::trust::TrustPolicy;
+use crate::stream::tls::TrustPolicy;
 
 const MESSAGE_MAX: usize = 16 << 20;
 

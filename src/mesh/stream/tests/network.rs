@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::stream::endpoint::{StreamEndpoint, StreamSettings};
 use crate::stream::packet_channel::{PacketChannelDriver, packet_channel};
-use crate::stream::trust::TrustPolicy;
+use crate::stream::tls::TrustPolicy;
 
 type Inbox = mpsc::UnboundedSender<(NodeId, Bytes)>;
 

@@ -10,8 +10,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use super::*;
 use crate::data_plane::PacketAction;
 use crate::socket::MeshSocket;
+use crate::tun::offload::VirtioHeader;
 use crate::tun::packet_transport::Seal;
-use crate::tun::virtio::VirtioHeader;
 
 const OWN: Ipv6Addr = Ipv6Addr::new(0xfc01, 0, 0, 0, 0, 0, 0, 1);
 const OTHER: Ipv6Addr = Ipv6Addr::new(0xfc02, 0, 0, 0, 0, 0, 0, 2);
@@ -162,4 +162,25 @@ async fn packets_keep_their_order_when_sending_moves_between_threads() {
             world.take(0);
         }
     }
+}
+
+#[test]
+fn worker_that_polls_in_vain_polls_rarely_until_a_packet_arrives() {
+    let mut spin = SpinPolicy::default();
+    let vain = (0..1_000).filter(|_| {
+        let watches = spin.watches();
+        if watches {
+            spin.ended(false);
+        }
+        watches
+    });
+    let count = u32::try_from(vain.count()).unwrap();
+    assert!((VAIN_MAX..=VAIN_MAX + 1_000 / WATCH_RARELY).contains(&count), "{count}");
+    spin.ended(true);
+    assert!((0..VAIN_MAX).all(|_| {
+        let watches = spin.watches();
+        spin.ended(false);
+        watches
+    }));
+    assert!(!spin.watches());
 }

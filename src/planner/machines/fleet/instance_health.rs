@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use raptor_model::{MachineRecord, RequestId, Timestamp};
 
-use crate::machines::fleet::inventory::{MachinePhase, MachineState, VISITS_LAST};
-use crate::machines::fleet::plan::{FleetAction, PlannedAction};
-use crate::machines::fleet::plan_builder::PlanBuilder;
-use crate::machines::fleet::view::SeenMember;
+use crate::machines::fleet::plan::{FleetAction, PlanBuilder, PlannedAction};
+use crate::machines::fleet::view::{MachinePhase, MachineState, SeenMember, VISITS_LAST};
 
 /// How often a compute type is asked again about machines that it lists as running.
 const ASK_AGAIN: Duration = Duration::from_secs(5);

@@ -6,21 +6,12 @@
 
 pub mod assign;
 pub mod change_set;
-pub(crate) mod eligibility;
 pub mod executor;
 pub(crate) mod instance_health;
-pub(crate) mod inventory;
 pub(crate) mod leases;
-pub(crate) mod limits;
-pub(crate) mod operation;
-mod orphans;
 pub mod plan;
-pub(crate) mod plan_builder;
 pub(crate) mod removal;
-mod requests;
-pub(crate) mod scale_down;
-pub(crate) mod scale_up;
-pub(crate) mod ttl;
+pub(crate) mod scaling;
 pub mod view;
 
 #[cfg(test)]
@@ -28,8 +19,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-use crate::machines::fleet::plan::{BlockReason, FleetPlan};
-use crate::machines::fleet::plan_builder::PlanBuilder;
+use crate::machines::fleet::plan::{BlockReason, FleetPlan, PlanBuilder};
 use crate::machines::fleet::view::FleetView;
 
 /// Plans what the members do about the fleet as `view` shows it. The same view gives the same plan.
@@ -38,7 +28,7 @@ pub fn reconcile(view: &FleetView) -> FleetPlan {
     if view.has_nothing_to_tend() {
         return builder.finish();
     }
-    if let Some(why) = &view.half_knowledge {
+    if let Some(why) = &view.not_synced {
         builder.wait(None, BlockReason::NotSynced, why.clone());
         return builder.finish();
     }
@@ -49,10 +39,10 @@ pub fn reconcile(view: &FleetView) -> FleetPlan {
     }
     leases::tend(&mut builder);
     instance_health::gather(&mut builder);
-    ttl::end(&mut builder);
+    removal::expire(&mut builder);
     removal::decide(&mut builder);
-    orphans::handle(&mut builder);
-    scale_up::plan(&mut builder);
-    scale_down::plan(&mut builder);
+    removal::handle_orphans(&mut builder);
+    scaling::scale_up(&mut builder);
+    scaling::scale_down(&mut builder);
     builder.finish()
 }

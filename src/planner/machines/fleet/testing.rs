@@ -57,7 +57,7 @@ impl FleetScenario {
             data: BTreeMap::new(),
             settled_for: LONG,
             tended_for: LONG,
-            half_knowledge: None,
+            not_synced: None,
         });
         for number in 1..=count {
             story.add(number);

@@ -148,7 +148,7 @@ fn mass_failure_delays_replacement_unless_the_machines_are_stopped() {
 #[test]
 fn unsynced_and_paused_members_and_workers_take_no_fleet_action() {
     let mut story = FleetScenario::of(3).rule("default", 5, None);
-    story.0.half_knowledge = Some("the disk is full".to_owned());
+    story.0.not_synced = Some("the disk is full".to_owned());
     assert_eq!(story.lines(), ["waiting: the disk is full"]);
     let mut story = FleetScenario::of(3).rule("default", 5, None);
     story.0.limits.paused = true;

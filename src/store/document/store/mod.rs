@@ -4,25 +4,23 @@
 //! later ones are appended. The generation before the newest is kept, to repair damage. Formats:
 //! `docs/document.md`.
 
-mod file;
 mod history;
 mod record;
-mod repair;
 
-#[cfg(test)]
-mod tests;
-
+use std::fmt;
 use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Genesis, Json, NodeId};
 use raptor_sys::files::{FileError, create_folder, open_or_create, write_atomic};
 
-use crate::document::{Batch, Document, Snapshot};
+use crate::document::batch::Batch;
+use crate::document::batch_sync::VersionVector;
+use crate::document::store::record::FileScan;
+use crate::document::{Document, Snapshot};
 
-pub use file::DiskFile;
 pub use history::{HistoryLimits, HistoryWriter, find_entry, read_history};
-pub use repair::RepairNote;
 
 /// A file is written anew when it is longer than this, and twice as long as then. In bytes.
 const LENGTH_MAX: u64 = 1024 * 1024;
@@ -113,7 +111,7 @@ impl DocumentStore {
         }
         create_folder(folder)?;
         let cluster = genesis.cluster_id();
-        let found = repair::read(folder, cluster)?;
+        let found = read_and_repair(folder, cluster)?;
         let mut document = Document::new(genesis.clone(), me);
         let (authors, batches) = (found.authors, found.batches);
         document.load(Snapshot { authors, batches });
@@ -180,7 +178,7 @@ impl DocumentStore {
     /// Removes the copies of damaged files. Call it when an exchange with another member has shown that both
     /// have the same.
     pub fn forget_damage(&self) {
-        for path in repair::damaged(&self.folder) {
+        for path in damaged(&self.folder) {
             let _ = fs::remove_file(path);
         }
     }
@@ -253,3 +251,184 @@ fn generations(folder: &Path) -> Vec<u64> {
     generations.sort_unstable();
     generations
 }
+
+/// A file that is appended to.
+pub trait DiskFile {
+    /// Appends all bytes.
+    ///
+    /// # Errors
+    /// Some of the bytes may be in the file.
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
+
+    /// Waits until all bytes are on disk.
+    ///
+    /// # Errors
+    /// It is unknown what is on disk.
+    fn flush_to_disk(&mut self) -> io::Result<()>;
+
+    /// Removes all bytes from `length` on; the next ones are appended there.
+    ///
+    /// # Errors
+    /// The file may be longer.
+    fn cut(&mut self, length: u64) -> io::Result<()>;
+}
+
+impl DiskFile for File {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_all(bytes)
+    }
+
+    fn flush_to_disk(&mut self) -> io::Result<()> {
+        self.sync_data()
+    }
+
+    fn cut(&mut self, length: u64) -> io::Result<()> {
+        if self.metadata()?.len() != length {
+            self.set_len(length)?;
+            self.sync_all()?;
+        }
+        self.seek(SeekFrom::Start(length)).map(drop)
+    }
+}
+
+/// Damage, and how it was repaired.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RepairNote {
+    /// A write was interrupted when the machine stopped. It was never acknowledged.
+    Interrupted {
+        /// The file.
+        path: PathBuf,
+        /// How many bytes were removed.
+        bytes: usize,
+    },
+    /// A file was damaged. What is missing comes from the other members.
+    Damaged {
+        /// The copy of the damaged file. As long as it is there, the damage is reported.
+        copy: PathBuf,
+    },
+    /// The newest file is missing.
+    Missing {
+        /// The file.
+        path: PathBuf,
+    },
+}
+
+impl fmt::Display for RepairNote {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Interrupted { path, bytes } => write!(
+                formatter,
+                "{}: removed {bytes} bytes of an interrupted write",
+                path.display()
+            ),
+            Self::Damaged { copy } => write!(
+                formatter,
+                "the document was damaged on this machine's disk, and its latest changes may be missing \
+                 until another member answers; the damaged file is kept as {}",
+                copy.display()
+            ),
+            Self::Missing { path } => write!(
+                formatter,
+                "{} is missing, and with it the latest changes until another member answers",
+                path.display()
+            ),
+        }
+    }
+}
+
+/// Everything that could be read.
+#[derive(Debug, Default)]
+struct RecoveredStore {
+    batches: Vec<Batch>,
+    authors: VersionVector,
+    /// The newest generation; 0 when there is none.
+    generation: u64,
+    /// Length of its valid part.
+    length: u64,
+    needs_rewrite: bool,
+    notes: Vec<RepairNote>,
+}
+
+fn read_and_repair(
+    folder: &Path,
+    cluster: ClusterId,
+) -> Result<RecoveredStore, DocumentStoreError> {
+    let mut found = RecoveredStore::default();
+    let generations = generations(folder);
+    let Some(newest) = generations.last().copied() else {
+        // The first generation is written like any other.
+        found.needs_rewrite = true;
+        return Ok(found);
+    };
+    found.generation = newest;
+    let is_missing = newest > 1 && generations.len() == 1;
+    if is_missing {
+        found.notes.push(RepairNote::Missing { path: path_of(folder, newest + 1) });
+    }
+    found.notes.extend(damaged(folder).into_iter().map(|copy| RepairNote::Damaged { copy }));
+    for generation in generations.into_iter().rev() {
+        let path = path_of(folder, generation);
+        let content = fs::read(&path).map_err(FileError::new("read", &path))?;
+        let scan = read_file(&content, &path, cluster)?;
+        if generation == newest {
+            found.length = scan.length as u64;
+            found.needs_rewrite = scan.damaged_at.is_some();
+            let surplus = content.len() - scan.length.min(content.len());
+            if found.needs_rewrite {
+                let copy = path.with_extension("damaged");
+                // Copied first: the next generation replaces the file.
+                write_atomic(&copy, &content)?;
+                found.notes.push(RepairNote::Damaged { copy });
+            } else if surplus > 0 {
+                found.notes.push(RepairNote::Interrupted { path, bytes: surplus });
+            }
+        }
+        found.batches.extend(scan.batches);
+        for (author, latest) in scan.authors.0 {
+            found.authors.merge(author, latest);
+        }
+        if !found.needs_rewrite {
+            break;
+        }
+    }
+    found.needs_rewrite |= is_missing;
+    Ok(found)
+}
+
+fn read_file(
+    content: &[u8],
+    path: &Path,
+    cluster: ClusterId,
+) -> Result<FileScan, DocumentStoreError> {
+    let expected = header(cluster);
+    let found = content.get(..HEADER_LENGTH).unwrap_or_default();
+    if found == expected {
+        return Ok(record::scan(content, HEADER_LENGTH));
+    }
+    let is_sound = found.len() == HEADER_LENGTH
+        && found.starts_with(MAGIC)
+        && found[HEADER_LENGTH - 4..] == crc32fast::hash(&found[..HEADER_LENGTH - 4]).to_le_bytes();
+    if is_sound {
+        let version = u32::from_le_bytes([found[8], found[9], found[10], found[11]]);
+        let path = path.to_owned();
+        return Err(if version == VERSION {
+            DocumentStoreError::OtherCluster { path }
+        } else {
+            DocumentStoreError::Newer { path, version }
+        });
+    }
+    let scan = record::scan(content, HEADER_LENGTH.min(content.len()));
+    Ok(FileScan { damaged_at: Some(0), ..scan })
+}
+
+/// The copies of damaged files.
+fn damaged(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut copies: Vec<PathBuf> =
+        entries.filter(|path| path.extension().is_some_and(|it| it == "damaged")).collect();
+    copies.sort_unstable();
+    copies
+}
+
+#[cfg(test)]
+mod tests;

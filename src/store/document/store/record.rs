@@ -5,9 +5,9 @@
 //! tells a damaged record from one whose write was interrupted.
 
 use crate::document::batch::{BATCH_SIZE_MAX, Batch};
+use crate::document::batch_sync::{LatestBatchTimes, VersionVector};
 use crate::document::bytes::Reader;
 use crate::document::clock::Hlc;
-use crate::document::version_vector::{LatestBatchTimes, VersionVector};
 
 const FRAME_LENGTH: usize = 13;
 /// Largest content: a batch, or the table of 20,000 authors.

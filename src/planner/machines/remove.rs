@@ -1,11 +1,92 @@
-//! `prune`: remove members that have been dead for long enough, and their machines.
+//! `evict`: take members out of the cluster; their machines stay.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::{MachineRecord, Name, Plan, Status, Timestamp, is_mass_failure};
+use raptor_model::{
+    DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, ScalingRules, Selectable, Status,
+    Timestamp, is_mass_failure,
+};
 
-use crate::machines::cluster_state::{Checked, ClusterState, KnownMember, MachineRef};
-use crate::machines::resolve::ResolveError;
+use crate::machines::cluster_state::{
+    Checked, ClusterState, KnownMember, MachineRef, ResolveError,
+};
+
+/// Why members cannot be evicted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EvictError {
+    /// A name is unknown or ambiguous.
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    /// No member runs on the machine.
+    #[error(
+        "{0} is a machine but not a member, so it cannot be evicted; `raptor destroy` destroys it"
+    )]
+    NotAMember(Name),
+    /// No member would be left to write the document.
+    #[error("that would leave no member; `raptor destroy --all` ends the cluster")]
+    NobodyLeft,
+}
+
+/// Plans to take the named members out of the cluster.
+///
+/// # Errors
+/// [`EvictError`]; then nobody is evicted.
+pub fn plan_evict(names: &[String], cluster: &ClusterState) -> Result<Plan, EvictError> {
+    let mut plan = Plan::default();
+    let mut chosen = Vec::new();
+    for text in names {
+        let subject = cluster.resolve(text)?;
+        let node = subject.node.ok_or_else(|| EvictError::NotAMember(subject.name.clone()))?;
+        if !chosen.contains(&node) {
+            chosen.push(node);
+            plan.push(
+                PlanAction::Evict { node, name: subject.name },
+                "eviction requested; the machine stays",
+            );
+        }
+    }
+    if !chosen.is_empty() && chosen.len() == cluster.members.len() {
+        return Err(EvictError::NobodyLeft);
+    }
+    Ok(plan)
+}
+
+/// Which machines to destroy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DestroyRequest {
+    /// The machines with these names or ids.
+    Named(Vec<String>),
+    /// All machines.
+    All,
+}
+
+/// Plans `request`. Machines that raptor did not create are evicted and forgotten, not destroyed.
+///
+/// # Errors
+/// [`ResolveError`] when a name is unknown or ambiguous; then nothing is destroyed.
+pub fn plan_destroy(
+    request: &DestroyRequest,
+    cluster: &ClusterState,
+) -> Result<Plan, ResolveError> {
+    let all = cluster.subjects();
+    let chosen = match request {
+        DestroyRequest::All => all,
+        DestroyRequest::Named(texts) => {
+            let mut named = Vec::new();
+            for text in texts {
+                named.push(cluster.resolve(text)?);
+            }
+            // Keep the order of `all`, so that the executor comes last and no machine comes twice.
+            all.into_iter().filter(|subject| named.contains(subject)).collect()
+        }
+    };
+    let mut plan = Plan::default();
+    for subject in &chosen {
+        cluster.retire(&mut plan, subject, "destroy requested");
+    }
+    Ok(plan)
+}
 
 /// What to prune.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -168,4 +249,84 @@ fn machine_reason(request: &PruneRequest, record: &MachineRecord) -> Option<Stri
 /// Whole seconds: nobody prunes by milliseconds.
 fn in_words(duration: Duration) -> String {
     humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string()
+}
+
+/// A member as rules select it: by the record of its machine, if there is one.
+struct SelectableMember<'w>(Option<&'w MachineRecord>);
+
+impl Selectable for SelectableMember<'_> {
+    fn attribute(&self, key: &str) -> Option<String> {
+        let record = self.0?;
+        match key {
+            "compute_type" => Some(record.compute_type.clone()),
+            "server_type" => Some(record.server_type.clone()),
+            label => record.labels.get(label).cloned(),
+        }
+    }
+}
+
+/// For each rule that will replace machines of `plan`: that it will, and how to prevent it.
+pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -> Vec<String> {
+    let evicted = plan.steps.iter().filter_map(|step| match &step.action {
+        PlanAction::Evict { node, .. } => Some(*node),
+        _ => None,
+    });
+    let going: BTreeSet<NodeId> = evicted.collect();
+    let records = cluster.machines.values().filter_map(|record| Some((record.node?, record)));
+    let records: BTreeMap<NodeId, &MachineRecord> = records.collect();
+    let mut messages = Vec::new();
+    for (name, rule) in rules {
+        let counts =
+            |node: &NodeId| rule.select.matches(&SelectableMember(records.get(node).copied()));
+        let runs = cluster.members.iter().filter(|(_, member)| member.status == Status::Alive);
+        let (gone, left): (Vec<NodeId>, Vec<NodeId>) =
+            runs.map(|(node, _)| *node).filter(counts).partition(|node| going.contains(node));
+        if gone.is_empty() || left.is_empty() || left.len() >= rule.min as usize {
+            continue;
+        }
+        let (min, left) = (rule.min, left.len());
+        let which = if name == DEFAULT_RULE { String::new() } else { format!(" --rule {name}") };
+        messages.push(format!(
+            "rule {name} wants {min} machines, so a new one takes the place of each; \
+             `raptor scale {left}{which}` first prevents that"
+        ));
+    }
+    messages
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::ScalingRule;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+    use crate::machines::cluster_state::{Checked, KnownMember};
+
+    #[test]
+    fn destroy_warns_when_a_rule_will_replace_the_machine() {
+        let member = |number: u64| {
+            let name = format!("web-{number}").parse().unwrap();
+            let member = KnownMember {
+                name,
+                status: Status::Alive,
+                status_for: None,
+                restarting_for: None,
+                checked: Checked::Unknown,
+            };
+            (key(number).node_id(), member)
+        };
+        let cluster =
+            ClusterState { members: (1..=3).map(member).collect(), ..ClusterState::default() };
+        let warnings = |min, request| {
+            let rules =
+                [("default".to_owned(), ScalingRule { min, ..ScalingRule::default() })].into();
+            replacements(&plan_destroy(&request, &cluster).unwrap(), &cluster, &rules)
+        };
+        let one = || DestroyRequest::Named(vec!["web-2".to_owned()]);
+        let expected = "rule default wants 3 machines, so a new one takes the place of each; \
+                        `raptor scale 2` first prevents that";
+        assert_eq!(warnings(3, one()), [expected]);
+        assert!(warnings(2, one()).is_empty(), "enough are left");
+        assert!(warnings(3, DestroyRequest::All).is_empty(), "nobody is left to replace them");
+    }
 }

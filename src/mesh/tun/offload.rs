@@ -1,0 +1,426 @@
+//! The header of every packet on the device. It describes the segmentation and checksums that the kernel and
+//! this program leave to each other (`struct virtio_net_hdr` of virtio 1.2, 5.1.6, without `num_buffers`).
+
+use std::io::IoSlice;
+
+use crate::tun::packet::{
+    ACK, CWR, FIN, IPV6_HEADER, PAYLOAD_LENGTH_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport,
+    UDP_LENGTH_AT, partial_checksum, pseudo_header_sum, put_u16, transport,
+};
+
+/// Length of the header, the kernel's default for a TUN device.
+pub const HEADER_LENGTH: usize = 10;
+
+/// The receiver has to complete the checksum at `checksum_start` and `checksum_offset`.
+const NEEDS_CHECKSUM: u8 = 1;
+
+const GSO_NONE: u8 = 0;
+const GSO_TCP6: u8 = 4;
+const GSO_UDP_L4: u8 = 5;
+/// Set together with a TCP type if the first segment has the CWR flag.
+const GSO_ECN: u8 = 0x80;
+
+/// How a packet is split, or was joined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Segmentation {
+    /// One packet.
+    Whole,
+    /// TCP segments over IPv6 with this many payload bytes each. The last can have fewer.
+    Tcp(u16),
+    /// UDP datagrams over IPv6, in the same way.
+    Udp(u16),
+}
+
+/// The decoded header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VirtioHeader {
+    /// How to split the packet.
+    pub segmentation: Segmentation,
+    /// The checksum to complete: the first byte that it covers, and the field's offset from there.
+    pub checksum: Option<(u16, u16)>,
+    /// Length of all headers of the packet. Only a hint if the packet is not segmented.
+    pub headers: u16,
+}
+
+impl VirtioHeader {
+    /// A complete packet.
+    pub const WHOLE: Self = Self { segmentation: Segmentation::Whole, checksum: None, headers: 0 };
+
+    /// Decodes the header and returns the packet after it. Returns None for anything that this program does
+    /// not request from the kernel.
+    pub fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (header, packet) = bytes.split_first_chunk::<HEADER_LENGTH>()?;
+        let [flags, kind, rest @ ..] = *header;
+        let [h0, h1, s0, s1, c0, c1, o0, o1] = rest;
+        let size = u16::from_ne_bytes([s0, s1]);
+        let segmentation = match kind & !GSO_ECN {
+            GSO_NONE => Segmentation::Whole,
+            GSO_TCP6 if size > 0 => Segmentation::Tcp(size),
+            GSO_UDP_L4 if size > 0 => Segmentation::Udp(size),
+            _ => return None,
+        };
+        let place = (u16::from_ne_bytes([c0, c1]), u16::from_ne_bytes([o0, o1]));
+        let checksum = (flags & NEEDS_CHECKSUM != 0).then_some(place);
+        Some((Self { segmentation, checksum, headers: u16::from_ne_bytes([h0, h1]) }, packet))
+    }
+
+    /// The header's bytes.
+    pub fn bytes(&self) -> [u8; HEADER_LENGTH] {
+        let (kind, size) = match self.segmentation {
+            Segmentation::Whole => (GSO_NONE, 0),
+            Segmentation::Tcp(size) => (GSO_TCP6, size),
+            Segmentation::Udp(size) => (GSO_UDP_L4, size),
+        };
+        let flags = if self.checksum.is_some() { NEEDS_CHECKSUM } else { 0 };
+        let (start, offset) = self.checksum.unwrap_or_default();
+        let [h0, h1] = self.headers.to_ne_bytes();
+        let [s0, s1] = size.to_ne_bytes();
+        let [c0, c1] = start.to_ne_bytes();
+        let [o0, o1] = offset.to_ne_bytes();
+        [flags, kind, h0, h1, s0, s1, c0, c1, o0, o1]
+    }
+}
+
+/// A packet from the device and how to split it.
+#[derive(Debug, Clone, Copy)]
+pub struct Segmenter<'a> {
+    packet: &'a [u8],
+    transport: Option<Transport>,
+    headers: usize,
+    segment: usize,
+    pseudo_header: u32,
+    sequence: u32,
+    /// Number of resulting packets, at least one.
+    pub count: usize,
+    /// Whether the receiver completes the checksums.
+    pub is_partial: bool,
+}
+
+impl<'a> Segmenter<'a> {
+    /// Plans the split of a packet that came from the kernel with `header`. Returns None if the two do not
+    /// match. If the receiver cannot complete the checksum (extension headers, another protocol), the caller
+    /// must do so before: see [`needs_completion`].
+    pub fn new(header: &VirtioHeader, packet: &'a [u8]) -> Option<Self> {
+        let behind = transport(packet);
+        let (size, wanted) = match header.segmentation {
+            Segmentation::Whole => {
+                return Some(Self {
+                    packet,
+                    transport: None,
+                    headers: 0,
+                    segment: packet.len(),
+                    pseudo_header: 0,
+                    sequence: 0,
+                    count: 1,
+                    is_partial: header.checksum.is_some(),
+                });
+            }
+            Segmentation::Tcp(size) => (size, Transport::Tcp),
+            Segmentation::Udp(size) => (size, Transport::Udp),
+        };
+        let (found, headers) = behind?;
+        if found != wanted {
+            return None;
+        }
+        let segment = usize::from(size);
+        let sequence = packet.get(TCP_SEQUENCE_AT..)?.first_chunk::<4>()?;
+        Some(Self {
+            packet,
+            transport: Some(found),
+            headers,
+            segment,
+            pseudo_header: pseudo_header_sum(packet, found.number()),
+            sequence: u32::from_be_bytes(*sequence),
+            count: (packet.len() - headers).div_ceil(segment).max(1),
+            is_partial: true,
+        })
+    }
+
+    /// Splits TCP data into packets of at most `longest` bytes, which is allowed at any place. Other packets,
+    /// and those that are short enough, do not change.
+    pub fn fit(&mut self, longest: usize) {
+        if self.longest() <= longest || !self.is_partial {
+            return;
+        }
+        let Some((Transport::Tcp, headers)) = transport(self.packet) else { return };
+        let Some(segment) = longest.checked_sub(headers).filter(|segment| *segment > 0) else {
+            return;
+        };
+        let sequence = self.packet.get(TCP_SEQUENCE_AT..).and_then(|rest| rest.first_chunk::<4>());
+        let Some(sequence) = sequence.filter(|_| self.packet.len() > headers) else { return };
+        *self = Self {
+            packet: self.packet,
+            transport: Some(Transport::Tcp),
+            headers,
+            segment,
+            pseudo_header: pseudo_header_sum(self.packet, Transport::Tcp.number()),
+            sequence: u32::from_be_bytes(*sequence),
+            count: (self.packet.len() - headers).div_ceil(segment).max(1),
+            is_partial: true,
+        };
+    }
+
+    /// Length of the longest resulting packet.
+    pub fn longest(&self) -> usize {
+        self.packet.len().min(self.headers + self.segment)
+    }
+
+    /// Length of packet `index`.
+    pub fn length(&self, index: usize) -> usize {
+        let start = (self.headers + index * self.segment).min(self.packet.len());
+        self.headers + self.segment.min(self.packet.len() - start)
+    }
+
+    /// Writes packet `index` to `out`, whose length must be [`Segmenter::length`].
+    pub fn write(&self, index: usize, out: &mut [u8]) {
+        let start = (self.headers + index * self.segment).min(self.packet.len());
+        let payload = &self.packet[start..(start + self.segment).min(self.packet.len())];
+        let Some((head, body)) = out.split_at_mut_checked(self.headers) else { return };
+        if body.len() != payload.len() {
+            return;
+        }
+        head.copy_from_slice(&self.packet[..self.headers]);
+        body.copy_from_slice(payload);
+        let Some(transport) = self.transport else { return };
+        let length = out.len() - IPV6_HEADER;
+        let length_field = u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
+        put_u16(out, PAYLOAD_LENGTH_AT, length_field);
+        let checksum = partial_checksum(self.pseudo_header, length);
+        put_u16(out, IPV6_HEADER + transport.checksum_offset(), checksum);
+        match transport {
+            Transport::Udp => put_u16(out, UDP_LENGTH_AT, length_field),
+            Transport::Tcp => self.write_tcp(index, out),
+        }
+    }
+
+    fn write_tcp(&self, index: usize, out: &mut [u8]) {
+        let before = u32::try_from(index * self.segment).unwrap_or_default();
+        let sequence = self.sequence.wrapping_add(before).to_be_bytes();
+        if let Some(field) = out.get_mut(TCP_SEQUENCE_AT..TCP_SEQUENCE_AT + 4) {
+            field.copy_from_slice(&sequence);
+        }
+        let Some(flags) = out.get_mut(TCP_FLAGS_AT) else { return };
+        if index + 1 < self.count {
+            *flags &= !(FIN | PSH);
+        }
+        if index > 0 {
+            *flags &= !CWR;
+        }
+    }
+}
+
+/// The position of a checksum that has to be completed here. The receiver only completes those of TCP and UDP
+/// directly after the IPv6 header.
+pub fn needs_completion(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
+    let (start, offset) = header.checksum?;
+    let place = (usize::from(start), usize::from(offset));
+    let is_plain =
+        transport(packet).is_some_and(|(found, _)| place == (IPV6_HEADER, found.checksum_offset()));
+    (header.segmentation == Segmentation::Whole && !is_plain).then_some(place)
+}
+
+/// Most packets in one piece: as many as one receive call returns (`UDP_MAX_SEGMENTS`, the kernel's limit for
+/// UDP segmentation offload, is 64 on older kernels).
+const PIECES_MAX: usize = 64;
+
+/// The highest value of an IPv6 packet's length field.
+const LENGTH_MAX: usize = 65_535;
+
+/// Consecutive packets that can be joined.
+#[derive(Default)]
+pub struct CoalescedPackets<'a> {
+    first: Option<FirstPacket<'a>>,
+    payloads: Vec<IoSlice<'a>>,
+    /// Length of the joined packet.
+    length: usize,
+    /// FIN and PSH of the last packet.
+    closing: u8,
+    /// The last packet was shorter or ended the run, so no other can follow.
+    is_closed: bool,
+}
+
+struct FirstPacket<'a> {
+    packet: &'a mut [u8],
+    is_partial: bool,
+    shape: Option<PacketLayout>,
+}
+
+/// The layout of a packet that can be joined.
+#[derive(Clone, Copy)]
+struct PacketLayout {
+    transport: Transport,
+    headers: usize,
+    payload: usize,
+}
+
+/// The layout of a packet; None if it cannot be joined: a fragment, another protocol, or TCP with special
+/// flags.
+fn shape(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
+    if !is_partial {
+        return None;
+    }
+    let (transport, headers) = transport(packet)?;
+    let payload = packet.len() - headers;
+    let is_plain = match transport {
+        Transport::Tcp => packet[TCP_FLAGS_AT] & !(FIN | PSH) == ACK,
+        Transport::Udp => true,
+    };
+    (is_plain && payload > 0).then_some(PacketLayout { transport, headers, payload })
+}
+
+fn sequence(packet: &[u8]) -> u32 {
+    let field = packet.get(TCP_SEQUENCE_AT..).and_then(<[u8]>::first_chunk::<4>);
+    u32::from_be_bytes(field.copied().unwrap_or_default())
+}
+
+/// Whether all headers are equal that must be.
+fn alike(first: &[u8], next: &[u8], shape: PacketLayout) -> bool {
+    let same = |from: usize, to: usize| first.get(from..to) == next.get(from..to);
+    // Compare version, traffic class and flow label, then protocol, hop limit and addresses.
+    let network = same(0, 4) && same(6, IPV6_HEADER);
+    network
+        && match shape.transport {
+            // Compare ports, acknowledgement and header length, window, urgent pointer and options.
+            Transport::Tcp => {
+                same(40, 44) && same(48, 53) && same(54, 56) && same(58, shape.headers)
+            }
+            Transport::Udp => same(40, 44),
+        }
+}
+
+impl<'a> CoalescedPackets<'a> {
+    /// Whether it contains no packet.
+    pub fn is_empty(&self) -> bool {
+        self.first.is_none()
+    }
+
+    /// Adds a packet. If it does not continue the run, it is returned, and the caller has to call
+    /// [`CoalescedPackets::take`] first. An empty run accepts every packet.
+    ///
+    /// # Errors
+    /// The packet that was not added.
+    pub fn push(&mut self, packet: &'a mut [u8], is_partial: bool) -> Result<(), &'a mut [u8]> {
+        let found = shape(packet, is_partial);
+        let Some(first) = &self.first else {
+            self.length = packet.len();
+            let is_last = |shape: PacketLayout| {
+                shape.transport == Transport::Tcp && packet[TCP_FLAGS_AT] != ACK
+            };
+            self.is_closed = found.is_none_or(is_last);
+            self.first = Some(FirstPacket { packet, is_partial, shape: found });
+            return Ok(());
+        };
+        let (Some(one), Some(next)) = (first.shape, found) else { return Err(packet) };
+        let joins = !self.is_closed
+            && one.transport == next.transport
+            && one.headers == next.headers
+            && next.payload <= one.payload
+            && self.payloads.len() + 1 < PIECES_MAX
+            && self.length + next.payload <= LENGTH_MAX
+            && alike(first.packet, packet, one)
+            && (one.transport == Transport::Udp || self.follows(first, one, packet));
+        if !joins {
+            return Err(packet);
+        }
+        self.length += next.payload;
+        self.is_closed = next.payload < one.payload;
+        if one.transport == Transport::Tcp {
+            self.closing = packet[TCP_FLAGS_AT] & (FIN | PSH);
+            self.is_closed |= self.closing != 0;
+        }
+        let packet: &'a [u8] = packet;
+        self.payloads.push(IoSlice::new(&packet[next.headers..]));
+        Ok(())
+    }
+
+    fn follows(&self, first: &FirstPacket<'_>, shape: PacketLayout, packet: &[u8]) -> bool {
+        let carried = u32::try_from(self.length - shape.headers).unwrap_or_default();
+        sequence(first.packet).wrapping_add(carried) == sequence(packet)
+    }
+
+    /// Empties the run and passes the joined packet to `write`: the device's header and the slices of the
+    /// packet. Does nothing if the run is empty.
+    pub fn take(&mut self, write: impl FnOnce(&[IoSlice<'_>])) {
+        let Some(FirstPacket { packet, is_partial, shape }) = self.first.take() else { return };
+        let is_joined = !self.payloads.is_empty();
+        let known = shape.map(|shape| (shape.transport, shape.headers, shape.payload));
+        let known = known.or_else(|| transport(packet).map(|(found, headers)| (found, headers, 0)));
+        let header = match known {
+            Some((transport, headers, payload)) if is_partial => {
+                self.rewrite(packet, transport, is_joined);
+                let size = u16::try_from(payload).unwrap_or_default();
+                let segmentation = match transport {
+                    _ if !is_joined => Segmentation::Whole,
+                    Transport::Tcp => Segmentation::Tcp(size),
+                    Transport::Udp => Segmentation::Udp(size),
+                };
+                let start = u16::try_from(IPV6_HEADER).unwrap_or_default();
+                let offset = u16::try_from(transport.checksum_offset()).unwrap_or_default();
+                let headers = u16::try_from(headers).unwrap_or_default();
+                VirtioHeader { segmentation, checksum: Some((start, offset)), headers }
+            }
+            _ => VirtioHeader::WHOLE,
+        };
+        let bytes = header.bytes();
+        if is_joined {
+            let mut slices = Vec::with_capacity(self.payloads.len() + 2);
+            slices.push(IoSlice::new(&bytes));
+            slices.push(IoSlice::new(packet));
+            slices.extend(self.payloads.iter().copied());
+            write(&slices);
+        } else {
+            write(&[IoSlice::new(&bytes), IoSlice::new(packet)]);
+        }
+        self.payloads.clear();
+        (self.length, self.closing, self.is_closed) = (0, 0, false);
+    }
+
+    /// Changes the first packet's headers to those of the joined packet.
+    fn rewrite(&self, packet: &mut [u8], transport: Transport, is_joined: bool) {
+        let length = self.length - IPV6_HEADER;
+        let sum = pseudo_header_sum(packet, transport.number());
+        let checksum = partial_checksum(sum, length);
+        put_u16(packet, IPV6_HEADER + transport.checksum_offset(), checksum);
+        if !is_joined {
+            return;
+        }
+        let field = u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
+        put_u16(packet, PAYLOAD_LENGTH_AT, field);
+        match transport {
+            Transport::Udp => put_u16(packet, UDP_LENGTH_AT, field),
+            Transport::Tcp => {
+                if let Some(flags) = packet.get_mut(TCP_FLAGS_AT) {
+                    *flags |= self.closing;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn virtio_header_round_trips() {
+        for segmentation in [Segmentation::Whole, Segmentation::Tcp(1_304), Segmentation::Udp(9)] {
+            for checksum in [None, Some((40, 16))] {
+                let header = VirtioHeader { segmentation, checksum, headers: 72 };
+                let mut bytes = header.bytes().to_vec();
+                bytes.extend_from_slice(b"packet");
+                assert_eq!(VirtioHeader::read(&bytes), Some((header, &b"packet"[..])));
+            }
+        }
+    }
+
+    #[test]
+    fn virtio_header_with_unsupported_segmentation_is_rejected() {
+        let mut bytes = VirtioHeader::WHOLE.bytes();
+        assert_eq!(VirtioHeader::read(&bytes[..9]), None);
+        // Segmentation of TCP over IPv4, UDP by IP fragments, and TCP without a size are invalid.
+        for kind in [1, 3, 4] {
+            bytes[1] = kind;
+            assert_eq!(VirtioHeader::read(&bytes), None, "kind {kind}");
+        }
+    }
+}
