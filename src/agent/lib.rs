@@ -9,7 +9,6 @@ pub(crate) mod controller_handle;
 pub(crate) mod core;
 pub(crate) mod event_loop;
 pub mod exec;
-pub(crate) mod failure;
 pub(crate) mod handle;
 pub mod http;
 pub(crate) mod images;
@@ -23,8 +22,8 @@ pub mod start;
 pub(crate) mod state;
 pub mod supervisor;
 
-pub use failure::AgentFailure;
 pub use remote_exec::AgentContext;
+pub use start::AgentFailure;
 
 /// Version of the protocol between members.
 pub const PROTOCOL: u32 = 1;

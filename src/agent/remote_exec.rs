@@ -126,7 +126,7 @@ impl AgentContext {
 
     /// The certificates of all hosts that are published as `https`.
     pub fn certificates(&self) -> Vec<CertificateStatus> {
-        certificates::of(&self.controller)
+        certificates::statuses(&self.controller)
     }
 
     /// Opens a connection to the API of another member's agent.

@@ -8,27 +8,30 @@ use std::time::Duration;
 
 use raptor_machines::config::{ArtefactStore, Home};
 use raptor_machines::executor::AgentConnector;
-use raptor_machines::initialise::{self, next_description, open_document};
+use raptor_machines::initialise::{self, HomeError, open_document};
 use raptor_machines::machine_facts;
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::gossip::{Gossip, GossipSettings};
 use raptor_mesh::stream::packet_channel::packet_channel;
-use raptor_mesh::{Mesh, MeshSettings, MeshSocket, StreamEndpoint, interfaces};
+use raptor_mesh::{
+    Mesh, MeshSettings, MeshSocket, SocketError, StreamEndpoint, StreamError, interfaces,
+};
 use raptor_model::{Genesis, NodeId, SecretKey};
-use raptor_store::document::OpenedStore;
 use raptor_store::document::store::RepairNote;
+use raptor_store::document::{DocumentStoreError, OpenedStore};
 use raptor_store::secrets::Decryptor;
-use raptor_sys::clock::{self, Clock, wall_clock};
-use raptor_sys::file_lock::FileLock;
+use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
+use raptor_sys::file_lock::{FileLock, LockError};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
+use crate::AgentContext;
 use crate::artefact_fetcher::ArtefactFetcher;
 use crate::certificates::{self, CertificateController};
 use crate::controller::FleetController;
 use crate::controller_handle::{ControllerHandle, ControllerQueue};
-use crate::core::duplicate_key::AgentInstance;
 use crate::core::endpoints::{first_addresses, own_endpoints};
+use crate::core::membership::AgentInstance;
 use crate::core::{Core, CoreParts, StopReason};
 use crate::event_loop::{self, EventSources};
 use crate::handle::AgentHandle;
@@ -39,8 +42,7 @@ use crate::net::{
 };
 use crate::secrets::Vault;
 use crate::services::AppController;
-use crate::state::{Storage, peer_cache};
-use crate::{AgentContext, AgentFailure};
+use crate::state::{self, Storage};
 
 /// Limit of queued stream packets, in each direction.
 const CHANNEL_CAPACITY: usize = 1024;
@@ -123,7 +125,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         gossip: Gossip::new(key.node_id(), started_at, settings.gossip, seed),
         own_endpoints: own_endpoints(&socket, &file, &first_addresses(&remembered)),
         remembered,
-        last_ran_at: peer_cache::written_at(&home),
+        last_ran_at: state::peers_written_at(&home),
         key,
         genesis: genesis.clone(),
         controller: controller.clone(),
@@ -175,7 +177,7 @@ fn take_home(
     file: &mut MachineFile,
 ) -> Result<(FileLock, bool, Genesis), AgentFailure> {
     let lock = FileLock::acquire(&home.lock_file())?;
-    next_description::take_up(home, file);
+    initialise::take_up(home, file);
     let is_original = initialise::is_original(home, file);
     Ok((lock, is_original, cluster_of(file)?))
 }
@@ -222,7 +224,7 @@ fn serve(
 /// The last endpoints of the other members. The members that were named when this machine joined are first: a
 /// new machine knows no others.
 fn remembered(home: &Home, file: &MachineFile) -> BTreeMap<NodeId, Vec<SocketAddr>> {
-    let introducers = file.peers.iter().cloned().chain(peer_cache::load(home));
+    let introducers = file.peers.iter().cloned().chain(state::load_peers(home));
     introducers.map(|peer| (peer.id, peer.endpoints)).collect()
 }
 
@@ -374,6 +376,49 @@ fn interface(
 ) -> Interface {
     let is_local = file.description.is_local();
     Interface::open(settings, is_local, mesh.plane(), socket, clock)
+}
+
+/// Why an agent does not start, or has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentFailure {
+    /// The home cannot be used.
+    #[error(transparent)]
+    Home(#[from] HomeError),
+    /// Another agent is running in this home.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// The machine has not joined a cluster.
+    #[error(
+        "this machine does not belong to a cluster yet; `raptor join` or `raptor spawn` changes that"
+    )]
+    NoCluster,
+    #[error("this machine was evicted from cluster {0}")]
+    Evicted(String),
+    /// Another machine uses the same key.
+    #[error(
+        "another running machine has the same key as {0}: one of the two is a copy; \
+         run `raptor clean` on the copy"
+    )]
+    Copied(String),
+    /// The document cannot be read.
+    #[error(transparent)]
+    Store(#[from] DocumentStoreError),
+    /// The mesh's UDP socket cannot be opened.
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    /// Streams cannot be set up.
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    /// This machine is not in the network that the cluster uses.
+    #[error("this machine has no address in the network {0} (mesh.network)")]
+    NoNetwork(String),
+    /// The system has no randomness.
+    #[error(transparent)]
+    Random(#[from] RandomError),
+    #[error(
+        "the operating system refused a thread or a signal handler; `ulimit -u` shows the limit"
+    )]
+    System(#[source] std::io::Error),
 }
 
 #[cfg(test)]

@@ -85,11 +85,11 @@ pub fn renewal(
     let known = known.map(|record| serde_json::from_value::<SecretRecord>(record.clone()));
     // An unknown format comes from a newer version, whose members will handle it.
     let Ok(known) = known.transpose() else { return Ok(None) };
-    if is_due(known.as_ref(), now) { new_one(document, now).map(Some) } else { Ok(None) }
+    if is_due(known.as_ref(), now) { generate(document, now).map(Some) } else { Ok(None) }
 }
 
 /// The change to `document` for a new key, even if none is due.
-pub fn new_one(document: &Value, now: Timestamp) -> Result<DocumentChange, ClusterKeyError> {
+pub fn generate(document: &Value, now: Timestamp) -> Result<DocumentChange, ClusterKeyError> {
     let path = format!("{SECRETS}.{CLUSTER_KEY}");
     let is_known = document.pointer(&format!("/{SECRETS}/{CLUSTER_KEY}/values")).is_some();
     let recovery = recovery_key::recipients(document).unwrap_or_default();

@@ -1,7 +1,5 @@
 //! Creates the home of a machine: its key, its name and its cluster.
 
-pub mod next_description;
-
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -16,13 +14,15 @@ use raptor_store::document::{
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
-use raptor_sys::files::{FileError, create_folder, write_atomic};
+use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::config::{Home, IdentityFileError, identity_file};
 use crate::machine_facts;
-use crate::machine_file::{InitRequest, MACHINE_FILE_VERSION, MachineFile, NewCluster};
+use crate::machine_file::{
+    InitRequest, MACHINE_FILE_VERSION, MachineDescription, MachineFile, NewCluster,
+};
 
 /// The answer of `agent init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,7 +154,7 @@ pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, Ho
         }
     }
     save_machine_file(home, &file)?;
-    next_description::forget(home)?;
+    forget(home)?;
     Ok(reply(&key, &file).proving(&key, request))
 }
 
@@ -173,7 +173,7 @@ fn beside_the_agent(home: &Home, request: &InitRequest) -> Result<Option<InitRes
         }
         _ => {}
     }
-    next_description::keep(home, &known.description, &request.description)?;
+    keep(home, &known.description, &request.description)?;
     Ok(Some(reply(&key, &known).proving(&key, request)))
 }
 
@@ -386,6 +386,54 @@ pub fn adopt(
     file.joined_at = file.joined_at.or_else(|| Some(wall_clock()));
     save_machine_file(home, &file)?;
     Ok(reply(&key, &file))
+}
+
+const SIZE_MAX: u64 = 1024 * 1024;
+
+/// Stores the new description if it differs from the current one.
+fn keep(
+    home: &Home,
+    is: &MachineDescription,
+    wanted: &MachineDescription,
+) -> Result<(), HomeError> {
+    // The cluster decides the name.
+    let wanted = MachineDescription { name: is.name.clone(), ..wanted.clone() };
+    if wanted == *is {
+        return forget(home);
+    }
+    let path = home.next_description_file();
+    let failed = |error: serde_json::Error| HomeError::Malformed {
+        path: path.display().to_string(),
+        why: error.to_string(),
+    };
+    let text = serde_json::to_vec_pretty(&wanted).map_err(failed)?;
+    Ok(write_atomic(&path, &text)?)
+}
+
+/// Deletes the file, if it exists.
+fn forget(home: &Home) -> Result<(), HomeError> {
+    let path = home.next_description_file();
+    unless_missing(std::fs::remove_file(&path), &path)
+}
+
+/// Applies the stored description when the agent starts. An error is only logged, because a full disk must
+/// not stop the agent.
+pub fn take_up(home: &Home, file: &mut MachineFile) {
+    let path = home.next_description_file();
+    if !path.exists() {
+        return;
+    }
+    let read = read_bounded(&path, SIZE_MAX).map_err(|error| chain(&error));
+    let next = read.and_then(|text| {
+        serde_json::from_slice::<MachineDescription>(&text).map_err(|error| error.to_string())
+    });
+    let taken = next.and_then(|next| {
+        file.description = MachineDescription { name: file.description.name.clone(), ..next };
+        save_machine_file(home, file).and_then(|()| forget(home)).map_err(|error| chain(&error))
+    });
+    if let Err(why) = taken {
+        tracing::warn!(path = %path.display(), why, "the machine's new description could not be saved");
+    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::certificates::acme::thumbprint;
-use crate::certificates::sources::{Sources, held};
+use crate::certificates::{Sources, held};
 use crate::services::start_gateway;
 
 /// Time between two looks whether the gateway still has the certificates: it forgets them when it crashes.

@@ -6,26 +6,36 @@ mod authority;
 mod delivery;
 mod orders;
 mod probe;
-mod report;
-mod sources;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use raptor_machines::config::Home;
-use raptor_model::{CertificateRecords, Genesis, NodeId};
-use serde_json::Value;
+use raptor_api::metrics::count;
+use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
+use raptor_machines::config::{CertificatesConfig, Home, load};
+use raptor_machines::executor::local_machine::sibling_home;
+use raptor_model::certificate::secret_name;
+use raptor_model::gateway::HTTPS_PORT;
+use raptor_model::{
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Genesis, Name, NodeId,
+    SecretRecords,
+};
+use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
+use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use crate::certificates::delivery::Delivery;
 use crate::certificates::orders::Orders;
-use crate::certificates::sources::Sources;
 use crate::controller_handle::ControllerHandle;
 use crate::handle::AgentHandle;
+use crate::secrets::Vault;
 
 pub use authority::ROOT_SECRET;
 pub(crate) use delivery::retire;
-pub use report::{add_notes, metrics, of, problems};
 
 /// A new certificate or account: its public part, and its key.
 struct IssuedCertificate {
@@ -77,5 +87,181 @@ impl CertificateController {
     /// Runs as long as the agent.
     pub async fn run(self) {
         tokio::join!(self.delivery.run(), self.orders.run());
+    }
+}
+
+/// Changes often come together.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// The sources of one loop.
+struct Sources {
+    home: Home,
+    vault: Arc<Vault>,
+    apps: watch::Receiver<Option<Arc<AppRecords>>>,
+    state: watch::Receiver<CertificateState>,
+    secrets: watch::Receiver<Arc<SecretRecords>>,
+    /// The document's part of the settings, and all of them.
+    settings: Option<(Value, CertificatesConfig)>,
+}
+
+impl Sources {
+    fn new(home: &Home, controller: &ControllerHandle) -> Self {
+        let vault = Arc::clone(&controller.vault);
+        Self {
+            // `local` machines share the file of the computer.
+            home: sibling_home(home),
+            apps: controller.apps.records.subscribe(),
+            state: controller.certificates.state.subscribe(),
+            secrets: vault.subscribe(),
+            vault,
+            settings: None,
+        }
+    }
+
+    /// Waits for a change, at most for `limit`.
+    async fn changed(&mut self, limit: Duration) {
+        tokio::select! {
+            Ok(()) = self.apps.changed() => {}
+            Ok(()) = self.state.changed() => {}
+            Ok(()) = self.secrets.changed() => {}
+            () = sleep(limit) => return,
+        }
+        sleep(BATCH_DELAY).await;
+        self.apps.mark_unchanged();
+        self.state.mark_unchanged();
+        self.secrets.mark_unchanged();
+    }
+
+    /// The published hosts with the port that their visitors use.
+    fn hosts(&self) -> BTreeMap<String, u16> {
+        self.apps.borrow().as_deref().map(https_hosts).unwrap_or_default()
+    }
+
+    /// The settings of the document and of this machine's own file.
+    async fn settings(&mut self) -> CertificatesConfig {
+        let layer = self.state.borrow().settings.clone();
+        if let Some((known, settings)) = &self.settings
+            && *known == layer
+        {
+            return settings.clone();
+        }
+        let (home, document) = (self.home.clone(), json!({ "certificates": layer }));
+        let loaded = spawn_blocking(move || load::load(&home, None, Some(&document))).await;
+        let error = match loaded {
+            Ok(Ok(loaded)) => {
+                let settings = loaded.config.certificates;
+                self.settings = Some((layer, settings.clone()));
+                return settings;
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(%error, "the settings for certificates cannot be read");
+        self.settings.clone().map(|(_, settings)| settings).unwrap_or_default()
+    }
+
+    /// The orders of a host.
+    fn record(&self, host: &str) -> CertificateRecord {
+        self.state.borrow().records.get(host).cloned().unwrap_or_default()
+    }
+
+    /// All secrets, encrypted.
+    fn secrets(&self) -> Arc<SecretRecords> {
+        Arc::clone(&self.secrets.borrow())
+    }
+
+    /// Waits until the secrets are as expected, at most for `limit`.
+    async fn wait_for_secret(&self, limit: Duration, is_there: impl Fn(&SecretRecords) -> bool) {
+        let mut secrets = self.secrets.clone();
+        let _ = tokio::time::timeout(limit, secrets.wait_for(|secrets| is_there(secrets))).await;
+    }
+}
+
+/// The hosts of all apps that are published as `https`, with the port that their visitors use.
+fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
+    let mut hosts = BTreeMap::new();
+    for app in apps.values() {
+        for spec in app.current_specs() {
+            for port in spec.services.values().flat_map(|service| &service.ports) {
+                if let Some(route) = port.http.as_ref().filter(|it| it.https && !it.host.is_empty())
+                {
+                    hosts.insert(route.host.clone(), port.published.unwrap_or(HTTPS_PORT));
+                }
+            }
+        }
+    }
+    hosts
+}
+
+/// The secret with the certificate of a host, and what is known about it without decrypting it.
+fn held<'s>(
+    secrets: &'s SecretRecords,
+    host: &str,
+) -> Option<(HeldCertificate, &'s EncryptedValue)> {
+    let name: Name = secret_name(host).parse().ok()?;
+    let record = secrets.get(&name)?;
+    let (_, value) = record.current()?;
+    let validity = Validity::of_pem(value.public.as_deref()?)?;
+    let is_exposed = !record.to_rotate().is_empty();
+    Some((HeldCertificate { validity, set_at: value.set_at, is_exposed }, value))
+}
+
+/// The certificates of all published hosts.
+fn build_statuses(
+    apps: &AppRecords,
+    state: &CertificateState,
+    secrets: &SecretRecords,
+) -> Vec<CertificateStatus> {
+    let status = |host: String| {
+        let record = state.records.get(&host).cloned().unwrap_or_default();
+        let validity = held(secrets, &host).map(|(held, _)| held.validity);
+        CertificateStatus {
+            issuer: if validity.is_some() { record.issuer } else { record.asked },
+            expires_at: validity.map(|validity| validity.until),
+            renews_at: validity.map(|validity| renewal_at(&host, validity)),
+            error: record.error,
+            host,
+        }
+    };
+    https_hosts(apps).into_keys().map(status).collect()
+}
+
+/// The same as the agent knows it at the moment.
+pub fn statuses(controller: &ControllerHandle) -> Vec<CertificateStatus> {
+    let apps = controller.apps.records.borrow().clone().unwrap_or_default();
+    let secrets = controller.vault.subscribe().borrow().clone();
+    build_statuses(&apps, &controller.certificates.state.borrow(), &secrets)
+}
+
+/// When each certificate ends, for `raptor agent metrics`.
+pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
+    let name = "raptor_certificate_expiry_seconds";
+    let family = MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
+    let ends = statuses(controller).into_iter().filter_map(|it| Some((it.host, it.expires_at?)));
+    let mut ends = ends.peekable();
+    ends.peek()?;
+    Some(ends.fold(family, |family, (host, end)| {
+        family.with(&[("host", &host)], count(end.as_millis() / 1_000))
+    }))
+}
+
+/// Problems for `raptor status`, as sentences.
+pub fn problems(controller: &ControllerHandle) -> Vec<String> {
+    let failed = statuses(controller).into_iter().filter(|certificate| certificate.error.is_some());
+    let own = controller.certificates.problems.borrow().clone();
+    failed.filter_map(|certificate| certificate.problem()).chain(own).collect()
+}
+
+/// Adds to each service what is wrong with the certificates of its hosts.
+pub fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
+    for service in apps.iter_mut().flat_map(|app| &mut app.services) {
+        let hosts = service.published.iter().filter_map(|place| place.strip_prefix("https://"));
+        let hosts = hosts.map(|place| place.split(':').next().unwrap_or_default());
+        let problems = hosts.filter_map(|host| {
+            certificates.iter().find(|certificate| certificate.host == host)?.problem()
+        });
+        let earlier = (!service.note.is_empty()).then(|| service.note.clone());
+        let notes: Vec<String> = earlier.into_iter().chain(problems).collect();
+        service.note = notes.join("; ");
     }
 }

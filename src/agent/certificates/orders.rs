@@ -22,10 +22,9 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::certificates::acme::{self, ACCOUNT_SECRET};
-use crate::certificates::sources::{Sources, held};
-use crate::certificates::{IssuedCertificate, ROOT_SECRET, authority, probe};
+use crate::certificates::{IssuedCertificate, ROOT_SECRET, Sources, authority, held, probe};
 use crate::handle::{AgentHandle, Command};
-use crate::secrets::managed_secret;
+use crate::secrets;
 
 /// What the members choose one of them for.
 const SUBJECT: &str = "certificates";
@@ -279,7 +278,7 @@ impl Orders {
     ) -> Result<DocumentChange, String> {
         let document = self.handle.ask(Command::Document).await.map_err(|it| it.to_string())?;
         let note = format!("{note}; managed by the members");
-        let made = managed_secret::change(&document, name, &note, &issued.key, issued.chain, now);
+        let made = secrets::change(&document, name, &note, &issued.key, issued.chain, now);
         made.map_err(|error| chain(&error))
     }
 

@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::backups::create;
+use crate::backups;
 use crate::handle::{AgentHandle, Command};
 use crate::secrets::Vault;
 
@@ -172,7 +172,7 @@ impl BackupScheduler<'_> {
         let home = sibling_home(&self.home);
         let proof = self.vault.open(PROOF_SECRET).ok();
         let proof = proof.and_then(|text| BackupMacKey::from_text(&text));
-        create::make(&document, &status, &home, proof.as_ref()).map_err(|error| chain(&error))
+        backups::create(&document, &status, &home, proof.as_ref()).map_err(|error| chain(&error))
     }
 
     async fn write(

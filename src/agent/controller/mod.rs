@@ -4,14 +4,10 @@
 
 pub mod backup_scheduler;
 pub(crate) mod fingerprint;
-pub(crate) mod hook_queue;
-pub mod initial_sync;
+pub(crate) mod hooks;
 pub(crate) mod local_client;
-pub(crate) mod membership_watcher;
 pub mod observer;
-pub(crate) mod probe;
 pub(crate) mod step_runner;
-mod ttl;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,17 +24,15 @@ use tokio::sync::{mpsc, watch};
 use crate::configuration_problems::{is_of_absent_module, to_text};
 use crate::controller::backup_scheduler::BackupScheduler;
 use crate::controller::fingerprint::DriverFingerprints;
-use crate::controller::hook_queue::HookQueue;
+use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::local_client::LocalClient;
-use crate::controller::membership_watcher::MembershipWatcher;
 use crate::controller::observer::FleetObserver;
 use crate::controller::step_runner::{StepResult, StepRunner};
 use crate::controller_handle::{ControllerHandle, ControllerQueue};
 use crate::handle::{AgentHandle, Command};
 use crate::secrets::Vault;
 
-pub use initial_sync::InitialSync;
-pub use observer::FleetObservation;
+pub use observer::{FleetObservation, InitialSync};
 
 /// Time between two rounds: while steps are running, with rules, and without rules.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -244,7 +238,7 @@ impl ControllerState {
             self.observer.listed(now, compute_type, machines);
         }
         if let Some(request_id) = done.gone {
-            self.observer.given_back(request_id);
+            self.observer.mark_destroyed(request_id);
         }
         self.executor.finished(now, id, &done.outcome);
     }

@@ -14,8 +14,6 @@ use raptor_planner::machines::{DriverListing, FleetView, ListedMachine, SeenMemb
 use raptor_store::document::MemberRecord;
 use serde_json::Value;
 
-use crate::controller::ttl::{TtlTracker, clock_for_expiry};
-
 /// What the event loop knows about the fleet.
 #[derive(Debug)]
 pub struct FleetObservation {
@@ -153,7 +151,7 @@ impl FleetObserver {
     }
 
     /// Removes a destroyed machine from older lists; otherwise it would be destroyed again.
-    pub fn given_back(&mut self, request_id: RequestId) {
+    pub fn mark_destroyed(&mut self, request_id: RequestId) {
         for listings in self.listings.values_mut() {
             listings.machines.remove(&request_id);
         }
@@ -242,10 +240,83 @@ fn know<T: Clone + PartialEq>(
     known.iter().map(|(request_id, (_, since))| (*request_id, now.since(*since))).collect()
 }
 
+/// Clocks that differ by less than this count as equal.
+const TOLERATED: Duration = Duration::from_secs(60);
+
+/// When this member first saw the requests of machines with a time to live, by its monotonic clock.
+#[derive(Debug, Default)]
+pub(super) struct TtlTracker(BTreeMap<RequestId, Moment>);
+
+impl TtlTracker {
+    /// The remaining lifetime of each machine with a time to live, at `now`, when the wall clock shows
+    /// `wall`. A lifetime starts when this member sees the request. If the machine existed before that,
+    /// only the wall clock can tell.
+    pub(super) fn time_left(
+        &mut self,
+        now: Moment,
+        wall: Timestamp,
+        machines: &MachineRecords,
+    ) -> BTreeMap<RequestId, Duration> {
+        self.0.retain(|request_id, _| machines.contains_key(request_id));
+        let mut left = BTreeMap::new();
+        for (request_id, record) in machines {
+            let Some(end) = record.lifecycle.expires_at else { continue };
+            if record.node.is_none() && record.is_meant_to_join() {
+                self.0.entry(*request_id).or_insert(now);
+            }
+            let rest = match self.0.get(request_id) {
+                Some(begun) => end.since(record.created_at).saturating_sub(now.since(*begun)),
+                None => end.since(wall),
+            };
+            left.insert(*request_id, rest);
+        }
+        left
+    }
+}
+
+/// The clock that decides whether a machine has expired: the median of this machine's clock, `own`, and those
+/// of its `neighbours`. Of two different clocks the earlier one counts, because a machine that runs too long
+/// does less harm than one that is destroyed early. [`raptor_store::document::agreed`] trusts the own clock instead.
+pub(super) fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
+    neighbours.push(own);
+    neighbours.sort_unstable();
+    let middle = neighbours.get((neighbours.len() - 1) / 2).copied().unwrap_or(own);
+    let is_near = own.since(middle).max(middle.since(own)) <= TOLERATED;
+    if is_near { own } else { middle }
+}
+
+/// Minimum wait, so that the document is up to date.
+const LEAST: Duration = Duration::from_secs(3);
+
+/// Maximum wait. Members that have not answered by then count as missing.
+pub const MOST: Duration = Duration::from_secs(10);
+
+/// The first sync with the other members. It is complete when all members were alive at the same time, so
+/// that a member that is missing later has really gone.
+#[derive(Debug, Default)]
+pub struct InitialSync {
+    is_over: bool,
+}
+
+impl InitialSync {
+    /// True if an agent may act after running for this long, with these `members`. Once true, it stays true.
+    pub fn is_over(
+        &mut self,
+        running_for: Duration,
+        members: &BTreeMap<NodeId, SeenMember>,
+    ) -> bool {
+        let are_all_there = || members.values().all(|member| member.status == Status::Alive);
+        self.is_over |= running_for >= MOST || running_for >= LEAST && are_all_there();
+        // There are no other members to wait for.
+        self.is_over || members.len() <= 1
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use raptor_model::ClusterId;
     use raptor_model::identity::testing::key;
+    use raptor_model::{ClusterId, Moment};
+    use raptor_store::document::MemberRecord;
     use serde_json::json;
 
     use super::*;
@@ -295,9 +366,90 @@ mod tests {
         };
         sight.listed(Moment::START, "local".to_owned(), list.clone());
         assert!(is_listed(&sight));
-        sight.given_back(request_id);
+        sight.mark_destroyed(request_id);
         assert!(!is_listed(&sight));
         sight.listed(Moment::START, "local".to_owned(), list);
         assert!(is_listed(&sight));
+    }
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn at(hours: u32) -> Timestamp {
+        Timestamp::from_millis(1_795_246_200_000).after(HOUR * hours)
+    }
+
+    /// A machine that lives two hours, requested at the hour `made` by the clock of who did.
+    fn machines(made: u32, is_there: bool) -> MachineRecords {
+        let record = json!({
+            "name": "web-1", "compute_type": "local", "server_type": "headless",
+            "created_at": at(made), "expires_at": at(made + 2),
+            "node": is_there.then(|| key(1).node_id()),
+        });
+        [(RequestId::from_bytes([1; 10]), serde_json::from_value(record).unwrap())].into()
+    }
+
+    fn left(tracker: &mut TtlTracker, now: u32, wall: u32, machines: &MachineRecords) -> Duration {
+        let left = tracker.time_left(Moment::at(HOUR * now), at(wall), machines);
+        left.into_values().next().unwrap()
+    }
+
+    #[test]
+    fn wrong_clocks_do_not_change_the_lifetime_of_an_observed_machine() {
+        for (made, wall) in [(10, 10), (3, 10), (10, 3), (20, 10)] {
+            let mut tracker = TtlTracker::default();
+            assert_eq!(left(&mut tracker, 5, wall, &machines(made, false)), HOUR * 2);
+            assert_eq!(left(&mut tracker, 6, wall + 1, &machines(made, true)), HOUR);
+            assert_eq!(left(&mut tracker, 7, 0, &machines(made, true)), Duration::ZERO);
+        }
+        // A member that started later has only the wall clock.
+        assert_eq!(left(&mut TtlTracker::default(), 0, 11, &machines(10, true)), HOUR);
+    }
+
+    #[test]
+    fn cluster_time_is_the_median_clock_or_the_earlier_of_two() {
+        let near = at(5).after(Duration::from_secs(50));
+        assert_eq!(clock_for_expiry(at(5), vec![]), at(5));
+        assert_eq!(clock_for_expiry(near, vec![at(5), at(5)]), near);
+        assert_eq!(clock_for_expiry(at(9), vec![at(5), at(5)]), at(5));
+        assert_eq!(clock_for_expiry(at(1), vec![at(5), at(5)]), at(5));
+        assert_eq!(clock_for_expiry(at(5), vec![at(9), at(5)]), at(5));
+        assert_eq!(
+            (clock_for_expiry(at(5), vec![at(9)]), clock_for_expiry(at(9), vec![at(5)])),
+            (at(5), at(5))
+        );
+    }
+
+    fn members(statuses: &[Status]) -> BTreeMap<NodeId, SeenMember> {
+        let nodes = (1..).map(|number| key(number).node_id());
+        let seen = nodes.zip(statuses).map(|(node, status)| {
+            let admission: MemberRecord = serde_json::from_value(serde_json::json!({
+                "name": "local-1", "role": "full", "added_at": "2026-11-22T08:00:00Z", "endpoints": [],
+            }))
+            .unwrap();
+            let statuses = BTreeMap::from([(node, (*status, Moment::START))]);
+            let me = key(99).node_id();
+            (node, seen_member(me, node, &admission, &statuses, Moment::START))
+        });
+        seen.collect()
+    }
+
+    #[test]
+    fn initial_sync_ends_when_all_members_are_alive_or_after_a_timeout() {
+        let all = members(&[Status::Alive, Status::Alive]);
+        let some = members(&[Status::Alive, Status::Suspect]);
+        let mut look = InitialSync::default();
+        assert!(!look.is_over(Duration::from_millis(2_999), &all));
+        assert!(!look.is_over(Duration::from_secs(9), &some));
+        assert!(look.is_over(Duration::from_secs(10), &some));
+        let mut look = InitialSync::default();
+        assert!(look.is_over(LEAST, &all));
+        assert!(look.is_over(LEAST, &some), "who was there is missed");
+    }
+
+    #[test]
+    fn initial_sync_of_a_single_member_ends_at_once() {
+        let mut look = InitialSync::default();
+        assert!(look.is_over(Duration::ZERO, &members(&[Status::Alive])));
+        assert!(!look.is_over(Duration::ZERO, &members(&[Status::Alive, Status::Alive])));
     }
 }

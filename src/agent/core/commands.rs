@@ -19,8 +19,8 @@ use raptor_sys::clock::{self, wall_clock};
 use serde_json::json;
 
 use crate::PROTOCOL;
-use crate::core::bootstrap_peers::PEERS_MAX;
-use crate::core::document_members::DocumentMembers;
+use crate::core::document::DocumentMembers;
+use crate::core::endpoints::PEERS_MAX;
 use crate::core::{Core, StopReason, not_synced};
 use crate::exec::CONFINED;
 use crate::handle::{Command, ReplySender};

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use raptor_api::{AgentError, BootstrapInfo, BootstrapPeer};
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::{LocalEndpoints, MeshSocket, interfaces};
-use raptor_model::{Moment, NatKind, NodeId};
+use raptor_model::{Moment, Name, NatKind, NodeId, Status};
 
 use crate::core::Core;
+use crate::handle::ReplySender;
 use crate::net::MappingReport;
 
 /// Minimum time between two updates of the addresses that others see. Each update goes to all members, behind
@@ -179,5 +181,124 @@ impl Core {
         self.endpoint_tracker.external = seen.external;
         self.endpoint_tracker.announced_at = Some(now);
         self.refresh_soon();
+    }
+}
+
+/// Limit of endpoints sent through the API or SSH. It covers all machines of one batch, so that the new
+/// member can reach at least one of them.
+pub(super) const PEERS_MAX: usize = 100;
+
+/// Limit of endpoints in the single packet that answers a join request.
+pub(super) const JOIN_PEERS_MAX: usize = 5;
+
+/// How long such members are trusted before the document lists them.
+const INTRODUCTION: Duration = Duration::from_secs(60);
+
+impl Core {
+    /// The data for a new member: this member first, then others that answer, then members that are still
+    /// starting.
+    pub(super) fn bootstrap(&self, name: Name, peers_max: usize) -> BootstrapInfo {
+        let me = BootstrapPeer { id: self.me(), endpoints: self.endpoints() };
+        let living = self.living();
+        let is_coming = |status| !matches!(status, Some(Status::Failed | Status::Left));
+        let admissions = &self.document_members().members;
+        let coming = admissions.iter().filter(|(node, _)| {
+            **node != me.id && !living.contains(node) && is_coming(self.parts.gossip.status(**node))
+        });
+        let coming = coming.map(|(node, _)| *node);
+        let others = living.iter().copied().chain(coming).filter_map(|id| {
+            let facts = self.parts.gossip.facts(id).map(|facts| facts.endpoints.clone());
+            let admitted = || admissions.get(&id).map(|admission| admission.endpoints.clone());
+            let endpoints = facts.or_else(admitted)?;
+            (!endpoints.is_empty()).then_some(BootstrapPeer { id, endpoints })
+        });
+        let peers = std::iter::once(me.clone()).chain(others).take(peers_max).collect();
+        BootstrapInfo { genesis: self.parts.genesis.clone(), name, peers }
+    }
+
+    /// Adds endpoints of members, from whoever added this machine to the cluster or found it alone. These
+    /// members are trusted for a while even if the document does not list them, because it may be outdated.
+    /// The caller could admit them as well.
+    pub(super) fn add_bootstrap_peers(
+        &mut self,
+        bootstrap: &BootstrapInfo,
+        reply: ReplySender<()>,
+    ) {
+        if bootstrap.genesis != self.parts.genesis {
+            let why = format!(
+                "this machine belongs to another cluster, {} ({}); `raptor clean` on it removes it from there",
+                self.parts.genesis.name,
+                self.parts.genesis.cluster_id()
+            );
+            let _ = reply.send(Err(AgentError::Conflict(why)));
+            return;
+        }
+        let me = self.me();
+        let until = self.now() + INTRODUCTION;
+        for peer in bootstrap.peers.iter().filter(|peer| peer.id != me).take(PEERS_MAX) {
+            let known = &mut self.parts.file.peers;
+            known.retain(|known| known.id != peer.id);
+            known.push(peer.clone());
+            self.introduced.insert(peer.id, until);
+        }
+        let surplus = self.parts.file.peers.len().saturating_sub(PEERS_MAX);
+        self.parts.file.peers.drain(..surplus);
+        while self.introduced.len() > PEERS_MAX {
+            self.introduced.pop_first();
+        }
+        self.refresh_members();
+        let _ = reply.send(Ok(()));
+    }
+}
+
+/// Changes are collected for this long, because many machines may join at once.
+const DELAY: Duration = Duration::from_secs(1);
+
+/// Limit of own addresses that are saved, the current ones first.
+const OWN_PLACES_MAX: usize = 24;
+
+impl Core {
+    /// Updates the endpoints from the members' facts.
+    pub(super) fn update_peer_cache(&mut self) {
+        let me = self.me();
+        let mut remembered = self.parts.remembered.clone();
+        let members = &self.document_members().members;
+        if members.contains_key(&me) {
+            remembered.retain(|node, _| members.contains_key(node));
+        }
+        for node in members.keys().filter(|node| **node != me) {
+            let facts = self.parts.gossip.facts(*node);
+            if let Some(facts) = facts.filter(|facts| !facts.endpoints.is_empty())
+                && (remembered.len() < crate::state::PEERS_MAX || remembered.contains_key(node))
+            {
+                remembered.insert(*node, facts.endpoints.clone());
+            }
+        }
+        // After a power failure another member may get this machine's old address.
+        let mut own = self.endpoints();
+        let before = remembered.get(&me).cloned().unwrap_or_default();
+        let before = before.into_iter().filter(|place| !own.contains(place)).collect::<Vec<_>>();
+        own.extend(before);
+        own.truncate(OWN_PLACES_MAX);
+        remembered.insert(me, own);
+        if remembered != self.parts.remembered {
+            self.parts.remembered = remembered;
+            self.schedule_peer_cache();
+        }
+    }
+
+    fn schedule_peer_cache(&mut self) {
+        if self.remember_at.is_none() {
+            self.remember_at = Some(self.now() + DELAY);
+        }
+    }
+
+    /// Writes the endpoints to disk.
+    pub(super) fn write_peer_cache(&mut self) {
+        let peers = self.parts.remembered.iter();
+        let peers = peers.map(|(id, at)| BootstrapPeer { id: *id, endpoints: at.clone() });
+        if !self.parts.storage.remember(|| peers.collect()) {
+            self.schedule_peer_cache();
+        }
     }
 }

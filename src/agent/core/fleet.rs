@@ -2,19 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
-use raptor_model::{Facts, Member, NodeId, RequestId, Status};
+use raptor_model::{Facts, Member, Moment, NodeId, RequestId, Status, Timestamp};
 use raptor_planner::machines::SeenMember;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
 use crate::certificates;
-use crate::controller::observer::seen_member;
-use crate::controller::{FleetObservation, initial_sync};
-use crate::core::duplicate_key::INSTANCE;
+use crate::controller::FleetObservation;
+use crate::controller::observer::{self, seen_member};
+use crate::core::membership::INSTANCE;
 use crate::core::{Core, not_synced};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
@@ -51,7 +52,7 @@ impl Core {
         let time = wall_clock();
         let is_new = |node: &&NodeId| {
             let facts = self.parts.gossip.facts(**node);
-            facts.is_none_or(|facts| time.since(facts.started_at) < initial_sync::MOST)
+            facts.is_none_or(|facts| time.since(facts.started_at) < observer::MOST)
         };
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
@@ -80,7 +81,7 @@ impl Core {
         let running_for = self.now().elapsed();
         let is_early = !self.initial_sync.is_over(running_for, members);
         is_early.then(|| {
-            let left = initial_sync::MOST.saturating_sub(running_for).as_secs().max(1);
+            let left = observer::MOST.saturating_sub(running_for).as_secs().max(1);
             format!("this agent has just started; automatic repair starts within {left} s")
         })
     }
@@ -162,4 +163,86 @@ fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let drives = facts.rest.get(DRIVES)?.as_object()?;
     let pair = |(name, scope): (&String, &Value)| Some((name.clone(), scope.as_str()?.to_owned()));
     Some(drives.iter().filter_map(pair).collect())
+}
+
+/// A smaller difference is not reported.
+const TOLERATED: Duration = Duration::from_secs(60);
+
+/// How long after its start an agent reports a clock that went backwards.
+const START_TOLD: Duration = Duration::from_secs(600);
+
+impl Core {
+    /// Passes the wall clock to the mesh, because it may have been changed.
+    pub(super) fn report_clock(&mut self) {
+        let now = self.now();
+        self.parts.mesh.set_clock(now, wall_clock());
+    }
+
+    /// A problem with this machine's clock.
+    pub(super) fn clock_problem(&self) -> Option<String> {
+        let clocks = self.parts.mesh.neighbours_clocks(self.now());
+        difference(wall_clock(), clocks).or_else(|| {
+            let is_early = self.now() < Moment::at(START_TOLD);
+            is_early.then(|| set_back(self.started_at, self.parts.last_ran_at?)).flatten()
+        })
+    }
+}
+
+/// Compares the own clock with those of the neighbours. No message if at least half of them agree with it.
+fn difference(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
+    let off = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
+    let agreeing = clocks.iter().filter(|theirs| off(theirs) <= TOLERATED).count();
+    if agreeing * 2 >= clocks.len() {
+        return None;
+    }
+    clocks.sort_unstable();
+    let theirs = clocks.get(clocks.len() / 2).copied().filter(|theirs| off(theirs) > TOLERATED)?;
+    let side = if own > theirs { "ahead of" } else { "behind" };
+    let whose = match clocks.len() {
+        1 => "its neighbour's, so one of them is wrong",
+        _ => "those of its neighbours",
+    };
+    Some(format!(
+        "this machine's clock is {} {side} {whose}: run `timedatectl set-ntp true` to set \
+         it",
+        rounded(off(&theirs))
+    ))
+}
+
+/// Reports that the clock showed an earlier time at this start than during the previous run.
+fn set_back(started_at: Timestamp, last_ran_at: Timestamp) -> Option<String> {
+    let behind = last_ran_at.since(started_at);
+    (behind > TOLERATED).then(|| {
+        format!(
+            "when the agent started, this machine's clock was {} behind the time of its previous \
+             run",
+            rounded(behind)
+        )
+    })
+}
+
+fn rounded(time: Duration) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs(time.as_secs() / 60 * 60))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_clock_is_reported_as_ahead_or_behind() {
+        let at = |minutes: u64| Timestamp::from_millis(minutes * 60_000 + 999);
+        assert_eq!(difference(at(500), vec![]), None);
+        assert_eq!(difference(at(500), vec![at(501), at(0), at(499)]), None);
+        assert_eq!(difference(at(500), vec![at(800), at(500)]), None, "the other is wrong");
+        let ahead = difference(at(683), vec![at(500)]).unwrap();
+        assert!(
+            ahead.starts_with("this machine's clock is 3h 3m ahead of its neighbour's"),
+            "{ahead}"
+        );
+        let behind = difference(at(0), vec![at(1440), at(1440), at(0)]).unwrap();
+        assert!(behind.contains("is 1day behind those of its neighbours:"), "{behind}");
+        assert_eq!(set_back(at(500), at(499)), None);
+        assert!(set_back(at(320), at(500)).unwrap().contains("was 3h behind"));
+    }
 }

@@ -1,5 +1,6 @@
 //! Applies the document's members to mesh, gossip and streams; admits and evicts members.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,14 +10,16 @@ use raptor_api::{AdmitRequest, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::{
     Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, Role, SignedFacts, Status,
+    Timestamp,
 };
 use raptor_store::document::{MACHINES, MEMBERS, TicketRecord};
 use raptor_sys::clock::wall_clock;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::PROTOCOL;
-use crate::core::bootstrap_peers::JOIN_PEERS_MAX;
 use crate::core::commands::ticket_path;
+use crate::core::endpoints::JOIN_PEERS_MAX;
 use crate::core::fleet::is_restarting;
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::ReplySender;
@@ -412,4 +415,223 @@ impl Core {
 
 fn member_path(node: NodeId) -> FieldPath {
     FieldPath::root().join(MEMBERS).join(node.to_string())
+}
+
+/// Limit for passing everything on. A machine that is being destroyed is killed after a while.
+const HAND_OVER: Duration = Duration::from_secs(2);
+
+/// Time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// State of a graceful leave.
+#[derive(Debug)]
+pub(super) struct LeaveState {
+    why: StopReason,
+    leave: bool,
+    /// True if a signal started it.
+    is_signalled: bool,
+    deadline: Moment,
+    check_at: Moment,
+    /// Neighbours that still need everybody's facts. They get the document first, because they drop facts
+    /// about members that it does not name.
+    unconfirmed: BTreeSet<NodeId>,
+}
+
+impl Core {
+    /// Leaves once each neighbour has all members, their endpoints and the document.
+    pub(super) fn leave(&mut self, why: StopReason, leave: bool) {
+        if let Some(leaving) = &mut self.leaving {
+            leaving.leave |= leave;
+            if why == StopReason::Evicted {
+                leaving.why = why;
+            }
+            return;
+        }
+        let now = self.now();
+        let (unconfirmed, deadline) = (self.neighbours(), now + HAND_OVER);
+        let neighbours = unconfirmed.clone();
+        self.leaving = Some(LeaveState {
+            why,
+            leave,
+            is_signalled: false,
+            deadline,
+            check_at: now,
+            unconfirmed,
+        });
+        // The neighbours also get the facts about the restart.
+        self.publish_facts();
+        for node in neighbours {
+            self.sync_with(node);
+        }
+        self.check_leave();
+    }
+
+    /// Handles a signal: the first one leaves gracefully, the second one stops at once.
+    pub fn end(&mut self) {
+        self.leave(StopReason::Asked, false);
+        let Some(leaving) = &mut self.leaving else { return };
+        if std::mem::replace(&mut leaving.is_signalled, true) {
+            let (why, leave) = (leaving.why, leaving.leave);
+            self.stop(why, leave);
+        }
+    }
+
+    /// True if this machine leaves because it was evicted.
+    pub(super) fn is_evicted(&self) -> bool {
+        self.leaving.as_ref().is_some_and(|leaving| leaving.why == StopReason::Evicted)
+    }
+
+    /// True if the machine's init system will start the agent again, now or at the next boot. No init system
+    /// does that for machines that are processes.
+    pub(super) fn announces_restart(&self) -> bool {
+        let leaving = self.leaving.as_ref();
+        leaving.is_some_and(|leaving| leaving.why == StopReason::Asked && !leaving.leave)
+            && !self.parts.file.description.is_local()
+    }
+
+    /// A gossip exchange has ended.
+    pub(super) fn exchanged(&mut self, node: NodeId) {
+        self.exchanging.remove(&node);
+        if !self.syncing.contains_key(&node) {
+            self.send_last_facts(node);
+        }
+    }
+
+    /// Sends everybody's facts to a neighbour that has the document, if this machine is leaving. A running
+    /// exchange only covers what was known when it began, so this waits for its end.
+    pub(super) fn send_last_facts(&mut self, node: NodeId) {
+        let is_free = !self.exchanging.contains(&node);
+        let leaving = self.leaving.as_mut().filter(|_| is_free);
+        if leaving.is_some_and(|leaving| leaving.unconfirmed.remove(&node)) {
+            self.exchange_with(node);
+        }
+    }
+
+    /// When [`Self::check_leave`] is due.
+    pub(super) fn leave_check(&self) -> Option<Moment> {
+        self.leaving.as_ref().filter(|_| self.stopping.is_none()).map(|leaving| leaving.check_at)
+    }
+
+    /// Stops if everything was passed on or the time is over. Neighbours that have left are ignored.
+    pub(super) fn check_leave(&mut self) {
+        let Some(leaving) = self.leaving.as_ref().filter(|_| self.stopping.is_none()) else {
+            return;
+        };
+        let now = self.now();
+        let is_busy = |node: &NodeId| {
+            self.exchanging.contains(node)
+                || self.syncing.contains_key(node)
+                || self.pushing.contains(node)
+        };
+        let is_done = self.pending.is_empty() && !self.neighbours().iter().any(is_busy);
+        let (why, leave) = (leaving.why, leaving.leave);
+        if is_done || now >= leaving.deadline {
+            self.stop(why, leave);
+        } else if let Some(leaving) = &mut self.leaving {
+            leaving.check_at = now + CHECK_INTERVAL;
+        }
+    }
+
+    /// Members with a link to this one.
+    pub(super) fn neighbours(&self) -> BTreeSet<NodeId> {
+        self.parts.mesh.report().links.iter().map(|link| link.peer).collect()
+    }
+}
+
+/// Key of the run's id in the facts.
+pub(super) const INSTANCE: &str = "instance";
+
+/// One run of an agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentInstance {
+    /// Random id of the run.
+    id: u64,
+    /// True if it runs on the machine that was admitted, judged by the hardware.
+    is_original: bool,
+    /// Id of another run with the same key, if one was seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    answers: Option<u64>,
+}
+
+impl AgentInstance {
+    /// Creates a run with a random `id`.
+    pub fn new(id: u64, is_original: bool) -> Self {
+        Self { id, is_original, answers: None }
+    }
+
+    /// Records another run with the same key. Returns true if that run has answered this one: then it is
+    /// running, and one of the two must stop. Both always answer, whichever sees the other first.
+    fn meet(&mut self, other: &Self) -> bool {
+        self.answers = Some(other.id);
+        other.answers == Some(self.id)
+    }
+
+    /// True if this run keeps the key. Both runs get the same result: the admitted machine wins, otherwise
+    /// the one that has run longer.
+    fn outranks(&self, started_at: Timestamp, other: &Self, others_start: Timestamp) -> bool {
+        let rank = |instance: &Self, start| (instance.is_original, Reverse(start), instance.id);
+        rank(self, started_at) > rank(other, others_start)
+    }
+}
+
+impl Core {
+    /// Handles facts with this machine's key that this run did not publish last.
+    pub(super) fn meet_own_facts(&mut self, facts: &Facts) {
+        let instance =
+            facts.rest.get(INSTANCE).cloned().map(serde_json::from_value::<AgentInstance>);
+        let other = instance.and_then(Result::ok).filter(|other| other.id != self.instance.id);
+        let answered = self.instance.answers;
+        // Earlier runs of this machine never answer.
+        if let Some(other) = other.filter(|other| self.instance.meet(other)) {
+            if !self.instance.outranks(self.started_at, &other, facts.started_at) {
+                tracing::warn!("another machine uses the same key and keeps it; this one stops");
+                return self.stop(StopReason::Copied, false);
+            }
+            if !std::mem::replace(&mut self.is_copied, true) {
+                tracing::warn!("another machine uses the same key and must stop");
+            }
+        }
+        // The members keep the latest facts only, and the other machine has to read this one's answer.
+        if facts.version > self.facts_version || self.instance.answers != answered {
+            self.facts_version = self.facts_version.max(facts.version);
+            self.facts_outdated = true;
+            self.refresh_soon();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_agents_with_the_same_key_agree_which_one_keeps_running() {
+        let (early, late) = (Timestamp::from_millis(1), Timestamp::from_millis(2));
+        let runs = [
+            (AgentInstance::new(1, true), late),
+            (AgentInstance::new(2, false), early),
+            (AgentInstance::new(4, false), late),
+            (AgentInstance::new(3, false), late),
+        ];
+        for (index, (winner, start)) in runs.iter().enumerate() {
+            for (loser, others_start) in &runs[index + 1..] {
+                assert!(winner.outranks(*start, loser, *others_start));
+                assert!(!loser.outranks(*others_start, winner, *start));
+            }
+        }
+    }
+
+    #[test]
+    fn two_agents_with_the_same_key_detect_each_other_in_any_order() {
+        for first in [0, 1] {
+            let mut runs = [AgentInstance::new(1, true), AgentInstance::new(2, false)];
+            let mut has_answer = [false, false];
+            for turn in 0..4 {
+                let hearer = (first + turn) % 2;
+                let facts = runs[1 - hearer].clone();
+                has_answer[hearer] |= runs[hearer].meet(&facts);
+            }
+            assert_eq!(has_answer, [true, true]);
+        }
+    }
 }

@@ -1,20 +1,13 @@
 //! The agent's state and everything that changes it. One task owns it, and nothing here blocks.
 
-pub(crate) mod bootstrap_peers;
-pub(crate) mod clock_check;
 mod commands;
 pub(crate) mod diagnostics;
-pub(crate) mod document_members;
-pub(crate) mod document_updates;
-pub mod duplicate_key;
+pub(crate) mod document;
 pub(crate) mod endpoints;
-mod fleet;
-pub(crate) mod graceful_leave;
-mod membership;
+pub(crate) mod fleet;
+pub mod membership;
 mod packet_dispatch;
-pub(crate) mod peer_cache;
 pub(crate) mod secret_recipients;
-mod ssh_access;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,11 +30,9 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::controller::InitialSync;
 use crate::controller_handle::ControllerHandle;
-use crate::core::document_members::{DocumentMembers, FleetRecords};
-use crate::core::document_updates::{PendingWrite, UnsentUpdates};
-use crate::core::duplicate_key::AgentInstance;
+use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentUpdates};
 use crate::core::endpoints::EndpointTracker;
-use crate::core::graceful_leave::LeaveState;
+use crate::core::membership::{AgentInstance, LeaveState};
 use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};

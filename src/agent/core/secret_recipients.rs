@@ -2,18 +2,21 @@
 //! and the document records which secrets an evicted member knows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use raptor_api::error::chain;
+use raptor_machines::cluster_key;
+use raptor_machines::ssh::InstallPaths;
 use raptor_model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
-use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap};
+use raptor_planner::machines::{ADOPTED, RecipientCandidate, Recipients, Rewrap};
 use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
 use raptor_store::secrets::envelope_encryption::seal_key;
 use raptor_store::secrets::{AgeRecipient, Decryptor, SealError};
 use raptor_sys::clock::{self, wall_clock};
 
-use crate::core::Core;
-use crate::secrets::{RewrappedKeys, rewrap};
+use crate::core::{Core, CoreEvent};
+use crate::secrets::{RewrappedKeys, authorized_keys, rewrap};
 
 /// Why a secret could not be encrypted again.
 #[derive(Debug, thiserror::Error)]
@@ -164,5 +167,33 @@ impl Core {
             }
         }
         Ok(rewrap::changes(rewrap, rewrapped, wall_clock()))
+    }
+}
+
+impl Core {
+    /// Replaces the cluster's previous SSH key with the current one. Machines that were added, not created,
+    /// get no key: they belong to their owner.
+    pub(super) fn refresh_authorized(&mut self, secrets: &SecretRecords) {
+        let description = &self.parts.file.description;
+        let Some(user) = description.ssh_user.clone() else { return };
+        // Agents with another home share the computer with somebody.
+        let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
+        if !is_machine || description.compute_type == ADOPTED {
+            return;
+        }
+        let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);
+        let Some(line) = known.and_then(|(_, record)| cluster_key::public(record)) else { return };
+        if self.authorized.as_deref() == Some(line) {
+            return;
+        }
+        let line = line.to_owned();
+        self.authorized = Some(line.clone());
+        let inbox = self.inbox.clone();
+        tokio::spawn(async move {
+            if let Err(why) = authorized_keys::keep(&user, &line).await {
+                tracing::warn!(user, why, "the cluster's SSH key cannot log in here");
+                let _ = inbox.send(CoreEvent::NotAuthorized).await;
+            }
+        });
     }
 }

@@ -9,8 +9,8 @@ use raptor_model::{Name, NodeId, SecretKey};
 use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::join::request::{JoinRequest, JoinRequestError, JoinResponse, TicketCheck};
 use crate::join::ticket::{InvalidTicket, Ticket};
+use crate::join::{JoinRequest, JoinRequestError, JoinResponse, TicketCheck};
 
 /// Time limit for joining. It allows several attempts at each address.
 const ENTER_TIMEOUT: Duration = Duration::from_secs(15);

@@ -9,9 +9,8 @@ use raptor_machines::initialise;
 use raptor_mesh::AddressProtection;
 use raptor_mesh::tun::{address_protection, dns_redirect};
 
-use crate::AgentFailure;
 use crate::net::interface::{InterfaceChoice, InterfaceSettings};
-use crate::state::peer_cache;
+use crate::{AgentFailure, state};
 
 /// The kernel's lists of open sockets, as in `proc_pid_net(5)`.
 const SOCKETS: [&str; 2] = ["/proc/net/tcp6", "/proc/net/udp6"];
@@ -69,7 +68,7 @@ pub fn release(home: &Home) -> Result<usize, AgentFailure> {
 }
 
 fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<Ipv6Addr> {
-    peer_cache::load(home).iter().map(|peer| peer.id.address()).chain(introducers).collect()
+    state::load_peers(home).iter().map(|peer| peer.id.address()).chain(introducers).collect()
 }
 
 /// Number of active sockets with one of the `addresses`.

@@ -1,21 +1,23 @@
 //! Maps a port of the router to the mesh's socket, so that others can always connect to this machine
 //! (`mesh.port_mapping`). The mapping is renewed in time and deleted when the agent stops.
 
-mod gateway;
-pub(crate) mod request;
 mod upnp;
 
-use std::net::SocketAddr;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crab_nat::{
+    InternetProtocol, MappingFailure, PortMappingOptions, PortMappingType, TimeoutConfig, natpmp,
+};
+use raptor_mesh::interfaces::is_dialable;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::net::port_mapping::gateway::DefaultGateway;
-use crate::net::port_mapping::request::{MappingError, PortLease};
+use crate::net::port_mapping::upnp::UpnpGateway;
 
 /// The address that the router forwards, or why there is none.
 pub type MappingReport = Result<SocketAddr, String>;
@@ -140,6 +142,207 @@ impl PortMapper {
             held.give_back().await;
         }
     }
+}
+
+/// Requested lifetime. Short, so that the mapping of a killed agent expires soon.
+const LIFETIME_SECONDS: u32 = 1_200;
+
+/// Time limits for an answer: one attempt, then two that are twice as long each.
+const ANSWER_TIMES: TimeoutConfig = TimeoutConfig {
+    initial_timeout: Duration::from_millis(250),
+    max_retries: 2,
+    max_retry_timeout: None,
+};
+
+/// Why there is no port mapping.
+#[derive(Debug, thiserror::Error)]
+enum MappingError {
+    /// There is no IPv4 router.
+    #[error("this machine has no IPv4 router")]
+    NoRouter,
+    #[error("router {router} refuses a port mapping: PCP and NAT-PMP: {asked}; UPnP: {upnp}")]
+    Refused {
+        router: Ipv4Addr,
+        /// Its answer to PCP and NAT-PMP.
+        asked: String,
+        /// Its answer to `UPnP`.
+        upnp: String,
+    },
+    #[error("router {router} does not renew the port mapping: {why}")]
+    Lost { router: Ipv4Addr, why: String },
+    /// The router reports an external address that is not public.
+    #[error(
+        "the router {router} is behind another one: its external address {endpoint} is not public"
+    )]
+    Senseless { router: Ipv4Addr, endpoint: SocketAddr },
+}
+
+enum MappingProtocol {
+    Asking(crab_nat::PortMapping),
+    Upnp { gateway: UpnpGateway, inner: SocketAddr },
+}
+
+struct PortLease {
+    way: DefaultGateway,
+    /// The external address and port.
+    endpoint: SocketAddr,
+    by: MappingProtocol,
+}
+
+impl PortLease {
+    /// Requests a mapping to `port`, with the same external port if it is free.
+    async fn ask(way: DefaultGateway, port: NonZeroU16) -> Result<Self, MappingError> {
+        let asked = match by_asking(way, port).await {
+            Ok((mapping, endpoint)) => {
+                return checked(way, endpoint, MappingProtocol::Asking(mapping));
+            }
+            Err(error) => error.to_string(),
+        };
+        let inner = SocketAddr::new(way.client.into(), port.get());
+        match by_upnp(way, inner).await {
+            Ok((gateway, endpoint)) => {
+                checked(way, endpoint, MappingProtocol::Upnp { gateway, inner })
+            }
+            Err(upnp) => Err(MappingError::Refused { router: way.router, asked, upnp }),
+        }
+    }
+
+    /// Renews the mapping. The external port may change.
+    ///
+    /// # Errors
+    /// See [`MappingError`]. The mapping is lost then.
+    async fn renew(&mut self) -> Result<(), MappingError> {
+        let way = self.way;
+        let endpoint = match &mut self.by {
+            MappingProtocol::Asking(mapping) => match mapping.renew().await {
+                Ok(()) => outer(mapping).await.map_err(|error| error.to_string()),
+                Err(error) => Err(error.to_string()),
+            },
+            MappingProtocol::Upnp { gateway, inner } => {
+                gateway.hold(*inner, self.endpoint.port(), LIFETIME_SECONDS).await
+            }
+        };
+        let why = |why| MappingError::Lost { router: way.router, why };
+        self.endpoint = dialable(way, endpoint.map_err(why)?)?;
+        Ok(())
+    }
+
+    /// How long the mapping is valid.
+    fn lifetime(&self) -> Duration {
+        match &self.by {
+            MappingProtocol::Asking(mapping) => Duration::from_secs(mapping.lifetime().into()),
+            MappingProtocol::Upnp { .. } => Duration::from_secs(LIFETIME_SECONDS.into()),
+        }
+    }
+
+    /// Deletes the mapping.
+    async fn give_back(self) {
+        // Errors do not matter, because the mapping expires.
+        match self.by {
+            MappingProtocol::Asking(mapping) => drop(mapping.try_drop().await),
+            MappingProtocol::Upnp { gateway, .. } => {
+                drop(gateway.release(self.endpoint.port()).await);
+            }
+        }
+    }
+}
+
+fn checked(
+    way: DefaultGateway,
+    endpoint: SocketAddr,
+    by: MappingProtocol,
+) -> Result<PortLease, MappingError> {
+    Ok(PortLease { way, endpoint: dialable(way, endpoint)?, by })
+}
+
+fn dialable(way: DefaultGateway, endpoint: SocketAddr) -> Result<SocketAddr, MappingError> {
+    let senseless = MappingError::Senseless { router: way.router, endpoint };
+    is_dialable(&endpoint).then_some(endpoint).ok_or(senseless)
+}
+
+async fn by_asking(
+    way: DefaultGateway,
+    port: NonZeroU16,
+) -> Result<(crab_nat::PortMapping, SocketAddr), MappingFailure> {
+    let (router, client) = (way.router.into(), way.client.into());
+    let options = PortMappingOptions {
+        external_port: Some(port),
+        lifetime_seconds: Some(LIFETIME_SECONDS),
+        timeout_config: Some(ANSWER_TIMES),
+    };
+    let udp = InternetProtocol::Udp;
+    let mapping = match crab_nat::PortMapping::new(router, client, udp, port, options).await {
+        // Some routers that only know NAT-PMP do not answer PCP at all.
+        Err(MappingFailure::Pcp(_)) => natpmp::port_mapping(router, udp, port, options).await?,
+        outcome => outcome?,
+    };
+    let endpoint = outer(&mapping).await?;
+    Ok((mapping, endpoint))
+}
+
+/// The external address and port of a mapping.
+async fn outer(mapping: &crab_nat::PortMapping) -> Result<SocketAddr, MappingFailure> {
+    let address = match mapping.mapping_type() {
+        PortMappingType::Pcp { external_ip, .. } => external_ip.to_canonical(),
+        PortMappingType::NatPmp => {
+            natpmp::external_address(mapping.gateway(), Some(ANSWER_TIMES)).await?.into()
+        }
+    };
+    Ok(SocketAddr::new(address, mapping.external_port().get()))
+}
+
+async fn by_upnp(
+    way: DefaultGateway,
+    inner: SocketAddr,
+) -> Result<(UpnpGateway, SocketAddr), String> {
+    let gateway = UpnpGateway::find(way).await?;
+    let endpoint = gateway.hold(inner, inner.port(), LIFETIME_SECONDS).await?;
+    Ok((gateway, endpoint))
+}
+
+/// The kernel's IPv4 routes (`proc_net(5)`).
+const TABLE: &str = "/proc/net/route";
+
+/// Flags of an active route, and of one through a router (`linux/route.h`).
+const IN_USE: u32 = 0x1;
+const THROUGH_ROUTER: u32 = 0x2;
+
+/// A router, and this machine's address in its network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DefaultGateway {
+    router: Ipv4Addr,
+    client: Ipv4Addr,
+}
+
+impl DefaultGateway {
+    /// Finds the router; `None` without an IPv4 default route.
+    fn find() -> Option<Self> {
+        let router = router_in(&fs::read_to_string(TABLE).ok()?)?;
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+        // This sends nothing: the kernel only selects the source address.
+        socket.connect((router, crab_nat::GATEWAY_PORT)).ok()?;
+        match socket.local_addr().ok()?.ip() {
+            IpAddr::V4(client) => Some(Self { router, client }),
+            IpAddr::V6(_) => None,
+        }
+    }
+}
+
+/// The router of the preferred default route.
+fn router_in(table: &str) -> Option<Ipv4Addr> {
+    let routes = table.lines().skip(1).filter_map(default_route);
+    routes.min_by_key(|(metric, _)| *metric).map(|(_, router)| router)
+}
+
+/// Metric and router of a default route. The columns are: interface, destination, router, flags, two counts,
+/// metric, mask. Addresses are hexadecimal in the processor's byte order.
+fn default_route(line: &str) -> Option<(u32, Ipv4Addr)> {
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let number = |column: usize| u32::from_str_radix(columns.get(column)?, 16).ok();
+    let (destination, router, flags, mask) = (number(1)?, number(2)?, number(3)?, number(7)?);
+    let metric = columns.get(6)?.parse().ok()?;
+    let leads = flags & (IN_USE | THROUGH_ROUTER) == IN_USE | THROUGH_ROUTER;
+    (destination == 0 && mask == 0 && leads).then(|| (metric, router.to_ne_bytes().into()))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEn
 use raptor_sys::clock::wall_clock;
 use tokio::sync::mpsc;
 
-use crate::state::peer_cache;
+use crate::state;
 
 /// Limit of jobs that share one flush.
 const GROUP_MAX: usize = 64;
@@ -203,7 +203,7 @@ impl StorageWorker {
             }
             StorageJob::Peers(peers) => {
                 self.waiting.peers.store(false, Ordering::Release);
-                let saved = peer_cache::save(&self.home, peers);
+                let saved = state::save_peers(&self.home, peers);
                 tidied("list of members' endpoints", saved.map_err(|error| chain(&error)));
             }
             StorageJob::ForgetDamage => self.store.forget_damage(),

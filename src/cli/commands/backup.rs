@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::StreamExt;
-use raptor_agent::backups::create;
+use raptor_agent::backups;
 use raptor_api::error::chain;
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, identity_file};
@@ -102,7 +102,7 @@ pub async fn run(
              --allow-unverified",
         );
     }
-    let made = create::make(&document, &connection.status, &home, proof.as_ref());
+    let made = backups::create(&document, &connection.status, &home, proof.as_ref());
     let (head, archive) = made.map_err(|error| {
         CliError::caused(ErrorKind::User, &error)
             .with_hint("`raptor secret recovery --new` creates one")

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal as _;
 
-use raptor_machines::ssh::unlock;
+use raptor_machines::ssh::keys;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -91,7 +91,7 @@ pub fn run(arguments: Arguments) -> Result<ExitStatus, CliError> {
         globals.ask_sudo_password()?;
     }
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
-        unlock::ask_at_terminal(|file| {
+        keys::ask_at_terminal(|file| {
             let file = file.display();
             print_message(&format!(
                 "the key {file} is locked: type its passphrase when ssh-keygen asks for the old one"

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use clap::Args;
-use raptor_agent::backups::create::install_modules;
-use raptor_agent::backups::restore;
+use raptor_agent::backups::{install_modules, restore};
 use raptor_api::WriteRequest;
 use raptor_machines::config::Home;
 use raptor_machines::executor::PendingCluster;

@@ -161,7 +161,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> Result<Exit
             write(globals, &connection, &document, &name, record, verb).await?;
         }
         SecretCommand::Rotate { name } if name.as_str() == CLUSTER_KEY => {
-            let change = cluster_key::new_one(&document, wall_clock());
+            let change = cluster_key::generate(&document, wall_clock());
             let change = change.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             change_document(globals, &connection, format!("rotate secret {name}"), vec![change])
                 .await?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raptor_machines::ssh::{SshTarget, unlock};
+use raptor_machines::ssh::{SshTarget, keys};
 use raptor_model::{JumpHosts, Labels, Name, SshDestination};
 
 use crate::cli::commands::members;
@@ -113,7 +113,7 @@ async fn unlock_key(
     let mut target = SshTarget::new(destination.clone(), globals.known_hosts());
     target.identity_file = identity_file.or(ssh.identity_file);
     target.config_file = ssh.config_file;
-    unlock::prepare(&target).await;
+    keys::unlock_before_connecting(&target).await;
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use raptor_machines::compute::local::supervisor;
 use raptor_machines::config::Home;
 use raptor_machines::executor::local_machine;
 use raptor_machines::initialise;
-use raptor_machines::provision::service::revival_script;
+use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::InstallPaths;
 use raptor_model::Status;
 use serde::Serialize;
@@ -234,7 +234,7 @@ fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
 
 async fn start_service() -> Result<(), String> {
     let mut shell = tokio::process::Command::new("sh");
-    shell.args(["-c", &revival_script(&InstallPaths::default())]).stdin(Stdio::null());
+    shell.args(["-c", &restart_script(&InstallPaths::default())]).stdin(Stdio::null());
     let output = shell.output().await.map_err(|error| format!("sh: {error}"))?;
     if output.status.success() {
         return Ok(());

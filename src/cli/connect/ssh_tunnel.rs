@@ -274,7 +274,7 @@ async fn join(mut near: UnixStream, opener: &dyn SessionOpener) -> Result<(), Tu
     let cause = ended.err().and_then(|error| error.downcast::<SshCause>().ok());
     let Some(cause) = cause else { return Ok(()) };
     let machine = opener.machine().unwrap_or("the machine");
-    Err(TunnelError { why: describe(&cause, machine), is_lasting: cause.is_lasting() })
+    Err(TunnelError { why: describe(&cause, machine), is_lasting: cause.is_permanent() })
 }
 
 #[cfg(test)]

@@ -9,9 +9,8 @@ use raptor_agent::join::{Ticket, client};
 use raptor_machines::config::Home;
 use raptor_machines::executor::MachineExecutor;
 use raptor_machines::initialise;
-use raptor_machines::provision::spec::Provisioned;
 use raptor_machines::provision::{
-    AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Requirements,
+    AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Provisioned, Requirements,
 };
 use raptor_machines::ssh::{InstallPaths, LocalHost};
 use raptor_model::{Name, Progress};

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use raptor_api::error::chain;
 use raptor_machines::provision::NOT_INSTALLED;
-use raptor_machines::provision::service::revival_script;
+use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{InstallPaths, Script};
 
 use crate::cli::connect::{Connection, Endpoint, SshEndpoint, agent, ssh_tunnel};
@@ -105,7 +105,7 @@ fn ways(globals: &GlobalOptions, request: &SlaveRequest) -> Result<Vec<SshEndpoi
 /// The reason, as text for people: the login failed, or the output of the machine.
 pub async fn start(globals: &GlobalOptions, way: &SshEndpoint) -> Result<(), String> {
     let (host, sudo) = ssh_tunnel::host(globals, way).await?;
-    let mut script = Script::new("starting the agent", revival_script(&InstallPaths::default()));
+    let mut script = Script::new("starting the agent", restart_script(&InstallPaths::default()));
     script.sudo = sudo;
     let output = host.script(script).await;
     let output = output.map_err(|error| chain(&error.cause))?;

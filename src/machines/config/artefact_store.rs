@@ -16,8 +16,7 @@ use raptor_sys::files::{FileError, create_folder, sha256, sync_folder};
 use sha2::{Digest, Sha256};
 
 use crate::config::home::Home;
-use crate::config::schema::ARTEFACT_BYTES_MAX;
-use crate::config::schema::artefact::is_digest;
+use crate::config::schema::{ARTEFACT_BYTES_MAX, is_digest};
 
 /// Prefixes of a file being downloaded, and of one being added.
 const PART_PREFIX: &str = ".part-";

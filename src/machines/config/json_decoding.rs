@@ -5,8 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::config::error::{LayerSource, Problem, Severity, nearest};
-use crate::config::position;
+use crate::config::error::{self, LayerSource, Problem, Severity, nearest};
 
 /// Most problems to report about one text.
 const PROBLEMS_MAX: usize = 50;
@@ -27,7 +26,7 @@ impl ValueLocation<'_> {
         let path = path.under(self.path);
         Problem {
             source: self.source.clone(),
-            position: self.text.and_then(|text| position::find(text, &path)),
+            position: self.text.and_then(|text| error::find(text, &path)),
             path,
             what: what.into(),
             nearest: None,

@@ -7,15 +7,12 @@ use raptor_model::{FieldPath, text_decoding};
 use raptor_sys::files::{FileError, read_bounded};
 use serde_json::{Map, Value};
 
-use crate::config::error::{ConfigError, LayerSource, Problem, Severity};
+use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, find};
 use crate::config::home::Home;
 use crate::config::json_decoding::{ValueLocation, read_strictly};
-use crate::config::jsonc;
+use crate::config::jsonc::{self, inexact};
 use crate::config::layers::{Layer, LayerName, Layers, merge, strip};
-use crate::config::module::Modules;
-use crate::config::module::inline_modules::InlineModule;
-use crate::config::number_precision::inexact;
-use crate::config::position::{Position, find};
+use crate::config::module::{InlineModule, Modules};
 use crate::config::schema::Config;
 use crate::config::usable::BaseLayers;
 

@@ -10,12 +10,9 @@ pub mod jsonc;
 pub mod layers;
 pub mod load;
 pub mod module;
-pub mod number_precision;
-pub mod position;
 pub mod schema;
 pub mod usable;
 mod validate;
-mod validate_rules;
 
 pub use artefact_store::{ArtefactError, ArtefactStore};
 pub use error::{ConfigError, Problem, Severity};
@@ -23,12 +20,9 @@ pub use home::Home;
 pub use identity_file::IdentityFileError;
 pub use layers::LayerName;
 pub use load::LoadedConfig;
-pub use module::inline_modules::InlineModule;
-pub use module::step::{ModuleStep, PlacedFile, Script};
-pub use module::{Modules, ProvisioningModule};
-pub use schema::Config;
-pub use schema::artefact::{ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, Artefact};
-pub use schema::certificates::{CertificateIssuer, CertificatesConfig};
-pub use schema::sections::{
-    BackupConfig, BackupTarget, DnsMode, DnsResolver, InterfaceMode, MeshEngine,
+pub use module::manifest::{ModuleStep, PlacedFile, Script};
+pub use module::{InlineModule, Modules, ProvisioningModule};
+pub use schema::{
+    ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, Artefact, BackupConfig, BackupTarget, CertificateIssuer,
+    CertificatesConfig, Config, DnsMode, DnsResolver, InterfaceMode, MeshEngine,
 };

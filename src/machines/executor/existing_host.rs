@@ -353,7 +353,7 @@ impl Newcomer<'_> {
         let output = self.host.run(command).await.context(STEP)?;
         let reply: Option<InitResponse> = serde_json::from_slice(&output.stdout).ok();
         let genesis = reply.and_then(|reply| reply.genesis);
-        genesis.ok_or_else(|| anyhow!(output.last_words()).context(STEP))
+        genesis.ok_or_else(|| anyhow!(output.stderr_summary()).context(STEP))
     }
 
     /// Waits until the members see the machine, and helps it to reach them.

@@ -98,6 +98,6 @@ async fn run(host: &dyn Host, text: &str, sudo: bool) -> Result<String> {
     if output.status == 0 {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let why = output.last_words();
+    let why = output.stderr_summary();
     Err(anyhow!("status {}: {why}", output.status).context(STEP))
 }

@@ -101,7 +101,7 @@ impl MachineExecutor {
         let output = host.script(Script::new("blank", BLANK)).await;
         let output = output.context("remove its identity")?;
         if output.status != 0 {
-            return Err(anyhow!(output.last_words()).context("remove its identity"));
+            return Err(anyhow!(output.stderr_summary()).context("remove its identity"));
         }
         progress.stage(name, "creating the image");
         let created = compute.create_image(&machine, image).await.context("create the image")?;

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, anyhow};
 use raptor_model::BUILD;
 use sha2::{Digest, Sha256};
 
-use crate::config::module::dependency_order::ordered;
-use crate::config::module::template::fill;
+use crate::config::module::ordered;
+use crate::config::module::variable::fill;
 use crate::config::{ModuleStep, PlacedFile, ProvisioningModule, Script};
 use crate::executor::MachineExecutor;
 use crate::executor::failure::WithHint;

@@ -10,7 +10,7 @@ use raptor_model::Progress;
 use crate::executor::batch::BatchContext;
 use crate::executor::failure::WithHint;
 use crate::executor::job::{MachineSource, MachineToAdd};
-use crate::provision::cloud_init::wait_for_cloud_init;
+use crate::provision::runner::wait_for_cloud_init;
 use crate::ssh::quote::quote_all;
 use crate::ssh::{Host, OpenSshHost, SshCause, SshTarget};
 

@@ -164,7 +164,7 @@ pub async fn uninstall_on(host: &dyn Host, needs_sudo: bool) -> Result<(), Unins
     match uninstall::left(&output.stdout) {
         Some(left) if left.is_empty() => Ok(()),
         Some(left) => Err(UninstallError::Raptor(format!("could not remove {}", left.join(", ")))),
-        None => Err(UninstallError::Raptor(output.last_words())),
+        None => Err(UninstallError::Raptor(output.stderr_summary())),
     }
 }
 

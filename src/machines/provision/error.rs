@@ -1,7 +1,6 @@
 //! Why provisioning a machine failed.
 
-use crate::provision::host_check::HostProblem;
-use crate::provision::probe::ProbeError;
+use crate::provision::probe::{HostProblem, ProbeError};
 use crate::provision::script::ScriptError;
 use crate::provision::steps::UnsupportedHostError;
 use crate::ssh::{Host, HostError, SshCause};

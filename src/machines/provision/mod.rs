@@ -4,32 +4,166 @@
 //! `rollback` are pure and produce shell text. `script` combines it for one session. `runner` runs the whole
 //! sequence.
 
-mod agent_setup;
-pub mod cloud_init;
-mod confinement;
 pub mod elf;
 pub mod error;
-pub mod host_check;
 pub mod install;
-pub mod module_spec;
 pub mod probe;
-pub mod rollback;
 pub mod runner;
 pub mod script;
 pub mod service;
-pub mod spec;
-pub(crate) mod speculative_upload;
-pub mod step_script;
 pub mod steps;
 pub mod uninstall;
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raptor_model::{ClusterId, Genesis, Name, NodeId};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::ssh::InstallPaths;
+
 pub use error::{ProvisionCause, ProvisionError};
-pub use host_check::Requirements;
-pub use module_spec::{FileSpec, ModuleInput, StepSpec};
-pub use rollback::Rollback;
+pub use install::Rollback;
+pub use probe::Requirements;
 pub use runner::ProvisionRun;
 pub use service::NOT_INSTALLED;
-pub use spec::{AgentSpec, HEALTH_TIMEOUT_DEFAULT, InitResponse, ProvisionSpec, RaptorBinary};
+
+/// Default time limit for the agent's first answer.
+pub const HEALTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
+/// raptor's program for a machine.
+#[derive(Debug, Clone)]
+pub struct RaptorBinary {
+    /// Path of the file.
+    pub path: PathBuf,
+    /// Its SHA-256 in hexadecimal.
+    pub sha256: String,
+    pub version: String,
+}
+
+/// What to provision on a machine.
+#[derive(Debug, Clone)]
+pub struct ProvisionSpec {
+    /// Where the files go.
+    pub layout: InstallPaths,
+    /// What the machine must have.
+    pub requirements: Requirements,
+    /// True if the login is root. The upload can then start before the probe.
+    pub is_root: bool,
+    /// True if the machine was just created and the login is root. There is then nothing to overwrite.
+    pub is_new: bool,
+    /// The server type's modules; empty if none are installed.
+    pub modules: Vec<ModuleInput>,
+    /// The agent to install; `None` if the machine does not join.
+    pub join: Option<AgentSpec>,
+}
+
+impl ProvisionSpec {
+    /// The same with raptor's `program` for the machine's `architecture`.
+    pub fn with_program(mut self, architecture: &str, program: RaptorBinary) -> Self {
+        architecture.clone_into(&mut self.requirements.architecture);
+        if let Some(join) = &mut self.join {
+            join.program = program;
+        }
+        self
+    }
+}
+
+/// The agent to install on a machine.
+#[derive(Debug, Clone)]
+pub struct AgentSpec {
+    pub program: RaptorBinary,
+    /// The input of `agent init`. Without `name` the machine keeps its own; `found` is added
+    /// for the machine that bootstraps the cluster.
+    pub init: Map<String, Value>,
+    /// Time limit for the agent's first answer.
+    pub health_timeout: Duration,
+}
+
+/// The answer of `agent init`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitResponse {
+    /// The machine's public key.
+    pub node_id: NodeId,
+    /// The cluster that it bootstrapped or belongs to.
+    #[serde(default)]
+    pub cluster_id: Option<ClusterId>,
+    /// The genesis of the cluster that it bootstrapped.
+    #[serde(default)]
+    pub genesis: Option<Genesis>,
+    /// The UDP addresses of its agent.
+    #[serde(default)]
+    pub endpoints: Vec<SocketAddr>,
+    /// Its signature over the challenge in the input.
+    #[serde(default)]
+    pub proof: Option<String>,
+    /// Unknown fields of newer versions.
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+/// A machine that was provisioned.
+#[derive(Debug, Clone)]
+pub struct Provisioned {
+    /// Warnings for the user, as sentences.
+    pub notes: Vec<String>,
+    pub name: Name,
+}
+
+/// A provisioning module.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ModuleInput {
+    pub name: String,
+    pub version: String,
+    /// Succeeds if the whole module is installed. An unchanged module is then skipped.
+    pub check: Option<String>,
+    /// True if a new SSH connection must succeed after one of its steps ran.
+    pub reconnect: bool,
+    /// The environment of its scripts: valid names, values without NUL.
+    pub variables: Vec<(String, String)>,
+    /// Its steps, in order.
+    pub steps: Vec<StepSpec>,
+    /// Additional files for its scripts, in `$RAPTOR_MODULE`: relative path and content.
+    pub files: Vec<(String, Vec<u8>)>,
+}
+
+/// One step of a module. Packages are installed first, then files, then `apply` runs. Scripts are POSIX shell
+/// and run with `sh -eu` as root.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StepSpec {
+    pub name: String,
+    /// Succeeds if the step is already done.
+    pub check: Option<String>,
+    /// Packages to install, by package manager.
+    pub packages: BTreeMap<String, Vec<String>>,
+    /// Files to install.
+    pub files: Vec<FileSpec>,
+    /// The script that does the step.
+    pub apply: Option<String>,
+    /// The script that undoes the step if a later one fails.
+    pub undo: Option<String>,
+    /// Time limit for each script.
+    pub timeout: Duration,
+    /// The machines that need the step, by os-release `ID` or `ID_LIKE`, init system, package manager or
+    /// architecture. One match is enough; empty means all.
+    pub when: Vec<String>,
+}
+
+/// A file to install.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileSpec {
+    /// Its path in the module's folder.
+    pub source: String,
+    /// Its absolute path on the machine.
+    pub path: String,
+    /// Its permissions.
+    pub mode: u32,
+    /// `USER` or `USER:GROUP`.
+    pub owner: Option<String>,
+}
 
 #[cfg(test)]
 mod tests;

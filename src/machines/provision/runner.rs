@@ -4,23 +4,23 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use raptor_model::{AnnotatedProgress, Name, Progress};
 use serde_json::Value;
+use tokio::sync::Notify;
 
-use crate::provision::agent_setup::{AgentSetup, FAULT};
 use crate::provision::error::{ProvisionCause, ProvisionError};
-use crate::provision::host_check::{HostProblem, check};
-use crate::provision::install::release_name;
-use crate::provision::probe::{HostFacts, parse, probe_script};
-use crate::provision::rollback::{Checkpoint, Rollback, rollback_script};
+use crate::provision::install::{
+    AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script,
+};
+use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
 use crate::provision::script::{
     ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script,
 };
 use crate::provision::service::{Service, service};
-use crate::provision::spec::{AgentSpec, InitResponse, ProvisionSpec, Provisioned, RaptorBinary};
-use crate::provision::speculative_upload::{SpeculativeUpload, copy};
 use crate::provision::steps::{ProvisionStep, steps};
-use crate::ssh::{CommandOutput, Host, HostError, Script, SshCause, Uploaded};
+use crate::provision::{AgentSpec, InitResponse, ProvisionSpec, Provisioned, RaptorBinary};
+use crate::ssh::{CommandOutput, FileContent, Host, HostError, Script, SshCause, Upload, Uploaded};
 
 /// Time limit of a script in addition to the limits of its steps.
 const SCRIPT_MARGIN: Duration = Duration::from_secs(120);
@@ -70,7 +70,7 @@ async fn preflight(
     let failed = |cause: ProvisionCause| ProvisionError::new(host, "checking", cause);
     let output = host.script(script).await;
     let output = output.map_err(|error| failed(ProvisionCause::Login(error.cause)))?;
-    let probe = parse(&output.stdout).map_err(|error| match output.last_words() {
+    let probe = parse(&output.stdout).map_err(|error| match output.stderr_summary() {
         said if said.is_empty() => failed(error.into()),
         said => failed(ProvisionCause::Login(SshCause::Ended { status: output.status, said })),
     })?;
@@ -349,5 +349,130 @@ fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause
         }
         (_, None) if !report.ended => Some(ProvisionCause::CutShort(output.status)),
         _ => None,
+    }
+}
+
+/// The result of the upload; `None` if there was none.
+type UploadResult = Option<Result<Uploaded, HostError>>;
+
+/// On a new machine the upload starts at once; on others only the connection is prepared.
+pub(super) struct SpeculativeUpload<'a> {
+    copying: BoxFuture<'a, UploadResult>,
+    permission: Arc<Notify>,
+    copied: Option<UploadResult>,
+}
+
+impl<'a> SpeculativeUpload<'a> {
+    /// Only for root: for other users, the probe must first find a way to root. Existing files are not
+    /// replaced before [`Self::take`].
+    pub(super) fn new(host: &'a dyn Host, spec: &'a ProvisionSpec) -> Self {
+        let permission = Arc::new(Notify::new());
+        let waits_for = (!spec.is_new).then(|| Arc::clone(&permission));
+        let copying = Box::pin(async move {
+            let join = spec.join.as_ref().filter(|_| spec.is_root)?;
+            let mut copy = copy(spec, &join.program, false);
+            copy.permission = waits_for;
+            Some(host.upload(copy).await)
+        });
+        Self { copying, permission, copied: None }
+    }
+
+    /// Runs `work` and the upload at the same time.
+    pub(super) async fn beside<Done>(&mut self, work: impl Future<Output = Done>) -> Done {
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                copied = &mut self.copying, if self.copied.is_none() => self.copied = Some(copied),
+            }
+        }
+    }
+
+    /// Waits until the upload is complete.
+    pub(super) async fn take(self) -> UploadResult {
+        self.permission.notify_one();
+        match self.copied {
+            Some(copied) => copied,
+            None => self.copying.await,
+        }
+    }
+}
+
+/// The upload of the program to the folder of its release.
+pub(super) fn copy(spec: &ProvisionSpec, program: &RaptorBinary, sudo: bool) -> Upload {
+    Upload {
+        source: FileContent::File(program.path.clone()),
+        destination: spec.layout.release(&release_name(&program.version, &program.sha256)),
+        mode: 0o755,
+        sha256: Some(program.sha256.clone()),
+        sudo,
+        observer: None,
+        permission: None,
+    }
+}
+
+/// Waits for cloud-init if it is installed. Its status 2 means "done, with warnings". The script then makes
+/// all later uses of apt wait for the lock.
+pub const SCRIPT: &str = r#"set -eu
+if command -v cloud-init >/dev/null 2>&1; then
+    status=0
+    cloud-init status --wait >/dev/null 2>&1 || status=$?
+    case $status in
+        0 | 2) ;;
+        *)
+            cloud-init status --long >&2 || true
+            echo "cloud-init failed with status $status" >&2
+            exit 1
+            ;;
+    esac
+fi
+if [ -d /etc/apt/apt.conf.d ]; then
+    printf 'DPkg::Lock::Timeout "300";\n' >/etc/apt/apt.conf.d/90raptor-lock
+fi
+"#;
+
+/// Waits until a new machine is ready.
+///
+/// # Errors
+/// When cloud-init fails or takes longer than `timeout`.
+pub async fn wait_for_cloud_init(
+    host: &dyn Host,
+    needs_sudo: bool,
+    timeout: Duration,
+) -> Result<(), HostError> {
+    let mut script = Script::new("waiting for cloud-init", SCRIPT);
+    script.sudo = needs_sudo;
+    script.timeout = timeout;
+    host.script(script).await.map(|_| ())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Runs the script with a cloud-init that ends with `status`.
+    fn run(status: u8) -> (bool, String) {
+        let folder = tempfile::tempdir().unwrap();
+        let program = folder.path().join("cloud-init");
+        fs::write(&program, format!("#!/bin/sh\necho \"$@\" >&2\nexit {status}\n")).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let only_ours = SCRIPT.replace("/etc/apt", "/nowhere");
+        let path = format!("{}:/usr/bin:/bin", folder.path().display());
+        let output =
+            Command::new("/bin/sh").args(["-c", &only_ours]).env("PATH", path).output().unwrap();
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    #[test]
+    fn cloud_init_warnings_are_accepted_and_failures_are_reported() {
+        assert_eq!(run(0), (true, String::new()));
+        assert_eq!(run(2), (true, String::new()));
+        let (done, said) = run(1);
+        assert!(!done && said.contains("status --long"), "{said}");
+        assert!(said.contains("cloud-init failed with status 1"), "{said}");
     }
 }

@@ -2,9 +2,8 @@
 
 use std::fmt::Write as _;
 
-use crate::provision::module_spec::ModuleInput;
-use crate::provision::step_script::{self, TOOLS};
-use crate::provision::steps::{ProvisionStep, module_stamp};
+use crate::provision::ModuleInput;
+use crate::provision::steps::{self, ProvisionStep, TOOLS, module_stamp};
 use crate::ssh::InstallPaths;
 use crate::ssh::quote::quote;
 
@@ -106,7 +105,7 @@ impl ScriptBuilder {
         let Some((module, text)) = module.and_then(|it| Some((it, it.check.as_ref()?))) else {
             return;
         };
-        let text = step_script::script(module, &format!(". \"$RAPTOR_TOOLS\"\n{text}"));
+        let text = steps::script(module, &format!(". \"$RAPTOR_TOOLS\"\n{text}"));
         self.add(&format!("printf %s {} >\"$work/module\"", quote(&text)));
         self.add(&format!("module {} {}", quote(name), module_stamp(module, steps)));
     }

@@ -1,5 +1,6 @@
 //! The interface of a host.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +8,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
+use zeroize::Zeroizing;
 
 use crate::ssh::error::HostError;
-use crate::ssh::failed_login::last_lines;
+use crate::ssh::stderr_parser::last_lines;
 
 /// Default time limit of a command.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
@@ -123,7 +125,7 @@ pub struct CommandOutput {
 
 impl CommandOutput {
     /// The last lines of standard error on one line, without control characters.
-    pub fn last_words(&self) -> String {
+    pub fn stderr_summary(&self) -> String {
         last_lines(&String::from_utf8_lossy(&self.stderr))
     }
 }
@@ -165,4 +167,36 @@ pub struct Upload {
 pub struct Uploaded {
     /// The host had the same file already; nothing was sent.
     pub skipped: bool,
+}
+
+/// A `sudo` password. Wiped when dropped, never printed.
+#[derive(Clone)]
+pub struct SudoPassword(Zeroizing<String>);
+
+impl SudoPassword {
+    /// Wraps a password without its line end.
+    ///
+    /// # Errors
+    /// The reason, if the password contains a line end or a NUL, which `sudo` cannot read.
+    pub fn new(password: Zeroizing<String>) -> Result<Self, &'static str> {
+        if password.contains(['\n', '\r', '\0']) {
+            return Err("a sudo password cannot contain line ends or NUL");
+        }
+        Ok(Self(password))
+    }
+
+    /// The password and a line end, as `sudo -S` reads it.
+    pub(crate) fn line(&self) -> Zeroizing<Vec<u8>> {
+        // One allocation of the right size: growing would leave a copy in memory.
+        let mut line = Zeroizing::new(Vec::with_capacity(self.0.len() + 1));
+        line.extend_from_slice(self.0.as_bytes());
+        line.push(b'\n');
+        line
+    }
+}
+
+impl fmt::Debug for SudoPassword {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("SudoPassword(..)")
+    }
 }

@@ -7,9 +7,9 @@ use futures_util::future::BoxFuture;
 use tokio::process;
 
 use crate::ssh::error::SshCause;
+use crate::ssh::host::SudoPassword;
 use crate::ssh::session::lost;
 use crate::ssh::session_runner::{SessionHost, SessionRunner};
-use crate::ssh::sudo::SudoPassword;
 use crate::ssh::transport::{Channel, Input, Transport};
 
 /// This computer.

@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::failed_login::{FailedLogin, first_line, refusal};
 use crate::ssh::host::{CommandOutput, LineObserver};
 use crate::ssh::shell::{Elevation, OutputMark};
+use crate::ssh::stderr_parser::{FailedLogin, first_line, refusal};
 use crate::ssh::transport::{Channel, Input};
 
 /// Most bytes to keep of either output.

@@ -1,25 +1,29 @@
 //! Implements [`Host`](crate::ssh::host::Host) for any transport: runs programs and scripts, and connects
 //! streams.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use raptor_model::SshDestination;
+use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{
-    BoxedStream, Command, CommandOutput, Host, LineObserver, Script, Upload, Uploaded,
+    BoxedStream, Command, CommandOutput, Host, LineObserver, Script, SudoPassword, Upload, Uploaded,
 };
 use crate::ssh::session::{BEGIN_TIMEOUT, SUDO_TIMEOUT, Session};
 use crate::ssh::shell::{
     Elevation, MarkedProgram, OutputMark, bridged, guarded, program_of_command, program_of_script,
 };
-use crate::ssh::sudo::SudoPassword;
 use crate::ssh::transport::{Input, Transport};
 use crate::ssh::upload::upload;
 
@@ -205,7 +209,7 @@ impl SessionStream {
         let cause = match ended {
             Ok(output) if output.status == 0 => None,
             Ok(output) => {
-                let said = output.last_words();
+                let said = output.stderr_summary();
                 // When the shell cannot run a program, its message begins with the mark.
                 let said = said.rsplit_once(": exec: ").map_or(said.as_str(), |(_, said)| said);
                 Some(SshCause::Ended { status: output.status, said: said.to_owned() })
@@ -234,5 +238,60 @@ impl AsyncWrite for SessionStream {
         let flushed = std::task::ready!(Pin::new(&mut self.session.stdin).poll_shutdown(context));
         self.session.stdin = Input::Other(Box::new(tokio::io::sink()));
         Poll::Ready(flushed)
+    }
+}
+
+/// Simultaneous handshakes. Each takes about 65 ms of processor time (OpenSSH 9.2's default key exchange),
+/// and more at once only slow each other down.
+pub const HANDSHAKES_MAX: usize = 32;
+
+/// Simultaneous sessions on one connection: below sshd's default `MaxSessions` of 10, which refuses the
+/// eleventh.
+pub const SESSIONS_MAX: usize = 8;
+
+static HANDSHAKES: Semaphore = Semaphore::const_new(HANDSHAKES_MAX);
+
+/// Simultaneous handshakes through one jump host. With the default `MaxStartups`, sshd randomly drops
+/// connections from the tenth on, and others log in there, too.
+pub const JUMPS_MAX: usize = 4;
+
+/// The semaphores of the jump hosts, by name. A program uses few of them.
+static JUMPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+
+/// Permission for a handshake; dropping it frees the slot.
+pub(crate) struct HandshakePermit {
+    _jump: Option<OwnedSemaphorePermit>,
+    _own: Option<SemaphorePermit<'static>>,
+}
+
+/// Waits for permission to start a handshake through the hosts of `via`.
+pub(crate) async fn handshake(via: &[SshDestination]) -> HandshakePermit {
+    // No semaphore is ever closed, so this always gets a permit.
+    let jump = match via.first().map(|first| turns_at(&first.to_string())) {
+        Some(turns) => turns.acquire_owned().await.ok(),
+        None => None,
+    };
+    HandshakePermit { _jump: jump, _own: HANDSHAKES.acquire().await.ok() }
+}
+
+fn turns_at(jump: &str) -> Arc<Semaphore> {
+    let mut jumps = lock(&JUMPS);
+    let turns = jumps.entry(jump.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(JUMPS_MAX)));
+    Arc::clone(turns)
+}
+
+/// The sessions of one connection.
+#[derive(Debug, Clone)]
+pub(crate) struct SessionLimit(Arc<Semaphore>);
+
+impl SessionLimit {
+    /// All sessions are free.
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(SESSIONS_MAX)))
+    }
+
+    /// Waits for a free session; dropping the permit frees it.
+    pub(crate) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0).acquire_owned().await.ok()
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use raptor_model::SshDestination;
 
+use crate::ssh::host::SudoPassword;
+use crate::ssh::keys::SecretFile;
 use crate::ssh::quote::quote_all;
-use crate::ssh::secret_file::SecretFile;
-use crate::ssh::sudo::SudoPassword;
 
 /// Default time limit for connecting.
 pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);

@@ -1,10 +1,13 @@
 //! One session on a host: a command line for the login shell, and its three streams.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
+use rustix::pipe::{SpliceFlags, fcntl_setpipe_size, splice};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::unix::pipe;
 
@@ -65,3 +68,33 @@ pub(crate) trait Transport: Send + Sync {
     /// See [`Host::prewarm`](crate::ssh::host::Host::prewarm).
     fn prewarm(&self, _sessions: usize) {}
 }
+
+/// Most bytes in the pipe, if the system allows it (`pipe-max-size`, `pipe(7)`).
+const SIZE: usize = 1024 * 1024;
+
+/// The end to write to, and the end for another process.
+pub(crate) fn new() -> io::Result<(pipe::Sender, OwnedFd)> {
+    let (sender, receiver) = pipe::pipe()?;
+    // A smaller pipe only takes more steps.
+    let _as_it_was = fcntl_setpipe_size(&sender, SIZE);
+    Ok((sender, receiver.into_blocking_fd()?))
+}
+
+/// Moves up to `length` bytes from the current position of `file` into the pipe (`splice(2)`). Returns their
+/// number, 0 at the end. `InvalidInput` if the file system does not support it.
+pub(crate) async fn move_into(
+    pipe: &mut pipe::Sender,
+    file: &File,
+    length: usize,
+) -> io::Result<usize> {
+    loop {
+        pipe.writable().await?;
+        let moved = pipe.try_io(|| Ok(splice(file, None, &*pipe, None, length, FLAGS)?));
+        match moved {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            moved => return moved,
+        }
+    }
+}
+
+const FLAGS: SpliceFlags = SpliceFlags::NONBLOCK;

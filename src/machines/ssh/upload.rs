@@ -13,11 +13,10 @@ use tokio::time::timeout;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{CommandOutput, FileContent, Upload, Uploaded};
-use crate::ssh::pipe;
 use crate::ssh::session::{MarkedOutput, lost};
 use crate::ssh::session_runner::SessionRunner;
 use crate::ssh::shell::receiving;
-use crate::ssh::transport::Input;
+use crate::ssh::transport::{self, Input};
 
 /// Time limit of the host for one chunk, or for its answer.
 const STALL: Duration = Duration::from_secs(60);
@@ -151,7 +150,7 @@ async fn move_into(
     let mut sent = 0u64;
     while sent < length {
         let left = usize::try_from(length - sent).unwrap_or(MOVE).min(MOVE);
-        match within(pipe::move_into(pipe, file, left)).await? {
+        match within(transport::move_into(pipe, file, left)).await? {
             Ok(0) => return Err(unreadable(upload, io::ErrorKind::UnexpectedEof.into())),
             Ok(moved) => sent += moved as u64,
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {

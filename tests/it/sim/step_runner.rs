@@ -222,7 +222,7 @@ impl World {
                     Learned::Listed(machines) => {
                         agent.sight.listed(now, CLOUD.to_owned(), machines);
                     }
-                    Learned::Gone(request_id) => agent.sight.given_back(request_id),
+                    Learned::Gone(request_id) => agent.sight.mark_destroyed(request_id),
                     Learned::Nothing => {}
                 }
                 agent.executor.finished(now, id, outcome);

@@ -3,7 +3,292 @@
 pub mod answer;
 pub mod resolv_conf;
 pub mod server;
-pub mod service;
 pub mod system_resolver;
-pub mod upstreams;
-pub mod zone;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use raptor_machines::config::{DnsMode, DnsResolver};
+use raptor_mesh::tun::dns_redirect;
+use raptor_model::Name;
+use raptor_sys::sync::lock;
+use tokio::task::AbortHandle;
+
+use crate::net::dns::answer::{DnsZone, SharedZone};
+use crate::net::dns::resolv_conf::{DNS_PORT, ResolvConf};
+use crate::net::dns::server::DnsServer;
+use crate::net::dns::system_resolver::{ResolverConfig, Upstreams};
+
+/// How often to check that the system's resolver still uses the agent.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often another program may replace `resolv.conf` within [`REWRITES_WINDOW`] before raptor gives up. A
+/// DHCP client writes now and then; a program that manages the file writes at once.
+const REWRITES_MAX: usize = 5;
+
+/// See [`REWRITES_MAX`].
+const REWRITES_WINDOW: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DnsSettings {
+    /// When the server runs.
+    pub mode: DnsMode,
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// How the system's resolver is configured.
+    pub resolver: DnsResolver,
+}
+
+impl Default for DnsSettings {
+    fn default() -> Self {
+        let listen = ([127, 0, 0, 153], 53).into();
+        Self { mode: DnsMode::Off, listen, resolver: DnsResolver::Off }
+    }
+}
+
+/// The parts that the rest of the agent uses.
+#[derive(Debug, Clone)]
+pub struct DnsHandle {
+    /// The names and addresses.
+    pub zone: Arc<SharedZone>,
+    report: Arc<Mutex<DnsReport>>,
+}
+
+/// The state of the DNS server, for `raptor status`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DnsReport {
+    /// How names are answered, or why not, in one line.
+    pub summary: String,
+    /// A problem, if there is one.
+    pub problem: Option<String>,
+}
+
+impl DnsHandle {
+    /// The current state.
+    pub fn report(&self) -> DnsReport {
+        lock(&self.report).clone()
+    }
+
+    fn set_report(&self, summary: String, problem: Option<String>) {
+        tracing::info!(names = summary, problem, "names");
+        *lock(&self.report) = DnsReport { summary, problem };
+    }
+}
+
+/// The running DNS service. Call [`Self::close`] to stop it.
+#[derive(Debug, Default)]
+pub struct DnsService {
+    server: Option<DnsServer>,
+    wiring: Option<Arc<Mutex<ResolverConfig>>>,
+    keeper: Option<AbortHandle>,
+}
+
+impl DnsService {
+    /// Starts the server if the settings and rights allow it. `interface` is the mesh interface, if there is
+    /// one. `is_reachable` is true if programs can reach the members' addresses.
+    pub async fn start(
+        settings: &DnsSettings,
+        cluster: Name,
+        is_local: bool,
+        interface: Option<&str>,
+        is_reachable: bool,
+        agent_folder: &Path,
+    ) -> (Self, DnsHandle) {
+        let zone = Arc::new(SharedZone::new(DnsZone::new(cluster)));
+        let handle = DnsHandle { zone, report: Arc::default() };
+        let recovered = resolv_conf::restore(&resolv_conf::backup_file(agent_folder));
+        let problem = recovered
+            .err()
+            .map(|error| format!("the original resolv.conf could not be restored: {error}"));
+        let why_not = match settings.mode {
+            DnsMode::Off => Some("switched off (dns.enabled)"),
+            DnsMode::Auto if is_local => {
+                Some("not used by machines that share a computer (dns.enabled)")
+            }
+            DnsMode::Auto | DnsMode::On => None,
+        };
+        if let Some(why) = why_not {
+            handle.set_report(format!("off: {why}"), problem);
+            return (Self::default(), handle);
+        }
+        let may_write = settings.resolver == DnsResolver::Auto && is_reachable;
+        // In `resolv.conf` the agent gets all questions and must forward the others.
+        let is_asked_for_all = may_write && !system_resolver::is_resolved_there();
+        let upstreams = if is_asked_for_all {
+            resolv_conf::upstreams(settings.listen.ip())
+        } else {
+            Vec::new()
+        };
+        let upstreams = Upstreams::new(upstreams);
+        let server = match serve(settings.listen, &handle.zone, &upstreams).await {
+            Ok(server) => server,
+            Err(error) => {
+                let why = format!("cannot answer names at {}: {error}", settings.listen);
+                let is_problem = settings.mode == DnsMode::On || interface.is_some();
+                handle.set_report(format!("off: {why}"), problem.or(is_problem.then_some(why)));
+                return (Self::default(), handle);
+            }
+        };
+        let keeper = ResolverKeeper {
+            local: server.local,
+            interface: interface.map(str::to_owned),
+            agent_folder: agent_folder.to_owned(),
+            may_write,
+            upstreams,
+            handle: handle.clone(),
+            rewrites: Vec::new(),
+        };
+        let wiring = match (settings.resolver, is_reachable) {
+            (DnsResolver::Off, _) => {
+                ResolverConfig::Nothing { why: "switched off (dns.resolver)".to_owned() }
+            }
+            (_, false) => ResolverConfig::Nothing {
+                why: "without a network interface programs cannot reach the addresses".to_owned(),
+            },
+            (_, true) => keeper.wire(),
+        };
+        handle.set_report(keeper.summary(&wiring), problem);
+        let is_kept = settings.resolver != DnsResolver::Off && is_reachable;
+        let wiring = Arc::new(Mutex::new(wiring));
+        let keeping =
+            is_kept.then(|| tokio::spawn(keeper.keep(Arc::clone(&wiring))).abort_handle());
+        (Self { server: Some(server), wiring: Some(wiring), keeper: keeping }, handle)
+    }
+
+    /// Stops the server and restores the system's configuration.
+    pub fn close(self) {
+        self.keeper.iter().for_each(AbortHandle::abort);
+        let Some(wiring) = self.wiring else { return };
+        let mut wiring = lock(&wiring);
+        let closed = ResolverConfig::Nothing { why: String::new() };
+        if let Err(error) =
+            system_resolver::restore_resolver(std::mem::replace(&mut wiring, closed))
+        {
+            tracing::error!(%error, "the original resolv.conf could not be restored");
+        }
+        drop(self.server);
+        // Without address translation there is nothing to remove.
+        let _ = dns_redirect::release();
+    }
+}
+
+/// Keeps the system's resolver configured. Other programs replace `resolv.conf`, and systemd-resolved forgets
+/// the agent when it restarts.
+#[derive(Debug)]
+struct ResolverKeeper {
+    local: SocketAddr,
+    interface: Option<String>,
+    agent_folder: PathBuf,
+    may_write: bool,
+    upstreams: Upstreams,
+    handle: DnsHandle,
+    /// When another program replaced `resolv.conf`.
+    rewrites: Vec<Instant>,
+}
+
+impl ResolverKeeper {
+    fn wire(&self) -> ResolverConfig {
+        system_resolver::configure_resolver(
+            self.local,
+            self.interface.as_deref(),
+            &self.agent_folder,
+            self.may_write,
+        )
+    }
+
+    fn summary(&self, wiring: &ResolverConfig) -> String {
+        format!("{}; {}", self.local, describe(wiring))
+    }
+
+    async fn keep(mut self, wiring: Arc<Mutex<ResolverConfig>>) {
+        let mut run = system_resolver::systemd_resolved_id();
+        loop {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+            let mut wiring = lock(&wiring);
+            let now = system_resolver::systemd_resolved_id();
+            if now != run {
+                run = now;
+                self.rewire(&mut wiring);
+            } else if let ResolverConfig::ResolvConf(taken) = &*wiring
+                && let Some(text) = taken.rewritten()
+                && let Some(why) = self.take_again(taken, &text)
+            {
+                *wiring = ResolverConfig::Nothing { why: why.clone() };
+                self.handle.set_report(self.summary(&wiring), Some(why));
+            }
+        }
+    }
+
+    /// Configures the resolver again after systemd-resolved started, stopped or restarted.
+    fn rewire(&self, wiring: &mut ResolverConfig) {
+        let before = ResolverConfig::Nothing { why: String::new() };
+        if let Err(error) = system_resolver::restore_resolver(std::mem::replace(wiring, before)) {
+            tracing::warn!(%error, "the original resolv.conf could not be restored");
+        }
+        // Read them before the file names only the agent.
+        let upstreams = resolv_conf::upstreams(self.local.ip());
+        *wiring = self.wire();
+        let is_asked_for_all = matches!(wiring, ResolverConfig::ResolvConf(_));
+        self.upstreams.replace(if is_asked_for_all { upstreams } else { Vec::new() });
+        self.handle.set_report(self.summary(wiring), None);
+    }
+
+    /// Makes the agent the server in `resolv.conf` again. Returns a problem if another program keeps
+    /// replacing the file.
+    fn take_again(&mut self, taken: &ResolvConf, text: &str) -> Option<String> {
+        let now = Instant::now();
+        self.rewrites.retain(|at| now.duration_since(*at) < REWRITES_WINDOW);
+        self.rewrites.push(now);
+        if self.rewrites.len() > REWRITES_MAX {
+            return Some(format!(
+                "another program keeps replacing /etc/resolv.conf, so this machine's programs cannot \
+                 resolve members' names; make it list {} first, or set dns.resolver to off",
+                self.local.ip()
+            ));
+        }
+        match taken.take_again(text) {
+            Ok(upstreams) => {
+                self.upstreams.replace(upstreams);
+                None
+            }
+            Err(error) => Some(format!("another program replaced /etc/resolv.conf: {error}")),
+        }
+    }
+}
+
+/// Starts the server at `listen`. For port 53 of a loopback address, the kernel redirects questions to
+/// another port: a socket at port 53 would stop the machine's own name server from starting.
+async fn serve(
+    listen: SocketAddr,
+    zone: &Arc<SharedZone>,
+    upstreams: &Upstreams,
+) -> io::Result<DnsServer> {
+    if let IpAddr::V4(address) = listen.ip()
+        && address.is_loopback()
+        && listen.port() == DNS_PORT
+    {
+        let own = (Ipv4Addr::LOCALHOST, 0).into();
+        let mut server = DnsServer::start(own, Arc::clone(zone), upstreams.clone()).await?;
+        match dns_redirect::lead(address, server.local.port()) {
+            Ok(()) => {
+                server.local = listen;
+                return Ok(server);
+            }
+            Err(error) => tracing::info!(%error, "no address translation; using port 53 directly"),
+        }
+    }
+    DnsServer::start(listen, Arc::clone(zone), upstreams.clone()).await
+}
+
+fn describe(wiring: &ResolverConfig) -> String {
+    match wiring {
+        ResolverConfig::Resolved { interface } => {
+            format!("used by systemd-resolved on {interface}")
+        }
+        ResolverConfig::ResolvConf(_) => "used by resolv.conf".to_owned(),
+        ResolverConfig::Nothing { why } => format!("not used by this system: {why}"),
+    }
+}

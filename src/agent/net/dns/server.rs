@@ -11,9 +11,8 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use crate::net::dns::answer::{DnsAction, Transport, answer};
-use crate::net::dns::upstreams::Upstreams;
-use crate::net::dns::zone::SharedZone;
+use crate::net::dns::answer::{DnsAction, SharedZone, Transport, answer};
+use crate::net::dns::system_resolver::Upstreams;
 
 /// Longest accepted datagram, in bytes.
 pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
@@ -142,7 +141,7 @@ mod tests {
     use hickory_proto::rr::RecordType;
 
     use super::*;
-    use crate::net::dns::zone::DnsZone;
+    use crate::net::dns::answer::DnsZone;
 
     fn question(name: &str) -> Vec<u8> {
         let mut message = Message::query();

@@ -31,8 +31,7 @@ use crate::net::peer::request::{
 };
 use crate::net::peer::service_port;
 use crate::net::peer_table::PeerTable;
-use crate::net::service_ports::ServicePorts;
-use crate::net::tcp_forward::{DialError, carry, dial};
+use crate::net::tcp_forward::{DialError, ServicePorts, carry, dial};
 
 /// Limit of parallel requests.
 const REQUESTS_MAX: usize = 512;

@@ -123,3 +123,25 @@ async fn external_address_that_others_cannot_reach_is_not_announced() {
     assert!(why.contains("127.0.0.1:4863 is not public"), "{why}");
     mapping.end().await;
 }
+
+#[test]
+fn router_is_the_gateway_of_the_preferred_default_route() {
+    let hex = |address: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(address));
+    let line = |device: &str, to: [u8; 4], router: [u8; 4], flags: &str, metric: u32, mask| {
+        let (to, router, mask) = (hex(to), hex(router), hex(mask));
+        format!("{device}\t{to}\t{router}\t{flags}\t0\t0\t{metric}\t{mask}\t0\t0\t0\n")
+    };
+    let (all, home) = ([0; 4], [192, 168, 1, 0]);
+    let head = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\n".to_owned();
+    let near = line("eth0", home, all, "0001", 0, [255, 255, 255, 0]);
+    let slow = line("wlan0", all, [10, 0, 0, 1], "0003", 600, all);
+    let fast = line("eth0", all, [192, 168, 1, 1], "0003", 100, all);
+    let direct = line("ppp0", all, all, "0001", 0, all);
+    let half = line("tun0", all, [10, 9, 0, 1], "0003", 0, [128, 0, 0, 0]);
+    let table = [&head, &near, &slow, &fast, &direct, &half].map(String::as_str).concat();
+    assert_eq!(router_in(&table), Some([192, 168, 1, 1].into()));
+    assert_eq!(router_in(&(head + &near + &direct)), None);
+    for garbage in ["", "x", "x\ny z", "a\n0\t0\t0\t0\t0\t0\t0\t0"] {
+        assert_eq!(router_in(garbage), None, "{garbage}");
+    }
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use igd_next::{AddPortError, Gateway, PortMappingProtocol, SearchOptions, search_gateway};
 use tokio::sync::oneshot;
 
-use crate::net::port_mapping::gateway::DefaultGateway;
+use crate::net::port_mapping::DefaultGateway;
 
 /// Time limit for a search.
 const SEARCH_TIME: Duration = Duration::from_secs(3);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use raptor_agent::configuration_problems;
-use raptor_machines::config::number_precision::inexact;
+use raptor_machines::config::jsonc::inexact;
 use raptor_model::{FieldChange, FieldPath, Json};
 use serde_json::{Value, json};
 

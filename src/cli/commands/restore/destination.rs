@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use raptor_agent::backups::create;
+use raptor_agent::backups;
 use raptor_machines::compute::Driver;
 use raptor_model::{Machine, Status};
 use raptor_store::backup::ArchiveHeader;
@@ -119,7 +119,7 @@ async fn check_living(
     let document = connection.client.document().await?;
     let is_related = status.cluster_id == head.cluster_id
         || head.ancestors.contains_key(&status.cluster_id)
-        || create::ancestors(&document).contains_key(&head.cluster_id);
+        || backups::ancestors(&document).contains_key(&head.cluster_id);
     if !is_related {
         return Err(CliError::user(format!(
             "this home folder already has another cluster named {} (id {})",

@@ -1,6 +1,6 @@
 //! `raptor secret recovery`
 
-use raptor_agent::secrets::new_recovery_key;
+use raptor_agent::secrets::rewrap;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::backup_key::proof_of;
@@ -74,7 +74,7 @@ pub(super) async fn run(
         if let Some(key) = recovery_key::load(&path).map_err(failed)? {
             changes.push(proof_of(&key, document)?);
         }
-        let rewrapped = new_recovery_key::rewrapped(&secrets, &openers, recipient);
+        let rewrapped = rewrap::for_recovery_key(&secrets, &openers, recipient);
         changes
             .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
         let note = "replace the recovery key".to_owned();
@@ -107,7 +107,7 @@ async fn refuse_loss(
     let members = connection.client.members().await?;
     let running = members.iter().filter(|member| member.status == Status::Alive);
     let running = running.map(|member| member.id).collect();
-    let lost = new_recovery_key::unreadable(secrets, openers, &running);
+    let lost = rewrap::unreadable(secrets, openers, &running);
     if lost.is_empty() {
         return Ok(());
     }

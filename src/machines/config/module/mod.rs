@@ -1,17 +1,8 @@
 //! Modules: folders with a manifest and files. Some are built into this program; a module of the same name in
 //! the home folder replaces a built-in one completely.
 
-pub mod dependency_order;
-pub mod inline_modules;
 pub mod manifest;
-pub mod step;
-pub mod template;
 pub mod variable;
-
-pub use variable::VariableValues;
-
-#[cfg(test)]
-mod tests;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,15 +11,18 @@ use std::{fs, io};
 
 use include_dir::{Dir, DirEntry, include_dir};
 use raptor_sys::files::{FileError, read_bounded};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
 use walkdir::WalkDir;
 
-use crate::config::error::{ConfigError, LayerSource};
+use crate::config::error::{ConfigError, LayerSource, nearest};
 use crate::config::home::Home;
 use crate::config::layers::{Layer, LayerName};
-use crate::config::module::inline_modules::InlineModule;
 use crate::config::module::manifest::{ComputeTypeManifest, Manifest, ProvisioningManifest};
 use crate::config::module::variable::Variable;
+
+pub use variable::VariableValues;
 
 static BUNDLED_COMPUTE_TYPES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../compute_types");
 static BUNDLED_PROVISIONING: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../provisioning");
@@ -284,3 +278,187 @@ fn collect_installed(folder: &Path) -> Result<Files, FileError> {
     }
     Ok(files)
 }
+
+/// Why modules cannot be sorted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OrderError {
+    /// A module does not exist.
+    #[error("there is no provisioning module {name:?}{}{}", optional(" (required by ", by.as_ref(), ")"), optional("; did you mean ", nearest.as_ref(), "?"))]
+    Missing {
+        name: String,
+        /// The module that requires it.
+        by: Option<String>,
+        /// A module with a similar name.
+        nearest: Option<String>,
+    },
+    /// They require each other.
+    #[error("provisioning modules require each other: {}", .0.join(" -> "))]
+    Circle(Vec<String>),
+}
+
+fn optional(before: &str, what: Option<&String>, after: &str) -> String {
+    what.map(|what| format!("{before}{what}{after}")).unwrap_or_default()
+}
+
+/// The modules `names` and everything that they require, each once.
+///
+/// # Errors
+/// [`OrderError`] with the names.
+pub fn ordered<'m>(
+    modules: &'m Modules,
+    names: &[String],
+) -> Result<Vec<&'m ProvisioningModule>, OrderError> {
+    let mut walk = DependencyWalk { modules, path: Vec::new(), done: Vec::new() };
+    for name in names {
+        walk.visit(name)?;
+    }
+    Ok(walk.done)
+}
+
+struct DependencyWalk<'m> {
+    modules: &'m Modules,
+    /// The chain of requirements to the current module.
+    path: Vec<String>,
+    done: Vec<&'m ProvisioningModule>,
+}
+
+impl DependencyWalk<'_> {
+    fn visit(&mut self, name: &str) -> Result<(), OrderError> {
+        if self.done.iter().any(|module| module.manifest.name == name) {
+            return Ok(());
+        }
+        if let Some(first) = self.path.iter().position(|above| above == name) {
+            let mut circle = self.path.split_off(first);
+            circle.push(name.to_owned());
+            return Err(OrderError::Circle(circle));
+        }
+        let Some(module) = self.modules.provisioning(name) else {
+            let known = self.modules.provisioning_names();
+            return Err(OrderError::Missing {
+                name: name.to_owned(),
+                by: self.path.last().cloned(),
+                nearest: nearest(name, known.iter().map(String::as_str)),
+            });
+        };
+        self.path.push(name.to_owned());
+        for required in &module.manifest.requires {
+            self.visit(required)?;
+        }
+        self.path.pop();
+        self.done.push(module);
+        Ok(())
+    }
+}
+
+/// Most bytes of all files of one module: with base64 it fits into one update of the document.
+pub const INLINE_BYTES_MAX: usize = 512 * 1024;
+
+/// Most files of one module.
+pub const INLINE_FILES_MAX: usize = 500;
+
+/// A module inside the configuration; `raptor install` writes it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, schemars(rename = "CarriedModule"))]
+pub struct InlineModule {
+    /// `provisioning` or `compute_type`.
+    pub kind: String,
+    /// Where it was installed from.
+    pub source: String,
+    /// The commit, if it came from a git repository.
+    pub revision: Option<String>,
+    /// SHA-256 over the names and contents of its files.
+    pub sha256: String,
+    /// Its files in base64, by path in the module's folder.
+    pub files: BTreeMap<String, String>,
+}
+
+/// Why a module cannot be stored in the configuration.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InlineModuleError {
+    /// Too many files or bytes.
+    #[error(
+        "{files} files of {bytes} bytes in total; the limit is {INLINE_FILES_MAX} files of {INLINE_BYTES_MAX} bytes in total"
+    )]
+    TooLarge {
+        /// Number of files.
+        files: usize,
+        /// Number of bytes.
+        bytes: usize,
+    },
+    /// A file is not base64, or its path leads out of the folder.
+    #[error("the file {0:?} is damaged")]
+    Damaged(String),
+    /// The files differ from those that were installed.
+    #[error("the SHA-256 of its files is {found}, not {expected}")]
+    OtherContent {
+        /// The recorded digest.
+        expected: String,
+        /// The digest of the files.
+        found: String,
+    },
+}
+
+impl InlineModule {
+    /// Packs `files` of a module.
+    pub fn pack(
+        kind: &str,
+        source: &str,
+        revision: Option<String>,
+        files: &Files,
+    ) -> Result<Self, InlineModuleError> {
+        bounded(files.len(), files.values().map(|content| content.len()).sum())?;
+        let encoded = files
+            .iter()
+            .map(|(name, content)| (name.clone(), data_encoding::BASE64.encode(content)));
+        Ok(Self {
+            kind: kind.to_owned(),
+            source: source.to_owned(),
+            revision,
+            sha256: digest(files),
+            files: encoded.collect(),
+        })
+    }
+
+    /// Unpacks and verifies its files.
+    pub fn unpack(&self) -> Result<Files, InlineModuleError> {
+        let encoded: usize = self.files.values().map(String::len).sum();
+        bounded(self.files.len(), encoded / 4 * 3)?;
+        let mut files = Files::new();
+        for (name, text) in &self.files {
+            let plain = !name.contains('\0')
+                && name.split('/').all(|part| !matches!(part, "" | "." | ".."));
+            let content = data_encoding::BASE64.decode(text.as_bytes());
+            let content = content.ok().filter(|_| plain);
+            let content = content.ok_or_else(|| InlineModuleError::Damaged(name.clone()))?;
+            files.insert(name.clone(), Cow::Owned(content));
+        }
+        let found = digest(&files);
+        if found == self.sha256 {
+            return Ok(files);
+        }
+        Err(InlineModuleError::OtherContent { expected: self.sha256.clone(), found })
+    }
+}
+
+fn bounded(files: usize, bytes: usize) -> Result<(), InlineModuleError> {
+    if files <= INLINE_FILES_MAX && bytes <= INLINE_BYTES_MAX {
+        return Ok(());
+    }
+    Err(InlineModuleError::TooLarge { files, bytes })
+}
+
+/// A length precedes every part, so that two different modules never give the same bytes.
+fn digest(files: &Files) -> String {
+    let mut hash = Sha256::new();
+    hash.update(b"raptor/1 module files");
+    for part in files.iter().flat_map(|(name, content)| [name.as_bytes(), content.as_ref()]) {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    data_encoding::HEXLOWER.encode(&hash.finalize())
+}
+
+#[cfg(test)]
+mod tests;

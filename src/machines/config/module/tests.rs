@@ -2,8 +2,8 @@ use raptor_sys::files::{create_folder, write_atomic};
 
 use super::*;
 use crate::config::layers::merge;
-use crate::config::module::dependency_order::ordered;
-use crate::config::module::step::Script;
+use crate::config::module::manifest::Script;
+use crate::config::module::ordered;
 
 fn home_with(files: &[(&str, &str)]) -> (tempfile::TempDir, Home) {
     let folder = tempfile::tempdir().unwrap();
@@ -208,4 +208,36 @@ fn arbitrary_text_never_panics() {
             let _ = manifest::parse::<ComputeTypeManifest>(&text, is_toml, &LayerSource::Merged);
         }
     });
+}
+
+fn files(content: Vec<u8>) -> Files {
+    Files::from([
+        ("module.toml".to_owned(), Cow::Borrowed(b"kind".as_slice())),
+        ("inner/script.sh".to_owned(), Cow::Owned(content)),
+    ])
+}
+
+#[test]
+fn packed_module_unpacks_to_the_same_files() {
+    let files = files(vec![0, 255, b'\n']);
+    let packed = InlineModule::pack("provisioning", "./m", None, &files).unwrap();
+    let text = serde_json::to_string(&packed).unwrap();
+    let read: InlineModule = serde_json::from_str(&text).unwrap();
+    assert_eq!(read.unpack().unwrap(), files);
+}
+
+#[test]
+fn packed_module_that_was_altered_is_refused() {
+    let packed = InlineModule::pack("provisioning", "./m", None, &files(vec![1])).unwrap();
+    let mut other = packed.clone();
+    other.files.insert("inner/script.sh".to_owned(), "AA==".to_owned());
+    assert!(matches!(other.unpack(), Err(InlineModuleError::OtherContent { .. })));
+    let mut climbing = packed.clone();
+    climbing.files.insert("../x".to_owned(), "AA==".to_owned());
+    assert_eq!(climbing.unpack(), Err(InlineModuleError::Damaged("../x".to_owned())));
+    let mut garbled = packed;
+    garbled.files.insert("x".to_owned(), "?".to_owned());
+    assert_eq!(garbled.unpack(), Err(InlineModuleError::Damaged("x".to_owned())));
+    let large = files(vec![0; INLINE_BYTES_MAX]);
+    assert!(InlineModule::pack("provisioning", "./m", None, &large).is_err());
 }

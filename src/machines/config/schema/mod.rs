@@ -1,28 +1,17 @@
 //! The configuration as Rust types. Their doc comments are the descriptions in `raptor config schema`.
 
-pub mod artefact;
-pub mod certificates;
-pub mod compute;
-pub mod sections;
-mod tristate;
-
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use raptor_model::{FleetLimits, Hooks, ScalingRules};
-use serde::{Deserialize, Serialize};
+use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT};
+use raptor_model::{FleetLimits, Hooks, LinkMode, Name, ScalingRules};
+use serde::de::{DeserializeOwned, Error};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::config::module::inline_modules::InlineModule;
-use crate::config::schema::artefact::Artefact;
-use crate::config::schema::certificates::CertificatesConfig;
-use crate::config::schema::compute::{ComputeType, ServerType};
-use crate::config::schema::sections::{
-    BackupConfig, ClusterConfig, DnsConfig, MembershipConfig, MeshConfig, ProvisionConfig,
-    SpawnConfig, SshConfig,
-};
-
-pub use artefact::{ARTEFACT_BYTES_MAX, ARTEFACTS_MAX};
-pub use sections::MeshEngine;
+use crate::config::module::InlineModule;
 
 /// Configuration version of this build.
 pub const CONFIG_VERSION: u32 = 1;
@@ -107,8 +96,439 @@ pub fn schema() -> Value {
     serde_json::from_str(include_str!("schema.json")).unwrap_or_default()
 }
 
+/// The cluster that `spawn` creates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterConfig {
+    /// Its name: 1 to 63 of a-z, 0-9 and inner hyphens.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub name: Name,
+}
+
+impl Default for ClusterConfig {
+    fn default() -> Self {
+        // "default" is a valid name; a test checks the defaults.
+        Self { name: Name::from_hostname("default") }
+    }
+}
+
+/// Backups of all that is needed to restore the cluster, encrypted for the recovery key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupConfig {
+    /// Milliseconds between two automatic backups; 0 turns them off.
+    pub every_ms: u64,
+    /// Number of backups to keep at each target. 1 to 10000.
+    pub keep: u32,
+    /// Where backups are stored, by name.
+    pub targets: BTreeMap<String, BackupTarget>,
+}
+
+impl Default for BackupConfig {
+    fn default() -> Self {
+        Self { every_ms: 0, keep: 7, targets: BTreeMap::new() }
+    }
+}
+
+/// A place for backups.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupTarget {
+    /// A folder, or an address: `http(s)://`, `webdav(s)://`, `s3://`, `sftp://`, `couchdb(s)://`.
+    pub url: String,
+    /// The cluster's secret with the credentials.
+    pub secret: Option<String>,
+}
+
+/// The encrypted overlay network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct MeshConfig {
+    /// UDP address and port of the agent. A `local` machine uses a free port instead.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub listen: SocketAddr,
+    /// Number of rings that link the members: each member has at most twice as many links. 1 to 8.
+    pub rings: u8,
+    /// Milliseconds between two pings on an idle link.
+    pub ping_interval_ms: u64,
+    /// Milliseconds without an answer after which a link is down.
+    pub link_timeout_ms: u64,
+    /// Largest IP packet between two members, in bytes with headers. The agent finds out what each path
+    /// supports, up to this size. 576 to 9000.
+    pub mtu: u16,
+    /// The network interface through which any program reaches the members.
+    pub interface: InterfaceConfig,
+    /// Whether an agent asks its router to forward a port to it (PCP, NAT-PMP or `UPnP`), so that members
+    /// elsewhere can connect. Removed when the agent stops. Takes effect at its next start.
+    pub port_mapping: bool,
+    /// The network between the members.
+    pub engine: MeshEngine,
+    /// For the engine `external`: the interface's name (`tun0`) or its address range (`200::/7`).
+    pub network: String,
+    /// Which links this machine has: `full`, `outbound` (it dials others, and nobody dials it) or `leaf`
+    /// (one link, to `mesh.parent`). Only the machine's own file can set this.
+    pub link_mode: LinkMode,
+    /// The member that a `leaf` machine links to. Only the machine's own file can set this.
+    pub parent: String,
+}
+
+impl Default for MeshConfig {
+    fn default() -> Self {
+        Self {
+            listen: SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, 4863)),
+            rings: 3,
+            ping_interval_ms: 800,
+            link_timeout_ms: 4_000,
+            mtu: 9_000,
+            interface: InterfaceConfig::default(),
+            port_mapping: false,
+            engine: MeshEngine::Raptor,
+            network: String::new(),
+            link_mode: LinkMode::Full,
+            parent: String::new(),
+        }
+    }
+}
+
+/// The network between the members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum MeshEngine {
+    /// Raptor's own mesh, over any networks that the machines have.
+    Raptor,
+    /// Only one existing network, such as yggdrasil, `WireGuard` or Tailscale: members listen at their
+    /// address in it (`mesh.network`).
+    External,
+}
+
+/// DNS names of the members: `NODE.raptor` and `NODE.CLUSTER.raptor`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct DnsConfig {
+    /// Whether an agent answers DNS queries for them.
+    #[serde(deserialize_with = "or_bool")]
+    pub enabled: DnsMode,
+    /// Address and port of the DNS server, for UDP and TCP.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub listen: SocketAddr,
+    /// How the system's resolver is configured to ask the agent.
+    pub resolver: DnsResolver,
+}
+
+impl Default for DnsConfig {
+    fn default() -> Self {
+        Self {
+            enabled: DnsMode::Auto,
+            listen: SocketAddr::from(([127, 0, 0, 153], 53)),
+            resolver: DnsResolver::Auto,
+        }
+    }
+}
+
+/// When an agent answers DNS queries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum DnsMode {
+    /// If it has permission, except on `local` machines, which share their computer.
+    Auto,
+    /// Always; `raptor status` reports what prevents it.
+    On,
+    /// Never.
+    Off,
+}
+
+/// How the system's resolver is configured to ask the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum DnsResolver {
+    /// Through systemd-resolved if it runs, for the mesh interface; otherwise in `/etc/resolv.conf`, which is
+    /// restored when the agent stops.
+    Auto,
+    /// Only through systemd-resolved.
+    Resolved,
+    /// Not at all.
+    Off,
+}
+
+/// The network interface of a machine in the mesh.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct InterfaceConfig {
+    /// Its name: 1 to 15 letters, digits, `-`, `_` or `.`.
+    pub name: String,
+    /// Whether an agent creates it.
+    #[serde(deserialize_with = "or_bool")]
+    pub enabled: InterfaceMode,
+    /// Whether `raptor status` warns when the machine's own firewall drops packets from members.
+    pub check_firewall: bool,
+}
+
+impl Default for InterfaceConfig {
+    fn default() -> Self {
+        Self { name: "raptor0".to_owned(), enabled: InterfaceMode::Auto, check_firewall: true }
+    }
+}
+
+/// When an agent creates the network interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum InterfaceMode {
+    /// If it has permission, except on `local` machines, which share their computer.
+    Auto,
+    /// Always; `raptor status` reports what prevents it.
+    On,
+    /// Never.
+    Off,
+}
+
+/// How members detect which others are running.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct MembershipConfig {
+    /// Milliseconds between two probes of a random member.
+    pub probe_period_ms: u64,
+    /// Milliseconds to wait for an answer before other members are asked to probe; less than the period.
+    pub probe_timeout_ms: u64,
+    /// Milliseconds in which a suspected member can prove that it is running.
+    pub suspicion_ms: u64,
+}
+
+impl Default for MembershipConfig {
+    fn default() -> Self {
+        Self { probe_period_ms: 1_000, probe_timeout_ms: 400, suspicion_ms: 3_000 }
+    }
+}
+
+/// SSH connections to machines. Raptor uses your own `ssh`, so `~/.ssh/config` applies, too.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct SshConfig {
+    /// Milliseconds for one connection attempt.
+    pub connect_timeout_ms: u64,
+    /// Most connections to set up at the same time. 1 to 1024.
+    pub concurrent_handshakes: u16,
+    /// Secret key to use besides your own.
+    pub identity_file: Option<PathBuf>,
+    /// Configuration file for `ssh` instead of `~/.ssh/config`.
+    pub config_file: Option<PathBuf>,
+    /// More options for `ssh`, as in `ssh_config(5)`: name and value.
+    pub options: BTreeMap<String, String>,
+}
+
+impl Default for SshConfig {
+    fn default() -> Self {
+        Self {
+            connect_timeout_ms: 10_000,
+            concurrent_handshakes: 32,
+            identity_file: None,
+            config_file: None,
+            options: BTreeMap::new(),
+        }
+    }
+}
+
+/// How machines are created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct SpawnConfig {
+    /// Most machines to create at the same time. 1 to 1024.
+    pub concurrent: u16,
+    /// Milliseconds until a new machine must be ready.
+    pub timeout_ms: u64,
+}
+
+impl Default for SpawnConfig {
+    fn default() -> Self {
+        Self { concurrent: 16, timeout_ms: 300_000 }
+    }
+}
+
+/// How machines are provisioned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct ProvisionConfig {
+    /// Milliseconds for provisioning one machine.
+    pub timeout_ms: u64,
+    /// Milliseconds for one step, unless its module sets another limit.
+    pub step_timeout_ms: u64,
+    /// Megabytes that must be free on a machine before it is provisioned.
+    pub free_disk_mb: u64,
+    /// Most milliseconds between a machine's clock and this one's.
+    pub clock_skew_ms: u64,
+    /// Values of provisioning modules' variables, by module.
+    pub variables: BTreeMap<String, Map<String, Value>>,
+}
+
+impl Default for ProvisionConfig {
+    fn default() -> Self {
+        Self {
+            timeout_ms: 1_800_000,
+            step_timeout_ms: 600_000,
+            free_disk_mb: 100,
+            clock_skew_ms: 300_000,
+            variables: BTreeMap::new(),
+        }
+    }
+}
+
+impl SshConfig {
+    /// `connect_timeout_ms` as a duration.
+    pub fn connect_timeout(&self) -> Duration {
+        Duration::from_millis(self.connect_timeout_ms)
+    }
+}
+
+/// A way to get machines.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ComputeType {
+    /// The driver: `local`, `docker`, `vagrant`, `plugin`, or a cloud such as `digitalocean`.
+    pub driver: String,
+    /// Whether it may be used.
+    pub available: bool,
+    /// A description for people.
+    pub description: String,
+    /// Settings of the driver.
+    #[serde(flatten)]
+    pub parameters: Map<String, Value>,
+}
+
+impl Default for ComputeType {
+    fn default() -> Self {
+        Self {
+            driver: String::new(),
+            available: true,
+            description: String::new(),
+            parameters: Map::new(),
+        }
+    }
+}
+
+/// What a machine is set up to be.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct ServerType {
+    /// A description for people.
+    pub description: String,
+    /// Provisioning modules, in the order in which they run.
+    pub modules: Vec<String>,
+    /// Values of the modules' variables, by module; they override `provision.variables`.
+    pub variables: BTreeMap<String, Map<String, Value>>,
+}
+
+/// The directory of Let's Encrypt.
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+/// Certificates of services that are published as `https`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct CertificatesConfig {
+    /// Who issues them.
+    pub issuer: CertificateIssuer,
+    /// URL of the ACME server's directory.
+    pub directory: String,
+    /// Root certificate of a private ACME server, as PEM; empty for public ones.
+    pub directory_root: String,
+    /// E-mail address that the ACME server may write to; may be empty.
+    pub contact: String,
+    /// Port on which machines listen for HTTP requests to port 80, if a router forwards that to another port.
+    pub http_port: u16,
+    /// The same for port 443.
+    pub https_port: u16,
+}
+
+impl Default for CertificatesConfig {
+    fn default() -> Self {
+        Self {
+            issuer: CertificateIssuer::Acme,
+            directory: LETS_ENCRYPT.to_owned(),
+            directory_root: String::new(),
+            contact: String::new(),
+            http_port: HTTP_PORT,
+            https_port: HTTPS_PORT,
+        }
+    }
+}
+
+/// Who issues certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum CertificateIssuer {
+    /// An ACME server such as Let's Encrypt. Names such as `shop.local` get theirs from the cluster.
+    Acme,
+    /// The cluster's own authority. Visitors must trust what `raptor service certificates --root` prints.
+    Internal,
+}
+
+/// The largest artefact, in bytes.
+pub const ARTEFACT_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// Most artefacts of one cluster.
+pub const ARTEFACTS_MAX: usize = 64;
+
+/// A file that all members keep; `raptor artefact add` writes it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct Artefact {
+    /// SHA-256 of its bytes, in hexadecimal.
+    pub sha256: String,
+    /// Size in bytes.
+    pub bytes: u64,
+    /// For a raptor program: its architecture, as `uname -m` prints it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The secret that decrypts it; absent when it is not encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sealed_with: Option<String>,
+}
+
+/// Whether `text` is a SHA-256 of 64 lower-case hexadecimal digits.
+pub fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Reads such a setting: true is `on`, false is `off`.
+///
+/// # Errors
+/// The value is none of these; the error lists the valid ones.
+fn or_bool<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: DeserializeOwned,
+{
+    let value = match Value::deserialize(deserializer)? {
+        Value::Bool(true) => Value::from("on"),
+        Value::Bool(false) => Value::from("off"),
+        value => value,
+    };
+    serde_json::from_value(value.clone()).map_err(|_| {
+        D::Error::custom(format!("expected \"auto\", \"on\" or \"off\", found {value}"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -119,5 +539,15 @@ mod tests {
             std::fs::write(path, format!("{schema:#}\n")).unwrap();
             panic!("the configuration has changed, and this test has updated {path}: build again");
         }
+    }
+
+    #[test]
+    fn mode_setting_accepts_booleans_and_lists_choices_for_other_values() {
+        let read = |value: Value| or_bool::<_, InterfaceMode>(value);
+        assert_eq!(read(json!(false)).unwrap(), InterfaceMode::Off);
+        assert_eq!(read(json!(true)).unwrap(), InterfaceMode::On);
+        assert_eq!(read(json!("auto")).unwrap(), InterfaceMode::Auto);
+        let error = read(json!(3)).unwrap_err().to_string();
+        assert_eq!(error, "expected \"auto\", \"on\" or \"off\", found 3");
     }
 }

@@ -3,10 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use crate::provision::module_spec::{FileSpec, ModuleInput, StepSpec};
-use crate::provision::spec::ProvisionSpec;
 use crate::provision::tests::silent;
 use crate::provision::tests::world::{World, provision, step};
+use crate::provision::{FileSpec, ModuleInput, ProvisionSpec, StepSpec};
 
 fn file(source: &str, path: &str, mode: u32) -> FileSpec {
     FileSpec { source: source.to_owned(), path: path.to_owned(), mode, owner: None }
@@ -119,8 +118,7 @@ async fn unsupported_package_manager_is_rejected_before_any_change() {
 fn shell_functions_for_module_scripts_have_valid_syntax() {
     for shell in ["sh", "bash"] {
         let mut check = std::process::Command::new(shell);
-        let outcome =
-            check.args(["-n", "-c", crate::provision::step_script::TOOLS]).output().unwrap();
+        let outcome = check.args(["-n", "-c", crate::provision::steps::TOOLS]).output().unwrap();
         assert!(outcome.status.success(), "{shell}: {outcome:?}");
     }
 }

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::provision::host_check::{HostProblem, check};
+use crate::provision::ModuleInput;
 use crate::provision::install::release_name;
-use crate::provision::module_spec::ModuleInput;
-use crate::provision::probe::{HostFacts, Privilege, parse};
+use crate::provision::probe::{HostFacts, HostProblem, Privilege, check, parse};
 use crate::provision::script::{ScriptBuilder, parse as parse_report};
 use crate::provision::service::{InitSystem, Service, service};
 use crate::provision::steps::steps;

@@ -12,9 +12,10 @@ use raptor_model::{Progress, Timestamp};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::provision::module_spec::{ModuleInput, StepSpec};
-use crate::provision::spec::{AgentSpec, ProvisionSpec, RaptorBinary};
-use crate::provision::{ProvisionError, ProvisionRun, Requirements, Rollback};
+use crate::provision::{
+    AgentSpec, ModuleInput, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
+    Requirements, Rollback, StepSpec,
+};
 use crate::ssh::upload::sha256_of_file;
 use crate::ssh::{Host, InstallPaths, LocalHost};
 

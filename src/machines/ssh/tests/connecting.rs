@@ -5,9 +5,9 @@ use std::process::{Command as Process, Stdio};
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{Command, Host};
+use crate::ssh::keys::SecretFile;
 use crate::ssh::known_hosts::KnownHosts;
 use crate::ssh::openssh::OpenSshHost;
-use crate::ssh::secret_file::SecretFile;
 use crate::ssh::target::SshTarget;
 use crate::ssh::testing::{Sshd, eventually, free_port, make_key};
 

@@ -82,7 +82,7 @@ async fn ssh_bridge_reports_why_its_program_did_not_run() {
     let error =
         stream.read_to_end(&mut Vec::new()).await.unwrap_err().downcast::<SshCause>().unwrap();
     let expected = "it ended with status 127, and said: /no/such/raptor: not found";
-    assert!(error.is_lasting() && error.to_string() == expected, "{error}");
+    assert!(error.is_permanent() && error.to_string() == expected, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

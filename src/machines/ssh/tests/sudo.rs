@@ -8,9 +8,8 @@ use tempfile::TempDir;
 use zeroize::Zeroizing;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::host::{Command, FileContent, Host, Upload};
+use crate::ssh::host::{Command, FileContent, Host, SudoPassword, Upload};
 use crate::ssh::local::LocalHost;
-use crate::ssh::sudo::SudoPassword;
 
 /// Behaves like sudo: `-n` fails when a password is needed, and `-S` reads one line byte by byte. It records
 /// every command line.

@@ -1,10 +1,16 @@
 //! Detects changes of the membership for hooks, as this member sees them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::{HookEvent, Moment, NodeId, Status};
+use raptor_model::{HookEvent, MachineRecord, Moment, NodeId, RequestId, Status};
 use raptor_planner::machines::SeenMember;
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, Semaphore};
+
+use crate::controller::step_runner::StepRunner;
+use crate::exec::hooks;
 
 /// The membership must be stable for this long. Many changes cause one event.
 const STEADY_FOR: Duration = Duration::from_secs(1);
@@ -57,6 +63,48 @@ impl MembershipWatcher {
     /// True if a change is not reported yet.
     pub(super) fn is_unsteady(&self) -> bool {
         self.new.is_some()
+    }
+}
+
+/// Limit of queued events. More are dropped.
+const WAITING_MAX: usize = 64;
+
+/// The queue of hooks.
+pub(super) struct HookQueue {
+    slots: Arc<Semaphore>,
+    /// Locked while hooks run.
+    running: Mutex<()>,
+}
+
+impl Default for HookQueue {
+    fn default() -> Self {
+        Self { slots: Arc::new(Semaphore::new(WAITING_MAX)), running: Mutex::default() }
+    }
+}
+
+impl StepRunner {
+    /// Queues the hooks of `event`. `machine` is the machine it is about, if any.
+    pub(super) fn run_hooks(&self, event: HookEvent, machine: Option<(RequestId, &MachineRecord)>) {
+        let all = &self.executor().config().hooks;
+        if all.values().all(|hook| hook.event != event) {
+            return;
+        }
+        let Ok(slot) = Arc::clone(&self.hook_queue.slots).try_acquire_owned() else {
+            tracing::warn!(event = event.name(), "event dropped: earlier hooks take too long");
+            return;
+        };
+        let machine = machine.map(|(request_id, record)| hooks::machine(request_id, record));
+        let runner = self.clone();
+        tokio::spawn(async move {
+            let _running = runner.hook_queue.running.lock().await;
+            // The members at the time when the hook runs, not when it was queued.
+            let members = runner.client.members().await.map_or(Value::Null, |all| json!(all));
+            let node = runner.executor().settings().member;
+            let payload =
+                json!({"event": event, "node": node, "machine": machine, "members": members});
+            hooks::run_all(&runner.executor().config().hooks, event, &payload, &runner.own).await;
+            drop(slot);
+        });
     }
 }
 

@@ -1,0 +1,171 @@
+//! A secret key as an in-memory file that `ssh` can read: it is never written to a disk.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::{Arc, OnceLock};
+
+use rustix::fs::{MemfdFlags, Mode};
+use tokio::process::Command;
+use tokio::sync::Mutex;
+
+use crate::ssh::error::SshCause;
+use crate::ssh::known_hosts::configured_keys;
+use crate::ssh::target::SshTarget;
+
+/// The file, which exists as long as this value.
+#[derive(Debug)]
+pub struct SecretFile {
+    file: File,
+}
+
+impl SecretFile {
+    /// Stores `text`, readable only for this user.
+    ///
+    /// # Errors
+    /// The system cannot create the file.
+    pub fn new(text: &str) -> io::Result<Self> {
+        let mut file = File::from(rustix::fs::memfd_create("raptor-key", MemfdFlags::CLOEXEC)?);
+        // ssh refuses a key that other users can read.
+        rustix::fs::fchmod(&file, Mode::RUSR | Mode::WUSR)?;
+        file.write_all(text.as_bytes())?;
+        Ok(Self { file })
+    }
+
+    /// The path for other programs of this user, as long as this process runs.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
+    }
+}
+
+/// Most tries to enter a passphrase.
+const TRIES_MAX: usize = 3;
+
+/// Longest key file.
+const KEY_LENGTH_MAX: u64 = 64 * 1024;
+
+/// Called before a key's passphrase is asked for.
+pub type PassphraseCallback = fn(&Path);
+
+/// Set if there is a person at the terminal.
+static ANNOUNCE: OnceLock<PassphraseCallback> = OnceLock::new();
+
+/// The keys asked for; none if nobody knew the passphrase.
+static KEYS: Mutex<BTreeMap<PathBuf, Option<Arc<SecretFile>>>> = Mutex::const_new(BTreeMap::new());
+
+/// Allows asking for passphrases at this program's terminal.
+pub fn ask_at_terminal(announce: PassphraseCallback) {
+    let _set_before = ANNOUNCE.set(announce);
+}
+
+/// Asks before connecting if all keys of this target are locked.
+pub async fn unlock_before_connecting(target: &SshTarget) {
+    if ANNOUNCE.get().is_some()
+        && let Some(file) = only_locked_key(target).await
+    {
+        unlock(&file).await;
+    }
+}
+
+/// The unlocked key of a file; none if there is no terminal or nobody knows the passphrase.
+pub(crate) async fn unlock(file: &Path) -> Option<Arc<SecretFile>> {
+    let announce = ANNOUNCE.get()?;
+    // Other callers wait for the same answer.
+    let mut keys = KEYS.lock().await;
+    if let Some(key) = keys.get(file) {
+        return key.clone();
+    }
+    announce(file);
+    let key = open(file).await.map(Arc::new);
+    keys.insert(file.to_owned(), key.clone());
+    key
+}
+
+/// A key that was unlocked before: the one of `file`, or any if `file` is none.
+pub(crate) async fn unlocked(file: Option<&Path>) -> Option<Arc<SecretFile>> {
+    ANNOUNCE.get()?;
+    let keys = KEYS.lock().await;
+    match file {
+        Some(file) => keys.get(file).cloned().flatten(),
+        None => keys.values().flatten().next().cloned(),
+    }
+}
+
+async fn open(file: &Path) -> Option<SecretFile> {
+    let is_short = std::fs::metadata(file).is_ok_and(|metadata| metadata.len() <= KEY_LENGTH_MAX);
+    let text = is_short.then(|| std::fs::read_to_string(file).ok()).flatten()?;
+    let copy = SecretFile::new(&text).ok()?;
+    for _ in 0..TRIES_MAX {
+        // It asks for the old passphrase and sets an empty new one on the copy.
+        let mut keygen = Command::new("ssh-keygen");
+        keygen.args(["-p", "-N", "", "-f"]).arg(copy.path());
+        let ended = keygen.stdout(Stdio::null()).kill_on_drop(true).status().await.ok()?;
+        if ended.success() {
+            return Some(copy);
+        }
+    }
+    None
+}
+
+/// Most keys to check.
+const KEYS_MAX: usize = 8;
+
+/// The first key of this target that is locked and not in an ssh-agent.
+pub(crate) async fn fault_of_key(target: &SshTarget) -> Option<SshCause> {
+    for file in files(target).await {
+        if is_locked(&file).await && !is_in_agent(&file).await {
+            return Some(SshCause::KeyLocked { file });
+        }
+    }
+    None
+}
+
+/// The first key of this target, if all of its keys are locked.
+pub(crate) async fn only_locked_key(target: &SshTarget) -> Option<PathBuf> {
+    let mut locked = None;
+    for file in files(target).await {
+        if !is_locked(&file).await || is_in_agent(&file).await {
+            return None;
+        }
+        locked.get_or_insert(file);
+    }
+    // The agent may have other keys, which are not files here.
+    let (holds, _) = run(Command::new("ssh-add").arg("-l")).await;
+    locked.filter(|_| !holds || target.identity_file.is_some())
+}
+
+async fn files(target: &SshTarget) -> Vec<PathBuf> {
+    let mut files = match &target.identity_file {
+        Some(file) => vec![file.clone()],
+        None => configured_keys(target).await,
+    };
+    files.truncate(KEYS_MAX);
+    files
+}
+
+/// Whether it has a passphrase.
+async fn is_locked(file: &Path) -> bool {
+    let (opens, said) =
+        run(Command::new("ssh-keygen").args(["-y", "-P", "", "-f"]).arg(file)).await;
+    !opens && said.contains("passphrase")
+}
+
+/// Whether the user's ssh-agent has it: then it was offered.
+async fn is_in_agent(file: &Path) -> bool {
+    let (_, output) = run(Command::new("ssh-keygen").arg("-lf").arg(file)).await;
+    let (_, held) = run(Command::new("ssh-add").arg("-l")).await;
+    let fingerprint = output.split_whitespace().find(|word| word.starts_with("SHA256:"));
+    fingerprint.is_some_and(|fingerprint| held.contains(fingerprint))
+}
+
+/// Whether the command succeeded, and its output.
+async fn run(command: &mut Command) -> (bool, String) {
+    let Ok(output) = command.stdin(Stdio::null()).kill_on_drop(true).output().await else {
+        return (false, String::new());
+    };
+    let said = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+}
