@@ -6,7 +6,6 @@ use crate::interpolate::{TemplateError, interpolate};
 
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// Why a file is not usable, and where.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DotenvError {
     pub line: u32,
@@ -93,8 +92,9 @@ impl Lines<'_> {
         }
         let end = self.rest.find(['=', ':', '\n']).unwrap_or(self.rest.len());
         let key = self.rest[..end].trim_end();
-        let is_name =
-            |letter: char| letter.is_alphanumeric() || ['_', '.', '-', '[', ']'].contains(&letter);
+        let is_name = |character: char| {
+            character.is_alphanumeric() || ['_', '.', '-', '[', ']'].contains(&character)
+        };
         if key.is_empty() || !key.chars().all(is_name) {
             return self.fail(format!("{key:?} is not the name of a variable"));
         }
@@ -102,9 +102,9 @@ impl Lines<'_> {
         let has_value = self.rest[end..].starts_with(['=', ':']);
         self.rest = self.rest.get(end + 1..).unwrap_or_default();
         if has_value {
-            self.rest = self
-                .rest
-                .trim_start_matches(|letter: char| letter != '\n' && letter.is_whitespace());
+            self.rest = self.rest.trim_start_matches(|character: char| {
+                character != '\n' && character.is_whitespace()
+            });
         }
         Ok((key, has_value))
     }
@@ -124,21 +124,21 @@ impl Lines<'_> {
         };
         let mut value = String::new();
         let mut escaped = false;
-        for (place, letter) in self.rest.char_indices().skip(1) {
-            if letter == quote && !escaped {
+        for (place, character) in self.rest.char_indices().skip(1) {
+            if character == quote && !escaped {
                 self.rest = &self.rest[place + 1..];
                 let is_template = quote == '"';
                 return Ok((if is_template { unescape(&value) } else { value }, is_template));
             }
-            if letter == '\\' && !escaped {
+            if character == '\\' && !escaped {
                 escaped = true;
                 continue;
             }
-            if escaped && letter != quote {
+            if escaped && character != quote {
                 value.push('\\');
             }
             escaped = false;
-            value.push(letter);
+            value.push(character);
         }
         self.fail("a quoted value does not end".to_owned())
     }
@@ -151,11 +151,11 @@ fn unescape(text: &str) -> String {
     while let Some(place) = rest.find('\\') {
         result.push_str(&rest[..place]);
         rest = &rest[place + 1..];
-        let Some(letter) = rest.chars().next() else {
+        let Some(character) = rest.chars().next() else {
             result.push('\\');
             break;
         };
-        let plain = match letter {
+        let plain = match character {
             'a' => "\u{7}",
             'b' => "\u{8}",
             'f' => "\u{c}",

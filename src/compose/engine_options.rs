@@ -79,7 +79,6 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("working_dir", "workdir", Form::Text),
 ];
 
-/// All keys that become flags.
 pub(super) fn keys() -> impl Iterator<Item = &'static str> {
     FLAGS.iter().map(|(key, _, _)| *key)
 }
@@ -137,23 +136,23 @@ fn values(node: &Node, form: Form, notes: &mut Notes) -> Vec<String> {
 }
 
 fn hosts(node: &Node, notes: &mut Notes) -> Vec<String> {
+    let mut hosts = Vec::new();
     if let Value::Map(map) = &node.value {
-        let hosts = map.iter().flat_map(|(host, addresses)| {
-            let addresses = notes.strings(addresses).into_iter();
-            addresses.map(move |address| format!("{host}:{address}"))
-        });
-        return hosts.collect();
-    }
-    let hosts = notes.strings(node).into_iter();
-    // Both `host=address` and `host:address` are in use.
-    hosts
-        .map(|host| match host.split_once('=') {
-            Some((name, address)) => {
-                format!("{name}:{}", address.trim_matches(['[', ']']))
+        for (host, addresses) in map {
+            for address in notes.strings(addresses) {
+                hosts.push(format!("{host}:{address}"));
             }
+        }
+        return hosts;
+    }
+    for host in notes.strings(node) {
+        // Both `host=address` and `host:address` are in use.
+        hosts.push(match host.split_once('=') {
+            Some((name, address)) => format!("{name}:{}", address.trim_matches(['[', ']'])),
             None => host,
-        })
-        .collect()
+        });
+    }
+    hosts
 }
 
 fn limits(node: &Node, notes: &mut Notes) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! Reads single values, and collects what is wrong with them.
+//! Reads single values (texts, durations, sizes, commands), and collects what is wrong with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,6 +7,32 @@ use std::str::FromStr;
 
 use crate::dotenv::Variables;
 use crate::yaml::{Node, Place, Value};
+
+/// A warning or a refusal about a line of a file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    pub file: String,
+    /// The line, from 1; 0 for the whole file.
+    pub line: u32,
+    /// What is the matter.
+    pub reason: String,
+    /// What to do; empty if there is nothing to do.
+    pub advice: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.file)?;
+        if self.line > 0 {
+            write!(formatter, ":{}", self.line)?;
+        }
+        write!(formatter, ": {}", self.reason)?;
+        if !self.advice.is_empty() {
+            write!(formatter, ". {}", self.advice)?;
+        }
+        Ok(())
+    }
+}
 
 /// A file that was read, and what its values refer to.
 #[derive(Debug)]
@@ -140,32 +166,34 @@ impl Notes {
 
     /// A map, or a list of `KEY=VALUE`. None: a key without a value.
     pub(super) fn pairs(&mut self, node: &Node) -> BTreeMap<String, (Option<String>, Place)> {
+        let mut pairs = BTreeMap::new();
         match &node.value {
-            Value::Null => BTreeMap::new(),
-            Value::List(items) => items
-                .iter()
-                .filter_map(|item| {
-                    let text = self.text(item)?;
-                    Some(match text.split_once('=') {
+            Value::Null => {}
+            Value::List(items) => {
+                for item in items {
+                    let Some(text) = self.text(item) else { continue };
+                    match text.split_once('=') {
                         Some((key, value)) => {
-                            (key.to_owned(), (Some(value.to_owned()), item.place))
+                            pairs.insert(key.to_owned(), (Some(value.to_owned()), item.place))
                         }
-                        None => (text, (None, item.place)),
-                    })
-                })
-                .collect(),
-            Value::Map(map) => map
-                .iter()
-                .filter_map(|(key, value)| {
-                    let text = if value.is_null() { None } else { Some(self.text(value)?) };
-                    Some((key.clone(), (text, value.place)))
-                })
-                .collect(),
+                        None => pairs.insert(text, (None, item.place)),
+                    };
+                }
+            }
+            Value::Map(map) => {
+                for (key, value) in map {
+                    if value.is_null() {
+                        pairs.insert(key.clone(), (None, value.place));
+                    } else if let Some(text) = self.text(value) {
+                        pairs.insert(key.clone(), (Some(text), value.place));
+                    }
+                }
+            }
             _ => {
                 self.expected::<()>(node, "a map or a list");
-                BTreeMap::new()
             }
         }
+        pairs
     }
 
     /// The same for readers that need no places; a key without a value becomes empty text.
@@ -214,10 +242,10 @@ pub(super) fn parse_duration(text: &str) -> Option<u64> {
         return None;
     }
     while !rest.is_empty() {
-        let end = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
+        let end = rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
         let number: f64 = rest[..end].parse().ok()?;
         rest = &rest[end..];
-        let end = rest.find(|letter: char| letter.is_ascii_digit()).unwrap_or(rest.len());
+        let end = rest.find(|character: char| character.is_ascii_digit()).unwrap_or(rest.len());
         let (_, factor) = UNITS.iter().find(|(unit, _)| *unit == &rest[..end])?;
         total += number * factor;
         rest = &rest[end..];
@@ -228,7 +256,7 @@ pub(super) fn parse_duration(text: &str) -> Option<u64> {
 /// `1.5g`, `512mb`, `1024`.
 pub(super) fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
-    let end = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
+    let end = text.find(|character: char| !character.is_ascii_digit() && character != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
     let number: f64 = number.parse().ok()?;
     let power = match unit.trim() {
@@ -249,33 +277,6 @@ fn whole(number: f64) -> Option<u64> {
     (0.0..9e15).contains(&number).then(|| number.round() as u64)
 }
 
-/// Something to tell the person about a line of a file.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Finding {
-    /// The file.
-    pub file: String,
-    /// The line, from 1; 0 for the whole file.
-    pub line: u32,
-    /// What is the matter.
-    pub reason: String,
-    /// What to do; empty if there is nothing to do.
-    pub advice: String,
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}", self.file)?;
-        if self.line > 0 {
-            write!(formatter, ":{}", self.line)?;
-        }
-        write!(formatter, ": {}", self.reason)?;
-        if !self.advice.is_empty() {
-            write!(formatter, ". {}", self.advice)?;
-        }
-        Ok(())
-    }
-}
-
 /// The words, and what Compose leaves out: a shell operator ends the command.
 pub(super) fn split_words(text: &str) -> (Vec<String>, &str) {
     let mut words = Vec::new();
@@ -283,9 +284,9 @@ pub(super) fn split_words(text: &str) -> (Vec<String>, &str) {
     let mut started = false;
     let mut quote = None;
     let mut escaped = false;
-    for (place, letter) in text.char_indices() {
+    for (place, character) in text.char_indices() {
         if escaped {
-            word.push(match letter {
+            word.push(match character {
                 't' => '\t',
                 'n' => '\n',
                 other => other,
@@ -293,12 +294,12 @@ pub(super) fn split_words(text: &str) -> (Vec<String>, &str) {
             escaped = false;
             continue;
         }
-        match (quote, letter) {
+        match (quote, character) {
             (Some('\''), '\\') => word.push('\\'),
             (_, '\\') => (escaped, started) = (true, true),
             (Some(open), close) if open == close => quote = None,
             (Some(_), inner) => word.push(inner),
-            (None, '\'' | '"') => (quote, started) = (Some(letter), true),
+            (None, '\'' | '"') => (quote, started) = (Some(character), true),
             (None, ' ' | '\t' | '\r' | '\n') => {
                 if started {
                     words.push(std::mem::take(&mut word));
@@ -308,7 +309,7 @@ pub(super) fn split_words(text: &str) -> (Vec<String>, &str) {
             (None, ';' | '&' | '|' | '<' | '>') => {
                 // `2>` is one operator.
                 let number =
-                    letter == '>' && word.starts_with(|first: char| first.is_ascii_digit());
+                    character == '>' && word.starts_with(|first: char| first.is_ascii_digit());
                 if started && !number {
                     words.push(word);
                 }

@@ -4,7 +4,6 @@
 /// Deepest nesting of defaults in defaults.
 const DEPTH_MAX: usize = 16;
 
-/// Why a text cannot be completed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TemplateError {
     /// Something like `${A B}`.
@@ -74,9 +73,9 @@ fn braced(
     }
     let (empty_is_unset, operation) =
         operation.strip_prefix(':').map_or((false, operation), |operation| (true, operation));
-    let mut letters = operation.chars();
-    let operator = letters.next().ok_or(TemplateError::Syntax)?;
-    let argument = letters.as_str();
+    let mut characters = operation.chars();
+    let operator = characters.next().ok_or(TemplateError::Syntax)?;
+    let argument = characters.as_str();
     let value = lookup(name);
     let is_set = value.as_ref().is_some_and(|value| !(empty_is_unset && value.is_empty()));
     match operator {

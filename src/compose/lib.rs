@@ -3,6 +3,8 @@
 //!
 //! The values are those of Docker Compose. What it does that looks wrong (`0440` without quotes is 288) is
 //! done here as well, because people's files depend on it.
+//!
+//! It must not do I/O: the caller provides the files, through [`ProjectFiles`].
 
 mod deploy;
 mod dotenv;
@@ -68,9 +70,7 @@ pub trait ProjectFiles {
 /// What is at a path on the person's computer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalPath {
-    /// Nothing.
     Missing,
-    /// A file.
     File(CarriedFile),
     /// A folder with these files, at any depth, and whom it belongs to. None: it is empty, and its owner says
     /// nothing about who will write to it.
@@ -112,7 +112,6 @@ pub enum Content {
 pub struct NewSecret {
     /// Its name in the cluster.
     pub name: String,
-    /// Its value.
     pub value: Zeroizing<String>,
 }
 

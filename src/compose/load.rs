@@ -1,4 +1,5 @@
-//! From files to one tree: variables, `include`, `extends` and several files over each other.
+//! From files to one tree: variables, `include`, `extends`, and Compose's rules for merging a later file over
+//! an earlier one.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! Which files belong to a project, and where its folder is.
+//! Which files belong to a project, where its folder is, and paths on the person's computer.
 
 use crate::dotenv::{self, Variables};
 use crate::{ProjectFiles, Request};
@@ -93,7 +93,6 @@ pub(super) fn join(folder: &str, path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// The folder that a path is in.
 pub(super) fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("/", |(folder, _)| if folder.is_empty() { "/" } else { folder })
 }

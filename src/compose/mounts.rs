@@ -1,5 +1,5 @@
-//! `volumes`, `tmpfs` and the files of processes. What lies beside the Compose file travels with the
-//! revision.
+//! `volumes`, `volumes_from`, `tmpfs` and the files of processes. What lies beside the Compose file travels
+//! with the revision.
 
 use raptor_model::ServiceSpec;
 use raptor_model::service::{CarriedFile, FolderOwner, Mount, MountSource, Runtime, VolumeSpec};
@@ -301,12 +301,12 @@ fn folder_volume(
 fn folder_volume_name(path: &str) -> String {
     let path = path.trim_start_matches("./").trim_end_matches('/');
     let is_plain =
-        |letter: char| letter.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&letter);
+        |character: char| character.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&character);
     if !path.is_empty() && path.chars().all(is_plain) && !path.starts_with('.') {
         return format!("dir-{path}");
     }
     let readable: String =
-        path.chars().map(|letter| if is_plain(letter) { letter } else { '-' }).collect();
+        path.chars().map(|character| if is_plain(character) { character } else { '-' }).collect();
     let readable = readable.trim_matches(['-', '.']);
     // Different paths must not give the same name.
     let digest = data_encoding::HEXLOWER.encode(&Sha256::digest(path.as_bytes())[..3]);

@@ -1,4 +1,5 @@
-//! From the tree of all files to the app.
+//! From the tree of all files to the app: what concerns several services, and the plain form of a single one
+//! (`{name, provider, params, requires, restart}`, as JSON).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -68,8 +69,10 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
 
 /// The name that Compose would give a project: lower-case letters, digits, `-` and `_`.
 fn app_name(text: &str) -> String {
-    let allowed = |letter: &char| {
-        letter.is_ascii_lowercase() || letter.is_ascii_digit() || ['-', '_'].contains(letter)
+    let allowed = |character: &char| {
+        character.is_ascii_lowercase()
+            || character.is_ascii_digit()
+            || ['-', '_'].contains(character)
     };
     let name: String = text.to_lowercase().chars().filter(allowed).collect();
     name.trim_start_matches(['-', '_']).chars().take(NAME_LENGTH_MAX).collect()
@@ -123,7 +126,7 @@ impl Reader<'_> {
         self.drop_unused();
     }
 
-    /// Dependencies must exist, and must not form a circle.
+    /// Dependencies must exist, and must not form a cycle.
     fn check_dependencies(&mut self, nodes: &Map, inactive: &BTreeSet<&str>) {
         let names: BTreeSet<String> = self.reading.app.services.keys().cloned().collect();
         let place = |name: &str| {
@@ -145,7 +148,7 @@ impl Reader<'_> {
                 names.contains(other)
             });
         }
-        if let Some(name) = find_circle(&self.reading.app.services) {
+        if let Some(name) = find_cycle(&self.reading.app.services) {
             let reason = format!("{name} depends on itself through `depends_on`");
             self.notes.refuse(place(&name), reason, "Remove one of the dependencies");
         }
@@ -201,9 +204,9 @@ fn all(node: &Node) -> Vec<&str> {
 }
 
 fn check_name(notes: &mut Notes, name: &str, place: Place) {
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let has_start = name.starts_with(|first: char| first.is_ascii_alphanumeric());
-    if !has_start || name.len() > NAME_LENGTH_MAX || !name.bytes().all(is_letter) {
+    if !has_start || name.len() > NAME_LENGTH_MAX || !name.bytes().all(is_allowed) {
         let reason = format!("{name:?} is not a name for a service");
         let advice = "Use letters, digits, `.`, `_` and `-`, and begin with a letter or digit";
         notes.refuse(place, reason, advice);
@@ -211,7 +214,7 @@ fn check_name(notes: &mut Notes, name: &str, place: Place) {
 }
 
 /// A service that depends on itself, if there is one.
-fn find_circle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
+fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
     let mut left: BTreeMap<&String, BTreeSet<&String>> = services
         .iter()
         .map(|(name, service)| (name, service.depends_on.keys().collect()))
@@ -268,7 +271,7 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
     }
 }
 
-const KEYS: &[&str] = &["name", "params", "provider", "requires", "restart"];
+const SEED_KEYS: &[&str] = &["name", "params", "provider", "requires", "restart"];
 
 /// Whether a text is one service in the plain form, and no Compose file.
 pub(super) fn is_seed(root: &Map) -> bool {
@@ -278,7 +281,7 @@ pub(super) fn is_seed(root: &Map) -> bool {
 pub(super) fn read_seed(reader: &mut Reader<'_>) {
     let root = reader.root;
     let notes = &mut reader.notes;
-    notes.check_keys(root, KEYS);
+    notes.check_keys(root, SEED_KEYS);
     let mut spec = ServiceSpec::default();
     spec.networks.insert("default".to_owned());
     let place = root.get("provider").map(|node| node.place).unwrap_or_default();

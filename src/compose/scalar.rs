@@ -1,4 +1,6 @@
 //! Plain scalars of YAML, resolved and printed as Compose does: `0440` is 288, `1.10` is `1.1`, `no` is text.
+//!
+//! Dates without quotes are points in time in YAML, and Compose prints them as Go does.
 
 use crate::yaml::Value;
 
@@ -69,7 +71,7 @@ fn print_float(value: f64) -> String {
 pub(super) fn print_timestamp(text: &str) -> Option<String> {
     let (year, rest) = text.split_once('-')?;
     let (month, rest) = rest.split_once('-')?;
-    let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());
+    let end = rest.find(|character: char| !character.is_ascii_digit()).unwrap_or(rest.len());
     let (day, rest) = rest.split_at(end);
     let (year, month, day) = (number(year, 4, 4)?, number(month, 1, 2)?, number(day, 1, 2)?);
     let is_date = (1..=12).contains(&month) && (1..=days(year, month)).contains(&day);

@@ -1,4 +1,5 @@
-//! One service.
+//! One service: its runtime, environment, networks, dependencies and health check, and `x-raptor` for what
+//! Compose has no key for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -408,7 +409,7 @@ pub(super) fn read_healthcheck(node: &Node, notes: &mut Notes) -> Healthcheck {
     };
     healthcheck.retries = map.get("retries").and_then(|node| notes.number(node));
     if let Some(node) = map.get("test") {
-        healthcheck.test = test(node, notes);
+        healthcheck.test = health_test(node, notes);
     }
     if map.get("disable").and_then(|node| notes.flag(node)) == Some(true) {
         healthcheck.test = HealthTest::Disabled;
@@ -416,7 +417,7 @@ pub(super) fn read_healthcheck(node: &Node, notes: &mut Notes) -> Healthcheck {
     healthcheck
 }
 
-fn test(node: &Node, notes: &mut Notes) -> HealthTest {
+fn health_test(node: &Node, notes: &mut Notes) -> HealthTest {
     if !matches!(node.value, Value::List(_)) {
         return notes.text(node).map_or(HealthTest::Default, HealthTest::Shell);
     }
@@ -477,13 +478,14 @@ pub(super) fn read_volume_x_raptor(map: &Map, volume: &mut VolumeSpec, notes: &m
     volume.copy_interval_ms = map.get("every").and_then(|node| notes.duration_ms(node));
 }
 
-/// Names the `x-ports` line that does the same. An app with a proxy of its own needs none.
+/// Nobody reads the labels for Traefik or Caddy here, so this names the `x-ports` line that does the same. An
+/// app with a proxy of its own needs none.
 pub(super) fn warn_of_proxy_labels(
     labels: &BTreeMap<String, String>,
     place: Place,
     reader: &mut Reader<'_>,
 ) {
-    let Some((proxy, host, port)) = find(labels) else { return };
+    let Some((proxy, host, port)) = proxy_route(labels) else { return };
     let program = proxy.trim_end_matches(['.', '*']);
     let services = reader.root.get("services").and_then(Node::map).into_iter().flatten();
     let mut images = services.filter_map(|(_, service)| service.get("image")?.text());
@@ -498,7 +500,7 @@ pub(super) fn warn_of_proxy_labels(
 
 type Route<'l> = (&'static str, Option<&'l str>, Option<&'l str>);
 
-fn find(labels: &BTreeMap<String, String>) -> Option<Route<'_>> {
+fn proxy_route(labels: &BTreeMap<String, String>) -> Option<Route<'_>> {
     // The value of the first key with this beginning and end.
     let value = |start: &str, end: &str| {
         let mut found = labels.iter().filter(|(key, _)| key.starts_with(start));
@@ -516,7 +518,7 @@ fn find(labels: &BTreeMap<String, String>) -> Option<Route<'_>> {
     let host = labels.get("caddy")?;
     let upstream = value("caddy.", "reverse_proxy");
     let port = upstream.and_then(|text| {
-        text.split(|letter: char| !letter.is_ascii_digit()).find(|part| !part.is_empty())
+        text.split(|character: char| !character.is_ascii_digit()).find(|part| !part.is_empty())
     });
     Some(("caddy*", Some(host), port))
 }
@@ -535,9 +537,9 @@ mod tests {
             ("traefik.http.routers.web.rule", "Host(`a.org`) && PathPrefix(`/x`)"),
             ("traefik.http.services.web.loadbalancer.server.port", "8000"),
         ]);
-        assert_eq!(find(&traefik), Some(("traefik.*", Some("a.org"), Some("8000"))));
+        assert_eq!(proxy_route(&traefik), Some(("traefik.*", Some("a.org"), Some("8000"))));
         let caddy = labels(&[("caddy", "a.org"), ("caddy.reverse_proxy", "{{upstreams 80}}")]);
-        assert_eq!(find(&caddy), Some(("caddy*", Some("a.org"), Some("80"))));
-        assert_eq!(find(&labels(&[("team", "web")])), None);
+        assert_eq!(proxy_route(&caddy), Some(("caddy*", Some("a.org"), Some("80"))));
+        assert_eq!(proxy_route(&labels(&[("team", "web")])), None);
     }
 }

@@ -1,4 +1,5 @@
-//! From YAML text to nodes: anchors, merge keys and the tags of Compose. Bounded, whatever the text is.
+//! From YAML text to a tree of nodes, each with its place: anchors, merge keys and the tags of Compose.
+//! Bounded, whatever the text is.
 
 use std::collections::BTreeMap;
 
@@ -25,11 +26,94 @@ const INDENTATION: &str = "                                                     
 /// Most lines of a file to indent. Each costs another pass.
 const INDENTED_LINES_MAX: usize = 200;
 
-/// Why a text is not usable, and where.
+/// Where a value was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Place {
+    /// The file, as a position in the loader's list.
+    pub source: usize,
+    pub line: u32,
+}
+
+/// A value and its place. For the value of a key, this is the place of the key.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Node {
+    pub value: Value,
+    pub place: Place,
+    pub tag: Option<MergeTag>,
+}
+
+/// How a value changes the one of an earlier file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MergeTag {
+    /// `!reset`: it removes the key.
+    Reset,
+    /// `!override`: it replaces the value instead of being merged with it.
+    Override,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Value {
+    Null,
+    Bool(bool),
+    /// A number, as Compose prints it.
+    Number(String),
+    Text(String),
+    List(Vec<Node>),
+    Map(Map),
+}
+
+pub(super) type Map = BTreeMap<String, Node>;
+
+impl Node {
+    pub(super) fn new(value: Value, place: Place) -> Self {
+        Self { value, place, tag: None }
+    }
+
+    /// The text of a scalar, as Compose puts it into a variable; none for null, lists and maps.
+    pub(super) fn text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Bool(true) => Some("true"),
+            Value::Bool(false) => Some("false"),
+            Value::Number(text) | Value::Text(text) => Some(text),
+            Value::Null | Value::List(_) | Value::Map(_) => None,
+        }
+    }
+
+    pub(super) fn map(&self) -> Option<&Map> {
+        if let Value::Map(map) = &self.value { Some(map) } else { None }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Self> {
+        self.map()?.get(key)
+    }
+
+    pub(super) fn is_null(&self) -> bool {
+        self.value == Value::Null
+    }
+
+    /// The items of a list; nothing for null, and one item for anything else.
+    pub(super) fn items(&self) -> &[Self] {
+        match &self.value {
+            Value::List(items) => items,
+            Value::Null => &[],
+            _ => std::slice::from_ref(self),
+        }
+    }
+
+    /// How many values it contains, itself included.
+    pub(super) fn size(&self) -> usize {
+        1 + match &self.value {
+            Value::List(items) => items.iter().map(Self::size).sum(),
+            Value::Map(map) => map.values().map(Self::size).sum(),
+            _ => 0,
+        }
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct YamlError {
     pub line: u32,
-    /// In letters, from 0.
+    /// In characters, from 0.
     column: usize,
     pub reason: String,
 }
@@ -68,17 +152,17 @@ fn indent(text: &str, error: &YamlError) -> Option<String> {
 /// The length of a quoted text, with its quotes. None if it does not end.
 fn quoted_length(text: &str) -> Option<usize> {
     let quote = text.chars().next().filter(|quote| ['"', '\''].contains(quote))?;
-    let mut letters = text.char_indices().skip(1).peekable();
-    while let Some((place, letter)) = letters.next() {
+    let mut characters = text.char_indices().skip(1).peekable();
+    while let Some((place, character)) = characters.next() {
         let is_next = |next: Option<&(usize, char)>| next.is_some_and(|(_, next)| *next == quote);
-        match letter {
+        match character {
             '\\' if quote == '"' => {
-                letters.next();
+                characters.next();
             }
-            '\'' if quote == letter && is_next(letters.peek()) => {
-                letters.next();
+            '\'' if quote == character && is_next(characters.peek()) => {
+                characters.next();
             }
-            _ if quote == letter => return Some(place + 1),
+            _ if quote == character => return Some(place + 1),
             _ => {}
         }
     }
@@ -341,89 +425,4 @@ fn merge_tag(tag: Option<&Tag>) -> Option<MergeTag> {
 
 fn fail<T>(place: Place, reason: &str) -> Result<T, YamlError> {
     Err(YamlError { line: place.line, column: 0, reason: reason.to_owned() })
-}
-
-/// Where a value was written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Place {
-    /// The file, as a position in the loader's list.
-    pub source: usize,
-    /// The line, from 1.
-    pub line: u32,
-}
-
-/// A value and its place. For the value of a key, this is the place of the key.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Node {
-    pub value: Value,
-    pub place: Place,
-    pub tag: Option<MergeTag>,
-}
-
-/// How a value changes the one of an earlier file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MergeTag {
-    /// `!reset`: it removes the key.
-    Reset,
-    /// `!override`: it replaces the value instead of being merged with it.
-    Override,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Value {
-    Null,
-    Bool(bool),
-    /// A number, as Compose prints it.
-    Number(String),
-    Text(String),
-    List(Vec<Node>),
-    Map(Map),
-}
-
-pub(super) type Map = BTreeMap<String, Node>;
-
-impl Node {
-    pub(super) fn new(value: Value, place: Place) -> Self {
-        Self { value, place, tag: None }
-    }
-
-    /// The text of a scalar, as Compose puts it into a variable; none for null, lists and maps.
-    pub(super) fn text(&self) -> Option<&str> {
-        match &self.value {
-            Value::Bool(true) => Some("true"),
-            Value::Bool(false) => Some("false"),
-            Value::Number(text) | Value::Text(text) => Some(text),
-            Value::Null | Value::List(_) | Value::Map(_) => None,
-        }
-    }
-
-    pub(super) fn map(&self) -> Option<&Map> {
-        if let Value::Map(map) = &self.value { Some(map) } else { None }
-    }
-
-    pub(super) fn get(&self, key: &str) -> Option<&Self> {
-        self.map()?.get(key)
-    }
-
-    pub(super) fn is_null(&self) -> bool {
-        self.value == Value::Null
-    }
-
-    /// The items of a list; nothing for null, and one item for anything else.
-    pub(super) fn items(&self) -> &[Self] {
-        match &self.value {
-            Value::List(items) => items,
-            Value::Null => &[],
-            _ => std::slice::from_ref(self),
-        }
-    }
-
-    /// How many values it contains, itself included.
-    pub(super) fn size(&self) -> usize {
-        1 + match &self.value {
-            Value::List(items) => items.iter().map(Self::size).sum(),
-            Value::Map(map) => map.values().map(Self::size).sum(),
-            _ => 0,
-        }
-    }
 }

@@ -45,11 +45,9 @@ const ELSEWHERE_MAX: usize = 8;
 /// Addresses tried of each of those members: the first ones are the most useful.
 const ELSEWHERE_EACH: usize = 2;
 
-/// The state of this machine's own announcements and of those it receives.
 pub(super) struct AddressDiscovery {
     /// Announcements sent since a member is missing or since this machine moved.
     tries: u32,
-    /// Whether this machine had no link at the last check.
     was_alone: bool,
     announced_at: Option<Moment>,
     /// Rate limit for checking the signatures of others' announcements.
@@ -57,7 +55,7 @@ pub(super) struct AddressDiscovery {
     /// Former addresses of this machine: another member may have them today.
     past: Vec<SocketAddr>,
     /// The member whose addresses were last tried for another one.
-    lender: Ipv6Addr,
+    last_borrowed_from: Ipv6Addr,
 }
 
 impl AddressDiscovery {
@@ -68,11 +66,10 @@ impl AddressDiscovery {
             announced_at: None,
             rate_limit: SourceRateLimit::new(now),
             past: Vec::new(),
-            lender: Ipv6Addr::UNSPECIFIED,
+            last_borrowed_from: Ipv6Addr::UNSPECIFIED,
         }
     }
 
-    /// Sets the addresses that the document has of this machine.
     pub(super) fn set_past(&mut self, endpoints: Vec<SocketAddr>) {
         self.past = endpoints;
     }
@@ -87,13 +84,13 @@ impl Mesh {
     /// Schedules announcements while a member is unreachable.
     pub(super) fn schedule_discovery(&mut self, now: Moment) {
         let is_alone = self.links.live().is_empty();
-        let is_alone_anew = is_alone && !std::mem::replace(&mut self.discovery.was_alone, is_alone);
+        let became_alone = is_alone && !std::mem::replace(&mut self.discovery.was_alone, is_alone);
         if self.routes.len() >= self.links.len() {
             self.discovery.tries = 0;
             self.schedule.set(Timer::Discover, None);
             return;
         }
-        if is_alone_anew {
+        if became_alone {
             self.discovery.tries = 0;
         }
         let due = now + self.discovery.pause(is_alone);
@@ -101,12 +98,11 @@ impl Mesh {
     }
 
     /// Restarts the announcements after this machine has moved: missing members may be in the new network.
-    pub(super) fn discover_anew(&mut self, now: Moment) {
+    pub(super) fn restart_discovery(&mut self, now: Moment) {
         self.discovery.tries = 0;
         self.schedule_discovery(now);
     }
 
-    /// Announces this machine's addresses to its networks.
     pub(super) fn announce(&mut self, now: Moment) {
         self.discovery.tries = self.discovery.tries.saturating_add(1);
         let jitter = self.jitter();
@@ -155,7 +151,7 @@ impl Mesh {
         let is_missing = self.links.get(&peer).is_some_and(|link| {
             link.id == source && link.live.is_none() && !self.routes.contains_key(&peer)
         });
-        if !is_missing || !self.heeds_call(peer) {
+        if !is_missing || !self.accepts_punch_request(peer) {
             return;
         }
         // In a large cluster it is enough if some of the members dial.
@@ -178,8 +174,8 @@ impl Mesh {
     /// Addresses where `peer` may be because machines have swapped addresses: former addresses of this
     /// machine, and those of other missing members. Each call returns different ones.
     pub(super) fn elsewhere(&mut self, peer: Ipv6Addr) -> Vec<SocketAddr> {
-        let after = (Bound::Excluded(self.discovery.lender), Bound::Unbounded);
-        let up_to = (Bound::Unbounded, Bound::Included(self.discovery.lender));
+        let after = (Bound::Excluded(self.discovery.last_borrowed_from), Bound::Unbounded);
+        let up_to = (Bound::Unbounded, Bound::Included(self.discovery.last_borrowed_from));
         let others = self.links.range(after).chain(self.links.range(up_to));
         let missing = others
             .filter(|(other, _)| **other != peer && !self.routes.contains_key(*other))
@@ -187,12 +183,12 @@ impl Mesh {
         let past =
             self.discovery.past.iter().filter(|place| !self.addresses.local().contains(place));
         let mut found: Vec<SocketAddr> = past.copied().take(ELSEWHERE_EACH).collect();
-        let mut lender = self.discovery.lender;
+        let mut last_borrowed_from = self.discovery.last_borrowed_from;
         for (other, link) in missing {
-            lender = *other;
+            last_borrowed_from = *other;
             found.extend(link.endpoints.iter().copied().take(ELSEWHERE_EACH));
         }
-        self.discovery.lender = lender;
+        self.discovery.last_borrowed_from = last_borrowed_from;
         found
     }
 }

@@ -1,5 +1,8 @@
 //! Join requests. A machine with a ticket's key makes a handshake with it, sends one request and gets one
 //! answer. The key allows nothing else.
+//!
+//! Request and answer are sent in parts, in order. The receiver confirms how much it has, and the sender
+//! repeats everything after that (go-back-n).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -108,7 +111,6 @@ impl PendingJoin {
 /// Handles join requests.
 #[derive(Default)]
 pub(super) struct JoinServer {
-    /// The accepted ticket keys, by their X25519 form.
     invitations: BTreeMap<[u8; 32], NodeId>,
     /// The machines that request to join, by session index.
     pending: BTreeMap<u32, PendingJoin>,
@@ -199,7 +201,7 @@ impl Mesh {
     pub fn answer_join(&mut self, now: Moment, join_request: JoinRequestId, response: Vec<u8>) {
         let Some(pending) = self.join_server.pending.get_mut(&join_request.0) else { return };
         pending.join_session.outgoing = Some(OutgoingTransfer::new(response, now));
-        self.tend_pending_joins(now);
+        self.continue_pending_joins(now);
     }
 
     /// Accepts the handshake of a join request. The request itself is not verified yet.
@@ -255,7 +257,7 @@ impl Mesh {
         }
     }
 
-    pub(super) fn tend_pending_joins(&mut self, now: Moment) {
+    pub(super) fn continue_pending_joins(&mut self, now: Moment) {
         let mut outputs = Vec::new();
         let (settings, indices) = (&self.settings, &mut self.indices);
         self.join_server.pending.retain(|index, pending| {
@@ -284,7 +286,7 @@ impl Mesh {
             self.indices.release([before.session.local_index]);
         }
         self.indices.release(join_client.dial.stop());
-        self.tend_join(now);
+        self.continue_join(now);
     }
 
     pub(super) fn receive_from_host(
@@ -318,7 +320,7 @@ impl Mesh {
         }
     }
 
-    pub(super) fn tend_join(&mut self, now: Moment) {
+    pub(super) fn continue_join(&mut self, now: Moment) {
         let Some(join_client) = &mut self.join_client else { return };
         let settings = &self.settings;
         let mut outputs = Vec::new();
@@ -396,11 +398,10 @@ impl Mesh {
 /// Longest join request or answer, in bytes.
 pub const TRANSFER_LENGTH_MAX: usize = 64 * 1024;
 /// Most unconfirmed parts.
-const WINDOW: usize = 16;
+const TRANSFER_WINDOW: usize = 16;
 /// Unconfirmed parts are sent again after this time.
-const RETRY: Duration = Duration::from_millis(300);
+const TRANSFER_RETRY: Duration = Duration::from_millis(300);
 
-/// An outgoing transfer.
 #[derive(Debug)]
 pub struct OutgoingTransfer {
     bytes: Vec<u8>,
@@ -414,7 +415,6 @@ impl OutgoingTransfer {
         Self { bytes, held: None, due: now }
     }
 
-    /// Whether everything is confirmed.
     pub fn is_done(&self) -> bool {
         self.held == Some(self.bytes.len())
     }
@@ -424,17 +424,16 @@ impl OutgoingTransfer {
         (!self.is_done()).then_some(self.due)
     }
 
-    /// The parts that are due.
     pub fn frames(&mut self, now: Moment) -> Vec<Frame<'_>> {
         if self.is_done() || now < self.due {
             return Vec::new();
         }
-        self.due = now + RETRY;
+        self.due = now + TRANSFER_RETRY;
         let start = self.held.unwrap_or(0);
         let total = u32::try_from(self.bytes.len()).unwrap_or(u32::MAX);
         let mut frames = Vec::new();
         let mut offset = start;
-        for chunk in self.bytes[start..].chunks(JOIN_CHUNK_LENGTH).take(WINDOW) {
+        for chunk in self.bytes[start..].chunks(JOIN_CHUNK_LENGTH).take(TRANSFER_WINDOW) {
             let place = u32::try_from(offset).unwrap_or(u32::MAX);
             frames.push(Frame::JoinChunk { total, offset: place, bytes: chunk });
             offset += chunk.len();
@@ -445,13 +444,12 @@ impl OutgoingTransfer {
         frames
     }
 
-    /// Handles a confirmation.
     pub fn confirm(&mut self, now: Moment, held: u32) {
         let held = usize::try_from(held).unwrap_or(usize::MAX);
         if held > self.bytes.len() || self.held.is_some_and(|before| held <= before) {
             return;
         }
-        let window_end = self.held.unwrap_or(0) + WINDOW * JOIN_CHUNK_LENGTH;
+        let window_end = self.held.unwrap_or(0) + TRANSFER_WINDOW * JOIN_CHUNK_LENGTH;
         self.held = Some(held);
         // The whole window has arrived, so send the next one at once. Otherwise the rest is still on its way.
         if held >= window_end {
@@ -460,7 +458,6 @@ impl OutgoingTransfer {
     }
 }
 
-/// An incoming transfer.
 #[derive(Debug, Default)]
 pub struct IncomingTransfer {
     total: Option<usize>,

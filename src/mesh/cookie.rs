@@ -41,11 +41,9 @@ pub type Cookie = [u8; COOKIE_LENGTH];
 /// What to do with an initiation whose first mac is correct.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitiationVerdict {
-    /// Process it.
     Read,
     /// Answer with this cookie.
     Challenge(Cookie),
-    /// Drop it.
     Drop,
 }
 
@@ -59,7 +57,6 @@ pub struct CookieChecker {
 }
 
 impl CookieChecker {
-    /// Draws the secrets from `random`.
     pub fn new(random: &mut StdRng, now: Moment) -> Self {
         Self {
             secrets: [draw(random), draw(random)],

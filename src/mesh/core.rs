@@ -1,4 +1,5 @@
-//! The state of one machine's mesh, and its public API. `receive.rs` handles packets, `timers.rs` the timers.
+//! The state of one machine's mesh, its peers, and how it sends: a payload is encrypted and sent, or queued
+//! until there is a session. Keys and endpoints go from here to the data plane, and events come back.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -33,6 +34,10 @@ use crate::wire::{DATAGRAM_LENGTH_MAX, Frame, RoutedPayload};
 /// Longest payload for [`Mesh::send`], in bytes.
 pub const SEND_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - OVERHEAD;
 
+/// Most packets queued for one destination, and most destinations with a queue.
+const WAITING_MAX: usize = 8;
+const WAITING_DESTINATIONS_MAX: usize = 256;
+
 /// One machine's part of the mesh. Each part owns its state: only its file changes it. `Mesh` connects them.
 pub struct Mesh {
     pub(super) key: SecretKey,
@@ -65,7 +70,6 @@ pub struct Mesh {
     pub(super) outputs: VecDeque<MeshOutput>,
 }
 
-/// The owner of a session index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionIndexOwner {
     Link(Ipv6Addr),
@@ -88,7 +92,7 @@ impl Mesh {
         let own = key.node_id().address();
         let mut schedule = TimerQueue::default();
         schedule.set(Timer::Advertise, Some(now + settings.advertise_interval));
-        schedule.set(Timer::Demand, Some(now + neighbour_selection::WINDOW));
+        schedule.set(Timer::Demand, Some(now + neighbour_selection::DEMAND_WINDOW));
         let boot = random.next_u64();
         let own_mac_key = mac_key(&key.node_id(), cluster);
         Self {
@@ -175,7 +179,6 @@ impl Mesh {
         Arc::clone(&self.plane)
     }
 
-    /// When to call [`Mesh::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Moment> {
         self.schedule.next()
     }
@@ -186,7 +189,8 @@ impl Mesh {
     }
 
     /// The current endpoint of a neighbour.
-    pub fn link_endpoint(&self, node: NodeId) -> Option<SocketAddr> {
+    #[cfg(test)]
+    pub(crate) fn link_endpoint(&self, node: NodeId) -> Option<SocketAddr> {
         self.links.active(node.address()).map(|live| live.endpoint.remote)
     }
 
@@ -207,7 +211,6 @@ impl Mesh {
         self.schedule = TimerQueue::default();
     }
 
-    /// A random seed for one handshake.
     pub(super) fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0u8; 32];
         self.random.fill_bytes(&mut seed);
@@ -218,65 +221,9 @@ impl Mesh {
     pub(super) fn jitter(&mut self) -> f64 {
         f64::from(self.random.next_u32()) / f64::from(u32::MAX)
     }
-}
 
-/// Converts an IPv4-mapped IPv6 address to plain IPv4.
-pub(super) fn canonical(endpoint: SocketAddr) -> SocketAddr {
-    SocketAddr::new(endpoint.ip().to_canonical(), endpoint.port())
-}
-
-/// Most packets queued for one destination, and most destinations with a queue.
-const WAITING_MAX: usize = 8;
-const WAITING_DESTINATIONS_MAX: usize = 256;
-
-/// A packet that is queued until there is a session.
-struct QueuedPacket {
-    until: Moment,
-    protocol: PayloadType,
-    payload: Vec<u8>,
-}
-
-/// Packets that are queued until there is a session, by destination.
-#[derive(Default)]
-pub(super) struct SendQueue(BTreeMap<Ipv6Addr, VecDeque<QueuedPacket>>);
-
-impl SendQueue {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(super) fn has_packets_for(&self, destination: Ipv6Addr) -> bool {
-        self.0.contains_key(&destination)
-    }
-
-    pub(super) fn forget(&mut self, destination: Ipv6Addr) {
-        self.0.remove(&destination);
-    }
-}
-
-/// Outputs a datagram, in fragments if it is longer than the path allows.
-pub(super) fn transmit(
-    outputs: &mut VecDeque<MeshOutput>,
-    destination: Endpoint,
-    datagram: Vec<u8>,
-    fragments: Option<Fragments>,
-) {
-    match fragments {
-        None => outputs.push_back(MeshOutput::Transmit { destination, datagram }),
-        Some(fragments) => outputs.extend(
-            fragments
-                .iter()
-                .map(|fragment| MeshOutput::Transmit { destination, datagram: fragment.to_vec() }),
-        ),
-    }
-}
-
-impl Mesh {
     /// Sends a payload to a member, encrypted end to end and forwarded hop by hop. It can be lost, as any
     /// datagram.
-    ///
-    /// # Errors
-    /// [`SendError`]: the payload was not sent.
     pub fn send(
         &mut self,
         now: Moment,
@@ -295,9 +242,6 @@ impl Mesh {
     }
 
     /// Sends a payload of any kind. Without a session the payload is queued, within limits.
-    ///
-    /// # Errors
-    /// [`SendError`]: the payload was not sent.
     pub fn carry(
         &mut self,
         now: Moment,
@@ -311,7 +255,7 @@ impl Mesh {
         }
         let address = destination.address();
         let link = self.links.get(&address).ok_or(SendError::Unknown(destination))?;
-        let being_made = link.is_being_made();
+        let is_connecting = link.is_connecting();
         let sender = self.plane.sender(now, address);
         self.handle_plane_events(now);
         if let Some(sender) = sender
@@ -319,7 +263,7 @@ impl Mesh {
         {
             return Ok(());
         }
-        if !being_made && !self.routes.contains_key(&address) {
+        if !is_connecting && !self.routes.contains_key(&address) {
             return Err(SendError::NoRoute(destination));
         }
         let full = SendError::QueueFull(destination);
@@ -385,13 +329,13 @@ impl Mesh {
     pub(super) fn release_waiting(&mut self, now: Moment) {
         let mut waiting = std::mem::take(&mut self.queue.0);
         for (destination, queue) in &mut waiting {
-            let is_hopeless = !self.routes.contains_key(destination)
-                && !self.links.get(destination).is_some_and(Neighbour::is_being_made);
+            let is_unreachable = !self.routes.contains_key(destination)
+                && !self.links.get(destination).is_some_and(Neighbour::is_connecting);
             while queue.front().is_some_and(|packet| packet.until <= now)
                 && let Some(packet) = queue.pop_front()
             {
                 // While a link is being made, the program's next attempt can succeed.
-                if is_hopeless && packet.protocol.is_of_programs() {
+                if is_unreachable && packet.protocol.is_of_programs() {
                     self.outputs.push_back(MeshOutput::Unreachable { packet: packet.payload });
                 }
             }
@@ -409,9 +353,7 @@ impl Mesh {
         self.queue.0 = waiting;
         self.handle_plane_events(now);
     }
-}
 
-impl Mesh {
     /// Updates the data plane's entry for a neighbour. Call it after every change of its sessions or
     /// endpoint, and when the link comes up or goes down.
     pub(super) fn publish_link(&self, peer: Ipv6Addr) {
@@ -447,7 +389,7 @@ impl Mesh {
                     self.link_moved(now, peer, index, source);
                 }
                 PlaneEvent::LinkLoaded(peer) => self.expect_proof(now, peer),
-                PlaneEvent::LinkWorn(peer) => self.schedule.set_by(Timer::Link(peer), now),
+                PlaneEvent::LinkRekeyDue(peer) => self.schedule.set_by(Timer::Link(peer), now),
             }
         }
     }
@@ -480,5 +422,51 @@ impl Mesh {
             link.last_endpoint = Some(source.remote);
             self.publish_link(peer);
         }
+    }
+}
+
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
+pub(super) fn canonical(endpoint: SocketAddr) -> SocketAddr {
+    SocketAddr::new(endpoint.ip().to_canonical(), endpoint.port())
+}
+
+struct QueuedPacket {
+    until: Moment,
+    protocol: PayloadType,
+    payload: Vec<u8>,
+}
+
+/// Packets that are queued until there is a session, by destination.
+#[derive(Default)]
+pub(super) struct SendQueue(BTreeMap<Ipv6Addr, VecDeque<QueuedPacket>>);
+
+impl SendQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn has_packets_for(&self, destination: Ipv6Addr) -> bool {
+        self.0.contains_key(&destination)
+    }
+
+    pub(super) fn forget(&mut self, destination: Ipv6Addr) {
+        self.0.remove(&destination);
+    }
+}
+
+/// Outputs a datagram, in fragments if it is longer than the path allows.
+pub(super) fn transmit(
+    outputs: &mut VecDeque<MeshOutput>,
+    destination: Endpoint,
+    datagram: Vec<u8>,
+    fragments: Option<Fragments>,
+) {
+    match fragments {
+        None => outputs.push_back(MeshOutput::Transmit { destination, datagram }),
+        Some(fragments) => outputs.extend(
+            fragments
+                .iter()
+                .map(|fragment| MeshOutput::Transmit { destination, datagram: fragment.to_vec() }),
+        ),
     }
 }

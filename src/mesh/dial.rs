@@ -13,13 +13,11 @@ use crate::settings::MeshSettings;
 /// Most endpoints tried in one attempt.
 pub const ENDPOINTS_MAX: usize = 16;
 
-/// A handshake in progress.
 pub struct DialAttempt {
     /// The index that the response will carry.
     pub index: u32,
     /// The handshake state that reads the response.
     pub initiated: InitiatorState,
-    /// The initiation.
     pub datagram: Vec<u8>,
     /// Cookies accepted during this attempt.
     pub challenges: u8,
@@ -27,7 +25,6 @@ pub struct DialAttempt {
     remaining: VecDeque<Vec<SocketAddr>>,
 }
 
-/// The dialling state for one machine.
 #[derive(Default)]
 pub struct DialState {
     attempt: Option<DialAttempt>,
@@ -37,10 +34,8 @@ pub struct DialState {
     next_at: Option<Moment>,
 }
 
-/// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DialStep {
-    /// Nothing yet.
     Wait,
     /// Begin an attempt: [`DialState::begin`].
     Begin,
@@ -56,12 +51,10 @@ impl DialState {
         self.next_at.unwrap_or(Moment::START)
     }
 
-    /// Attempts that failed in a row.
     pub fn failures(&self) -> u32 {
         self.failures
     }
 
-    /// Whether a handshake is in progress.
     pub fn is_under_way(&self) -> bool {
         self.attempt.is_some() && !self.over
     }
@@ -97,7 +90,6 @@ impl DialState {
         }
     }
 
-    /// Delays the next attempt until `time`.
     pub fn postpone(&mut self, time: Moment) {
         self.next_at = Some(time);
     }
@@ -153,7 +145,6 @@ impl DialState {
 }
 
 impl DialAttempt {
-    /// An attempt whose initiation is `datagram`.
     pub fn new(index: u32, initiated: InitiatorState, datagram: Vec<u8>) -> Self {
         Self { index, initiated, datagram, challenges: 0, remaining: VecDeque::new() }
     }

@@ -21,7 +21,7 @@ use crate::rate_limit::{Rate, TokenBucket};
 use crate::wire::{Reader, RoutedPayload};
 
 /// Protocol number of routed payloads that are echoes.
-pub const PROTOCOL_ECHO: u8 = 4;
+pub(crate) const PROTOCOL_ECHO: u8 = 4;
 /// Time to live of a request that only its destination should answer.
 pub const ECHO_TTL_MAX: u8 = 32;
 /// Rate limit for answers to all members together. An answer costs two hashes, plus a scalar multiplication
@@ -43,7 +43,6 @@ const KIND_EXPIRED: u8 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EchoToken(u64);
 
-/// A request or an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct EchoMessage {
     kind: u8,
@@ -67,7 +66,6 @@ struct PendingEcho {
     sent_at: Moment,
 }
 
-/// Requests in progress, and the rate limit for answers.
 pub(super) struct Echoes {
     keys: BTreeMap<Ipv6Addr, hmac::Key>,
     pending: BTreeMap<EchoToken, PendingEcho>,
@@ -141,9 +139,6 @@ fn shared_key(own: &SecretKey, other: &NodeId, cluster: ClusterId) -> hmac::Key 
 impl Mesh {
     /// Sends an echo request to `destination`. The member that it reaches after `ttl` hops answers instead.
     /// The answer arrives as a [`MeshOutput::Echoed`]. Request and answer can be lost, as any datagram.
-    ///
-    /// # Errors
-    /// [`SendError`]: the request was not sent.
     pub fn echo(
         &mut self,
         now: Moment,

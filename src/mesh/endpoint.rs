@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 /// Where datagrams to a neighbour go, and the local address they leave from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The neighbour's address and port.
     pub remote: SocketAddr,
     /// The local address that the neighbour sends to. Routers and firewalls on the path may drop datagrams
     /// from any other. With None the system chooses.
@@ -21,7 +20,6 @@ impl Endpoint {
         Self { remote, local: local.map(|local| local.to_canonical()), offload: true }
     }
 
-    /// Whether both addresses are the same.
     pub fn is_at(&self, other: &Self) -> bool {
         (self.remote, self.local) == (other.remote, other.local)
     }

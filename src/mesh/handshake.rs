@@ -1,4 +1,9 @@
 //! The Noise IK handshake: one message in each direction, then both sides have two keys.
+//!
+//! The first message carries a timestamp, so that copies can be refused. If a machine restarts with its clock
+//! set back, its initiations look like copies of old ones. To tell the two apart, the receiver starts a
+//! handshake of its own towards the sender's address. Only the holder of the key can answer it, and a router
+//! that let the initiation out also lets this handshake in.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;
@@ -23,11 +28,10 @@ use crate::wire::{MAC_LENGTH, Reader, write_endpoint};
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 
 /// The prologue of handshakes between neighbours.
-pub const LINK_PROLOGUE: &[u8] = b"raptor/1 link";
+pub(crate) const LINK_PROLOGUE: &[u8] = b"raptor/1 link";
 /// The prologue of handshakes for end-to-end sessions.
-pub const SESSION_PROLOGUE: &[u8] = b"raptor/1 session";
+pub(crate) const SESSION_PROLOGUE: &[u8] = b"raptor/1 session";
 
-/// What a handshake is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandshakePurpose {
     /// A link between two members.
@@ -41,7 +45,6 @@ pub enum HandshakePurpose {
 /// The content of the first message, after authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
-    /// The purpose of the handshake.
     pub purpose: HandshakePurpose,
     /// The initiator's Ed25519 key; its X25519 form must be the static key of the handshake.
     pub id: [u8; 32],
@@ -58,7 +61,6 @@ pub struct Hello {
 pub struct Welcome {
     /// Random number, drawn whenever the responder's process starts.
     pub boot: u64,
-    /// The cipher the responder chose.
     pub suite: Suite,
     /// The address at which the responder sees the initiator. None for end-to-end sessions.
     pub observed: Option<SocketAddr>,
@@ -84,7 +86,6 @@ pub struct InitiatorState {
 /// A first message that was authenticated and not answered yet.
 pub struct ResponderState {
     state: Box<HandshakeState>,
-    /// Its content.
     pub hello: Hello,
     /// The static key that it proves.
     pub remote_static: [u8; 32],
@@ -110,7 +111,7 @@ impl Handshaker {
     }
 
     /// Writes the first message to the holder of `remote`, an X25519 key.
-    pub fn initiate(
+    pub(crate) fn initiate(
         &self,
         remote: &[u8; 32],
         purpose: HandshakePurpose,
@@ -216,7 +217,7 @@ fn read(state: &mut HandshakeState, message: &[u8]) -> Option<Vec<u8>> {
 
 /// The key of the mac over initiations to `responder`: SHA-256("raptor/1 mac" 0 cluster id key). A scanner
 /// that does not know cluster and key costs one hash and gets no answer.
-pub fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
+pub(crate) fn mac_key(responder: &NodeId, cluster: ClusterId) -> hmac::Key {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 mac\0");
     hash.update(cluster.as_bytes());
@@ -323,8 +324,8 @@ impl Mesh {
         let Some(link) = self.links.get_mut(&peer) else { return };
         // A machine with several addresses sends the same message over several paths.
         let is_same = link.timestamp == Some(timestamp);
-        let is_hasty = link.called_from.is_some_and(|(_, at)| now < at + CALL_BACK_INTERVAL);
-        if is_same || is_hasty || link.live.is_some() {
+        let is_too_soon = link.called_from.is_some_and(|(_, at)| now < at + CALL_BACK_INTERVAL);
+        if is_same || is_too_soon || link.live.is_some() {
             return;
         }
         link.called_from = Some((source, now));

@@ -1,7 +1,7 @@
 //! Hole punching: connects two machines that are both behind routers. If a machine does not answer but is
-//! reachable through others, each side tells the other its possible addresses (`hole_punch_message.rs`), and
-//! both send to all of them several times. An outgoing datagram opens the router for incoming ones (RFC 5128,
-//! section 3.3). Until this works, traffic goes through other members.
+//! reachable through others, each side sends the other its possible addresses, signed, and both send to all
+//! of them several times. An outgoing datagram opens the router for incoming ones (RFC 5128, section 3.3).
+//! Until this works, traffic goes through other members.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -15,185 +15,23 @@ use crate::timers::Timer;
 use crate::wire::{PROTOCOL_RENDEZVOUS, Reader, RoutedPayload, write_endpoint};
 
 /// How long both sides dial each other after a request.
-const DURATION: Duration = Duration::from_secs(5);
+const PUNCH_DURATION: Duration = Duration::from_secs(5);
 /// How often one attempt sends to every address.
 const WAVES: usize = 4;
-/// Pause before the second request. It doubles up to [`CALL_PAUSE_MAX`].
-const CALL_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// Pause before the second request. It doubles up to [`REQUEST_PAUSE_MAX`].
+const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// Longest pause between two requests, and the pause if no request is likely to help.
-const CALL_PAUSE_MAX: Duration = Duration::from_secs(300);
+const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Shortest time between two requests accepted from one machine: each causes datagrams to the addresses it
 /// names.
-const HEED_INTERVAL: Duration = Duration::from_millis(500);
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(500);
 /// The same for requests with old timestamps. They may be copies, or the sender's clock was set back.
-const HEED_OLD_INTERVAL: Duration = Duration::from_secs(20);
-
-/// The hole-punching state for one machine.
-#[derive(Debug, Default)]
-pub struct HolePunch {
-    offered: Vec<SocketAddr>,
-    kind: NatKind,
-    heard: u64,
-    heard_at: Option<Moment>,
-    until: Option<Moment>,
-    calls: u32,
-    call_at: Option<Moment>,
-}
-
-impl HolePunch {
-    /// Whether both sides are dialling each other.
-    pub fn is_active(&self, now: Moment) -> bool {
-        self.until.is_some_and(|until| now < until)
-    }
-
-    /// The addresses that the other side has named.
-    pub fn offered(&self) -> &[SocketAddr] {
-        &self.offered
-    }
-
-    /// Ends hole punching: there is a link, or nobody needs one.
-    pub fn end(&mut self) {
-        self.until = None;
-        self.calls = 0;
-        self.call_at = None;
-    }
-
-    /// Lets the next request be sent at once, because something has changed.
-    pub fn forget_failures(&mut self) {
-        self.calls = 0;
-        self.call_at = None;
-    }
-
-    /// Whether to send a request. If so, the pause before the next one begins; `jitter` in 0.0..1.0 varies it
-    /// by up to a quarter.
-    fn call(&mut self, now: Moment, own: NatKind, jitter: f64) -> bool {
-        if self.call_at.is_some_and(|at| now < at) {
-            return false;
-        }
-        // With symmetric NAT on both sides, neither can name a port for the other. Only a shared network
-        // could help, and only after a change.
-        let hopeless = own == NatKind::Symmetric && self.kind == NatKind::Symmetric;
-        let pause = backoff(CALL_PAUSE_MIN, CALL_PAUSE_MAX, self.calls);
-        let pause = if hopeless { CALL_PAUSE_MAX } else { pause };
-        self.calls = self.calls.saturating_add(1);
-        self.call_at = Some(now + with_jitter(pause, jitter));
-        true
-    }
-
-    /// Handles a message. Returns whether to act on it.
-    pub(super) fn on_request(&mut self, now: Moment, message: &HolePunchMessage) -> bool {
-        let is_old = message.timestamp <= self.heard;
-        let interval = if is_old { HEED_OLD_INTERVAL } else { HEED_INTERVAL };
-        if self.heard_at.is_some_and(|at| now < at + interval) {
-            return false;
-        }
-        self.heard = message.timestamp;
-        self.heard_at = Some(now);
-        self.kind = message.kind;
-        let offered = message.candidates.iter().copied().map(canonical);
-        self.offered = offered.filter(|one| one.port() != 0).collect();
-        self.until = Some(now + DURATION);
-        true
-    }
-}
-
-/// Repeats all candidates several times: the first datagram may arrive before the other side's router is
-/// open.
-pub fn waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
-    vec![candidates; WAVES]
-}
-
-impl Mesh {
-    /// Sends a hole-punch request to a machine that has not answered at once, if other members can reach it
-    /// and the pause is over.
-    pub(super) fn call(&mut self, now: Moment, peer: Ipv6Addr) {
-        if !self.routes.contains_key(&peer) {
-            return;
-        }
-        let (own, jitter) = (self.addresses.nat_kind(), self.jitter());
-        let Some(link) = self.links.get_mut(&peer) else { return };
-        if link.live.is_none() && link.punch.call(now, own, jitter) {
-            self.send_rendezvous(now, peer, HolePunchKind::Request);
-        }
-    }
-
-    fn send_rendezvous(&mut self, now: Moment, peer: Ipv6Addr, purpose: HolePunchKind) {
-        let report = self.nat();
-        let mut candidates = report.external;
-        for endpoint in self.addresses.local().iter().chain(&report.shifting) {
-            if !candidates.contains(endpoint) {
-                candidates.push(*endpoint);
-            }
-        }
-        // There can be many local addresses, and the external ones must be included.
-        candidates.truncate(CANDIDATES_MAX);
-        let timestamp = self.clock.next(now);
-        let message = HolePunchMessage { purpose, kind: report.kind, timestamp, candidates };
-        let payload = message.write(&self.key, self.cluster, peer);
-        let (source, protocol) = (self.own, PROTOCOL_RENDEZVOUS);
-        let routed =
-            RoutedPayload { ttl: TTL, destination: peer, source, protocol, payload: &payload };
-        self.forward(now, &routed, None);
-    }
-
-    /// Handles a message that `neighbour` delivered and that claims to be from `source`.
-    pub(super) fn receive_rendezvous(
-        &mut self,
-        now: Moment,
-        neighbour: Ipv6Addr,
-        source: Ipv6Addr,
-        payload: &[u8],
-    ) {
-        let Some(id) = self.links.get(&source).map(|link| link.id) else { return };
-        if !self.heeds_call(source) {
-            return;
-        }
-        // Checking a signature costs as much as a handshake.
-        if !self.punch_rate_limit.take(now, neighbour, source) {
-            return;
-        }
-        let Some(message) = HolePunchMessage::read(payload, self.cluster, id, self.own) else {
-            return;
-        };
-        let settled = self.settings.ping_interval * 2;
-        let Some(link) = self.links.get_mut(&source) else { return };
-        let heard_at = link.live.as_mut().map(|live| {
-            live.heed_traffic();
-            live.received_at
-        });
-        // The link came up while the message was on its way.
-        let works = heard_at.is_some_and(|at| now.since(at) < settled);
-        if works || !link.punch.on_request(now, &message) {
-            return;
-        }
-        link.dial.burst(now, waves(link.candidates(now)));
-        if message.purpose == HolePunchKind::Request {
-            self.send_rendezvous(now, source, HolePunchKind::Reply);
-        }
-        self.schedule.set_by(Timer::Link(source), now);
-    }
-
-    /// Allows new requests after this machine's address has changed: members that were unreachable may be
-    /// reachable.
-    pub(super) fn call_anew(&mut self, now: Moment) {
-        let peers: Vec<Ipv6Addr> = self.links.keys().copied().collect();
-        for peer in peers {
-            let keeps = self.keeps(peer);
-            let Some(link) = self.links.get_mut(&peer) else { continue };
-            link.punch.forget_failures();
-            if keeps && link.live.is_none() {
-                link.dial.hurry();
-                self.schedule.set_by(Timer::Link(peer), now);
-            }
-        }
-    }
-}
+const ACCEPT_OLD_INTERVAL: Duration = Duration::from_secs(20);
 
 const VERSION: u8 = 1;
 /// Most addresses in one message. It also limits how many datagrams one message can cause at once.
 pub const CANDIDATES_MAX: usize = 16;
 
-/// The purpose of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HolePunchKind {
     /// Asks the receiver to dial the sender and to reply with its own addresses.
@@ -202,12 +40,9 @@ pub enum HolePunchKind {
     Reply,
 }
 
-/// A hole-punching message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HolePunchMessage {
-    /// Its purpose.
     pub purpose: HolePunchKind,
-    /// The kind of NAT in front of its sender.
     pub kind: NatKind,
     /// Higher in every message of one sender; copies are refused.
     pub timestamp: u64,
@@ -273,6 +108,166 @@ fn signed(cluster: ClusterId, source: Ipv6Addr, destination: Ipv6Addr, body: &[u
     [cluster.as_bytes().as_slice(), &source.octets(), &destination.octets(), body].concat()
 }
 
+#[derive(Debug, Default)]
+pub struct HolePunch {
+    offered: Vec<SocketAddr>,
+    kind: NatKind,
+    heard: u64,
+    heard_at: Option<Moment>,
+    until: Option<Moment>,
+    requests: u32,
+    next_request_at: Option<Moment>,
+}
+
+impl HolePunch {
+    /// Whether both sides are dialling each other.
+    pub fn is_active(&self, now: Moment) -> bool {
+        self.until.is_some_and(|until| now < until)
+    }
+
+    /// The addresses that the other side has named.
+    pub fn offered(&self) -> &[SocketAddr] {
+        &self.offered
+    }
+
+    /// Ends hole punching: there is a link, or nobody needs one.
+    pub fn end(&mut self) {
+        self.until = None;
+        self.requests = 0;
+        self.next_request_at = None;
+    }
+
+    /// Lets the next request be sent at once, because something has changed.
+    pub(crate) fn forget_failures(&mut self) {
+        self.requests = 0;
+        self.next_request_at = None;
+    }
+
+    /// Whether to send a request. If so, the pause before the next one begins; `jitter` in 0.0..1.0 varies it
+    /// by up to a quarter.
+    fn call(&mut self, now: Moment, own: NatKind, jitter: f64) -> bool {
+        if self.next_request_at.is_some_and(|at| now < at) {
+            return false;
+        }
+        // With symmetric NAT on both sides, neither can name a port for the other. Only a shared network
+        // could help, and only after a change.
+        let both_symmetric = own == NatKind::Symmetric && self.kind == NatKind::Symmetric;
+        let pause = backoff(REQUEST_PAUSE_MIN, REQUEST_PAUSE_MAX, self.requests);
+        let pause = if both_symmetric { REQUEST_PAUSE_MAX } else { pause };
+        self.requests = self.requests.saturating_add(1);
+        self.next_request_at = Some(now + with_jitter(pause, jitter));
+        true
+    }
+
+    /// Handles a message. Returns whether to act on it.
+    pub(super) fn on_request(&mut self, now: Moment, message: &HolePunchMessage) -> bool {
+        let is_old = message.timestamp <= self.heard;
+        let interval = if is_old { ACCEPT_OLD_INTERVAL } else { ACCEPT_INTERVAL };
+        if self.heard_at.is_some_and(|at| now < at + interval) {
+            return false;
+        }
+        self.heard = message.timestamp;
+        self.heard_at = Some(now);
+        self.kind = message.kind;
+        let offered = message.candidates.iter().copied().map(canonical);
+        self.offered = offered.filter(|one| one.port() != 0).collect();
+        self.until = Some(now + PUNCH_DURATION);
+        true
+    }
+}
+
+/// Repeats all candidates several times: the first datagram may arrive before the other side's router is
+/// open.
+pub(crate) fn waves(candidates: Vec<SocketAddr>) -> Vec<Vec<SocketAddr>> {
+    vec![candidates; WAVES]
+}
+
+impl Mesh {
+    /// Sends a hole-punch request to a machine that has not answered at once, if other members can reach it
+    /// and the pause is over.
+    pub(super) fn call(&mut self, now: Moment, peer: Ipv6Addr) {
+        if !self.routes.contains_key(&peer) {
+            return;
+        }
+        let (own, jitter) = (self.addresses.nat_kind(), self.jitter());
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        if link.live.is_none() && link.punch.call(now, own, jitter) {
+            self.send_rendezvous(now, peer, HolePunchKind::Request);
+        }
+    }
+
+    fn send_rendezvous(&mut self, now: Moment, peer: Ipv6Addr, purpose: HolePunchKind) {
+        let report = self.nat();
+        let mut candidates = report.external;
+        for endpoint in self.addresses.local().iter().chain(&report.shifting) {
+            if !candidates.contains(endpoint) {
+                candidates.push(*endpoint);
+            }
+        }
+        // There can be many local addresses, and the external ones must be included.
+        candidates.truncate(CANDIDATES_MAX);
+        let timestamp = self.clock.next(now);
+        let message = HolePunchMessage { purpose, kind: report.kind, timestamp, candidates };
+        let payload = message.write(&self.key, self.cluster, peer);
+        let (source, protocol) = (self.own, PROTOCOL_RENDEZVOUS);
+        let routed =
+            RoutedPayload { ttl: TTL, destination: peer, source, protocol, payload: &payload };
+        self.forward(now, &routed, None);
+    }
+
+    /// Handles a message that `neighbour` delivered and that claims to be from `source`.
+    pub(super) fn receive_rendezvous(
+        &mut self,
+        now: Moment,
+        neighbour: Ipv6Addr,
+        source: Ipv6Addr,
+        payload: &[u8],
+    ) {
+        let Some(id) = self.links.get(&source).map(|link| link.id) else { return };
+        if !self.accepts_punch_request(source) {
+            return;
+        }
+        // Checking a signature costs as much as a handshake.
+        if !self.punch_rate_limit.take(now, neighbour, source) {
+            return;
+        }
+        let Some(message) = HolePunchMessage::read(payload, self.cluster, id, self.own) else {
+            return;
+        };
+        let settled = self.settings.ping_interval * 2;
+        let Some(link) = self.links.get_mut(&source) else { return };
+        let heard_at = link.live.as_mut().map(|live| {
+            live.update_from_traffic();
+            live.received_at
+        });
+        // The link came up while the message was on its way.
+        let works = heard_at.is_some_and(|at| now.since(at) < settled);
+        if works || !link.punch.on_request(now, &message) {
+            return;
+        }
+        link.dial.burst(now, waves(link.candidates(now)));
+        if message.purpose == HolePunchKind::Request {
+            self.send_rendezvous(now, source, HolePunchKind::Reply);
+        }
+        self.schedule.set_by(Timer::Link(source), now);
+    }
+
+    /// Allows new requests after this machine's address has changed: members that were unreachable may be
+    /// reachable.
+    pub(super) fn restart_hole_punching(&mut self, now: Moment) {
+        let peers: Vec<Ipv6Addr> = self.links.keys().copied().collect();
+        for peer in peers {
+            let keeps = self.keeps(peer);
+            let Some(link) = self.links.get_mut(&peer) else { continue };
+            link.punch.forget_failures();
+            if keeps && link.live.is_none() {
+                link.dial.hurry();
+                self.schedule.set_by(Timer::Link(peer), now);
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -297,9 +292,9 @@ mod tests {
     #[test]
     fn hole_punch_requests_get_rarer_most_between_symmetric_nats() {
         let hopeful = calls_in_an_hour(NatKind::Symmetric, NatKind::Easy);
-        let hopeless = calls_in_an_hour(NatKind::Symmetric, NatKind::Symmetric);
+        let both_symmetric = calls_in_an_hour(NatKind::Symmetric, NatKind::Symmetric);
         assert!((15..=22).contains(&hopeful), "{hopeful}");
-        assert_eq!(hopeless, 12);
+        assert_eq!(both_symmetric, 12);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! This machine's addresses at which others can dial it.
+//! This machine's addresses at which others can dial it, and the kernel's notifications of their changes
+//! (rtnetlink(7)).
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -8,7 +9,6 @@ use tokio::net::UnixDatagram;
 
 use crate::socket::without_mapping;
 
-/// The operating system did not return its addresses.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list the network addresses of this machine")]
 pub struct InterfacesError {
@@ -27,7 +27,6 @@ pub struct LocalEndpoints {
 }
 
 impl LocalEndpoints {
-    /// All of them, the best first.
     pub fn all(&self) -> Vec<SocketAddr> {
         self.main.iter().chain(&self.inner).copied().collect()
     }
@@ -35,24 +34,20 @@ impl LocalEndpoints {
 
 /// The UDP addresses at which others can dial a socket bound to `bound`. Addresses that share a network with
 /// one of the `members` come first, together with those of the default routes.
-///
-/// # Errors
-/// [`InterfacesError`] if the operating system does not return the list.
 pub fn local_endpoints(
     bound: SocketAddr,
     members: &[IpAddr],
 ) -> Result<LocalEndpoints, InterfacesError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
-    let ways_out = ways_out();
+    let default_sources = default_sources();
     let own = interfaces.iter().filter(|one| one.is_oper_up()).map(|one| InterfaceAddress {
         interface: one.name.clone(),
         address: one.ip(),
         prefix: prefix(one),
     });
-    Ok(sorted(&own.collect::<Vec<_>>(), &ways_out, members, bound))
+    Ok(sorted(&own.collect::<Vec<_>>(), &default_sources, members, bound))
 }
 
-/// One address of this machine.
 struct InterfaceAddress {
     interface: String,
     address: IpAddr,
@@ -87,12 +82,12 @@ impl InterfaceAddress {
 
 fn sorted(
     own: &[InterfaceAddress],
-    ways_out: &[IpAddr],
+    default_sources: &[IpAddr],
     members: &[IpAddr],
     bound: SocketAddr,
 ) -> LocalEndpoints {
     let rank = |one: &InterfaceAddress| {
-        let is_sure = ways_out.contains(&one.address) || one.shares_network(members);
+        let is_sure = default_sources.contains(&one.address) || one.shares_network(members);
         (!is_sure && one.is_inner(), !is_sure, reach(one.address), one.address)
     };
     let mut ranked: Vec<_> = own.iter().map(rank).collect();
@@ -117,7 +112,7 @@ fn reach(address: IpAddr) -> u8 {
 
 /// The local addresses of the default routes. Asks the kernel for routes to documentation addresses (RFC
 /// 5737, RFC 3849) and sends nothing.
-fn ways_out() -> Vec<IpAddr> {
+fn default_sources() -> Vec<IpAddr> {
     let way = |from: IpAddr, to: IpAddr| {
         let socket = UdpSocket::bind((from, 0)).ok()?;
         socket.connect((to, 9)).ok()?;
@@ -193,9 +188,6 @@ pub fn dialable(addresses: &[IpAddr], bound: SocketAddr) -> Vec<SocketAddr> {
 
 /// This machine's address in an existing network: the first address of the interface named `network`, or the
 /// first within that range (such as `200::/7`).
-///
-/// # Errors
-/// If the operating system does not return the list.
 pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
     let range = parse_range(network);
     let mut found: Vec<IpAddr> = if_addrs::get_if_addrs()?
@@ -215,7 +207,7 @@ pub fn address_in(network: &str) -> io::Result<Option<IpAddr>> {
 }
 
 /// Parses a range of addresses, `ADDRESS/LENGTH`.
-pub fn parse_range(text: &str) -> Option<(IpAddr, u32)> {
+pub(crate) fn parse_range(text: &str) -> Option<(IpAddr, u32)> {
     let (address, length) = text.split_once('/')?;
     let (address, length): (IpAddr, u32) = (address.parse().ok()?, length.parse().ok()?);
     let longest = if address.is_ipv4() { 32 } else { 128 };
@@ -264,7 +256,6 @@ impl AddressWatch {
         Self(open().ok())
     }
 
-    /// Whether the kernel provides notifications.
     pub fn is_open(&self) -> bool {
         self.0.is_some()
     }

@@ -1,43 +1,44 @@
-//! How machines reach each other. Links, routes and streams. The core does no I/O; the sockets
-//! around it are thin.
+//! How machines reach each other: encrypted links, routes, gossip, streams and the network interface.
 //!
-//! [`core::Mesh`] is one machine's part of the mesh. Datagrams, payloads and the time go in,
-//! [`output::MeshOutput`]s come out. `docs/mesh.md` describes the protocol.
-
-pub(crate) mod admission;
-pub mod core;
-pub mod data_plane;
-pub mod echo;
-pub mod endpoint;
-pub mod gossip;
-pub(crate) mod hole_punch;
-pub mod interfaces;
-pub mod output;
-pub mod path_mtu;
-pub(crate) mod peer_sessions;
-pub mod report;
-pub mod settings;
-pub mod socket;
-pub mod stream;
-pub(crate) mod timers;
-pub mod tun;
-
-pub mod link_state;
-pub mod metric;
-pub mod nat;
-pub mod ring_topology;
-pub mod route;
+//! [`Mesh`] is one machine's part of the mesh. Datagrams, payloads and the time go in, [`MeshOutput`]s come
+//! out. `core.rs` has its state, `receive.rs` and `timers.rs` dispatch packets and timers, and each other
+//! file with an `impl Mesh` is one sub-protocol. `docs/mesh.md` describes them.
+//!
+//! The protocols must not do I/O or read a clock, so that they can be simulated. Only `socket`, `interfaces`,
+//! `stream` and `tun` touch the system.
 
 mod address_discovery;
+mod admission;
 mod cookie;
+mod core;
+pub mod data_plane;
 mod dial;
+mod echo;
+mod endpoint;
+pub mod gossip;
 mod handshake;
+mod hole_punch;
+pub mod interfaces;
+mod link_state;
+mod metric;
+mod nat;
 mod neighbour;
-pub(crate) mod neighbour_selection;
-pub(crate) mod quality;
+mod neighbour_selection;
+mod output;
+mod path_mtu;
+mod peer_sessions;
+mod quality;
 mod rate_limit;
 mod receive;
+mod report;
+mod ring_topology;
+pub mod route;
 mod session;
+mod settings;
+mod socket;
+pub mod stream;
+mod timers;
+pub mod tun;
 mod wire;
 
 pub use self::core::{Mesh, SEND_LENGTH_MAX};

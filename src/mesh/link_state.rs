@@ -1,5 +1,8 @@
 //! The link state that members advertise: signed and numbered. Only the newest advertisement of each known
 //! member is kept.
+//!
+//! Changes are flooded: batched, sent to every neighbour that may not have them, and repeated until the
+//! neighbour confirms them.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -20,15 +23,13 @@ use crate::wire::{FRAME_LENGTH_MAX, Frame, HELD_MAX, Reader};
 pub const NEIGHBOURS_MAX: usize = 64;
 
 /// Highest sequence that is accepted. After signing it, a key cannot advertise anything new.
-pub const SEQUENCE_MAX: u64 = u64::MAX - 1;
+pub(crate) const SEQUENCE_MAX: u64 = u64::MAX - 1;
 
-/// Version of the advertisement's format.
 const VERSION: u8 = 1;
 
 /// One member's signed list of its links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertisement {
-    /// The member that signed it.
     pub origin: Ipv6Addr,
     /// Higher in every new advertisement of the same origin.
     pub sequence: u64,
@@ -94,20 +95,7 @@ impl Advertisement {
             bytes: bytes.to_vec(),
         })
     }
-}
 
-/// The difference between a new advertisement and the previous one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LinkStateChange {
-    /// Nothing.
-    None,
-    /// There is a new link, or a cost has changed a little.
-    Better,
-    /// A link is gone, or its cost has more than doubled.
-    Worse,
-}
-
-impl Advertisement {
     fn change_to(&self, new: &Self) -> LinkStateChange {
         if self.neighbours == new.neighbours {
             return LinkStateChange::None;
@@ -117,6 +105,16 @@ impl Advertisement {
         });
         if worse { LinkStateChange::Worse } else { LinkStateChange::Better }
     }
+}
+
+/// The difference between a new advertisement and the previous one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkStateChange {
+    None,
+    /// There is a new link, or a cost has changed a little.
+    Better,
+    /// A link is gone, or its cost has more than doubled.
+    Worse,
 }
 
 fn signed_form(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
@@ -130,12 +128,10 @@ pub struct LinkStateDb {
 }
 
 impl LinkStateDb {
-    /// The newest sequence of `origin`.
     pub fn sequence(&self, origin: Ipv6Addr) -> Option<u64> {
         self.entries.get(&origin).map(|entry| entry.sequence)
     }
 
-    /// The newest advertisement of `origin`.
     pub fn get(&self, origin: Ipv6Addr) -> Option<&Advertisement> {
         self.entries.get(&origin)
     }
@@ -155,7 +151,6 @@ impl LinkStateDb {
         self.entries.remove(&origin).is_some()
     }
 
-    /// All advertisements, by origin.
     pub fn iter(&self) -> impl Iterator<Item = &Advertisement> {
         self.entries.values()
     }
@@ -241,7 +236,6 @@ impl Mesh {
         self.ask_for_states(now, &missing);
     }
 
-    /// Handles advertisements from a neighbour.
     pub(super) fn receive_states(&mut self, now: Moment, peer: Ipv6Addr, states: &[&[u8]]) {
         let mut change = LinkStateChange::None;
         for bytes in states {
@@ -477,7 +471,11 @@ impl Mesh {
 /// While all costs keep changing, all members together advertise about once in this time.
 const TOGETHER: Duration = Duration::from_secs(1);
 
-/// When costs were last advertised, and when they may be advertised again.
+/// Limits how often a member advertises new costs when nothing else about its links has changed.
+///
+/// Every advertisement goes to all members, so the limit for one member depends on the size of the cluster.
+/// When many machines are busy at once, for example while a hundred members start, all costs change for a
+/// short time. The limit does not apply to links that come, go, become suspect or lose packets.
 #[derive(Debug)]
 pub struct MetricDamping {
     advertised_at: Moment,
@@ -486,7 +484,6 @@ pub struct MetricDamping {
 }
 
 impl MetricDamping {
-    /// Nothing has been advertised yet.
     pub fn new(now: Moment) -> Self {
         Self { advertised_at: now, doublings: 0 }
     }

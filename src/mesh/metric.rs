@@ -34,7 +34,6 @@ impl Metric {
         Self { rtt: (rtt_us / RTT_UNIT_US).min(RTT_MAX), loss }
     }
 
-    /// The same link as suspect.
     pub fn suspected(self) -> Self {
         Self { loss: LOSS_SUSPECT, ..self }
     }
@@ -46,12 +45,10 @@ impl Metric {
         Self { rtt: bits >> 8, loss }
     }
 
-    /// Encodes the metric.
     pub fn to_bits(self) -> u32 {
         (self.rtt << 8) | u32::from(self.loss)
     }
 
-    /// Round-trip time in microseconds.
     pub fn rtt_us(self) -> u32 {
         self.rtt * RTT_UNIT_US
     }

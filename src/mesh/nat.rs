@@ -19,14 +19,11 @@ const LOCAL_MAX: usize = 64;
 pub struct AddressObservation {
     /// The neighbour's own address. Neighbours that share an address count as one.
     pub observer: IpAddr,
-    /// The observed address of this machine.
     pub seen: SocketAddr,
 }
 
-/// The result of all observations.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NatReport {
-    /// The kind of NAT.
     pub kind: NatKind,
     /// External addresses at which others can try to dial this machine, those with the most observers first.
     pub external: Vec<SocketAddr>,
@@ -138,8 +135,8 @@ impl Mesh {
                 live.observed = live.observed.filter(|seen| !is_past(seen));
             });
             self.greet(now);
-            self.call_anew(now);
-            self.discover_anew(now);
+            self.restart_hole_punching(now);
+            self.restart_discovery(now);
         }
     }
 
@@ -173,7 +170,7 @@ impl Mesh {
             self.outputs.push_back(MeshOutput::ObservedAddress(observed));
             let kind = self.nat().kind;
             if std::mem::replace(&mut self.addresses.nat_kind, kind) != kind {
-                self.call_anew(now);
+                self.restart_hole_punching(now);
             }
         }
     }

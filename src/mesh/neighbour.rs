@@ -1,4 +1,4 @@
-//! Another machine as a possible neighbour: its sessions, and the link while it works.
+//! The other machines as possible neighbours: the sessions with each, and the link while it works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -29,7 +29,6 @@ const CALL_BACK_TIME: Duration = Duration::from_secs(5);
 
 /// A machine that the document names, and everything needed to connect to it.
 pub struct Neighbour {
-    /// Its key.
     pub id: NodeId,
     /// The X25519 form of its key.
     pub static_key: [u8; 32],
@@ -39,7 +38,6 @@ pub struct Neighbour {
     pub endpoints: Vec<SocketAddr>,
     /// Whether gossip reports it as alive.
     pub alive: bool,
-    /// Its link mode.
     pub mode: LinkMode,
     /// Whether to try it once although the rings do not select it.
     pub explored: bool,
@@ -52,15 +50,10 @@ pub struct Neighbour {
     pub called_from: Option<(SocketAddr, Moment)>,
     /// The source address of its last authenticated packet.
     pub last_endpoint: Option<SocketAddr>,
-    /// The dialling state.
     pub dial: DialState,
-    /// The hole-punching state.
     pub punch: HolePunch,
-    /// The traffic to it.
     pub demand: TrafficMeter,
-    /// The current link sessions.
     pub sessions: LinkSessions,
-    /// The link while it works.
     pub live: Option<ActiveLink>,
     /// The suspicion that the last link left.
     pub suspicion: Suspicion,
@@ -69,7 +62,6 @@ pub struct Neighbour {
 }
 
 impl Neighbour {
-    /// A machine without any contact so far.
     pub fn new(id: NodeId, mac_key: hmac::Key) -> Self {
         Self {
             id,
@@ -115,7 +107,7 @@ impl Neighbour {
     }
 
     /// Whether packets to it can be queued because a link is being established.
-    pub fn is_being_made(&self) -> bool {
+    pub fn is_connecting(&self) -> bool {
         self.live.is_none() && (self.dial.is_under_way() || self.sessions.next.is_some())
     }
 
@@ -144,7 +136,7 @@ impl Neighbour {
     /// waits a twelfth longer, so that usually only one side begins.
     pub fn rekey_at(&self, settings: &MeshSettings) -> Option<Moment> {
         let session = self.sessions.current.as_ref()?;
-        if session.is_worn() {
+        if session.needs_rekey() {
             return Some(session.created_at);
         }
         let grace = u32::from(!session.initiator);
@@ -167,7 +159,6 @@ pub struct LinkSessions {
 }
 
 impl LinkSessions {
-    /// The session with a local index.
     pub fn by_index(&mut self, index: u32) -> Option<&mut Session> {
         [self.current.as_mut(), self.previous.as_mut(), self.next.as_mut().map(|next| &mut next.0)]
             .into_iter()
@@ -175,7 +166,6 @@ impl LinkSessions {
             .find(|session| session.local_index == index)
     }
 
-    /// All sessions.
     pub fn iter(&self) -> impl Iterator<Item = &Session> {
         let next = self.next.as_ref().map(|next| &next.0);
         [self.current.as_ref(), self.previous.as_ref(), next].into_iter().flatten()
@@ -225,12 +215,10 @@ impl LinkSessions {
 pub struct ActiveLink {
     /// The source address of the neighbour's last packet, and the local address that it was sent to.
     pub endpoint: Endpoint,
-    /// The path MTU search.
     pub mtu: PathMtu,
     /// Padded pings sent, and those that the neighbour reports to have sent.
     pub padded: u32,
     padded_there: u32,
-    /// When the link came up.
     pub since: Moment,
     /// When the last authentic packet arrived.
     pub received_at: Moment,
@@ -250,13 +238,9 @@ pub struct ActiveLink {
     pub confirmations: BTreeMap<Ipv6Addr, u64>,
     /// Rate limit for the advertisements that it forwards.
     pub checks: TokenBucket,
-    /// Bytes of datagrams sent.
     pub bytes_sent: u64,
-    /// Bytes of authentic datagrams received.
     pub bytes_received: u64,
-    /// Datagrams sent.
     pub packets_sent: u64,
-    /// Authentic datagrams received.
     pub packets_received: u64,
     /// Counts of data packets, updated where they are sent and received.
     pub traffic: Arc<Traffic>,
@@ -293,7 +277,7 @@ impl ActiveLink {
 
     /// Updates the quality from the data packets: they show that the neighbour is alive, and how many were
     /// lost.
-    pub fn heed_traffic(&mut self) {
+    pub fn update_from_traffic(&mut self) {
         let counts = self.traffic.counts();
         let before = std::mem::replace(&mut self.counted, counts);
         self.received_at = self.received_at.max(counts.received_at);
@@ -306,7 +290,7 @@ impl ActiveLink {
     }
 
     /// Records how many padded pings the neighbour has sent. Their loss does not count as loss of the link.
-    pub fn heed_padded(&mut self, sent: u32) {
+    pub fn record_padded(&mut self, sent: u32) {
         let before = std::mem::replace(&mut self.padded_there, sent);
         self.quality.excluded(sent.saturating_sub(before).into());
     }
@@ -333,7 +317,6 @@ impl ActiveLink {
         if self.mtu.outcome().is_blocked { metric.suspected() } else { metric }
     }
 
-    /// When the next ping is due.
     pub fn ping_due(&self, settings: &MeshSettings) -> Moment {
         self.quality.ping_due(self.received_at, settings)
     }
@@ -372,7 +355,6 @@ impl Links {
         &self.live
     }
 
-    /// The working link to a neighbour.
     pub(super) fn active(&self, peer: Ipv6Addr) -> Option<&ActiveLink> {
         self.neighbours.get(&peer)?.live.as_ref()
     }
@@ -381,7 +363,6 @@ impl Links {
         self.neighbours.get_mut(&peer)?.live.as_mut()
     }
 
-    /// Changes every working link.
     pub(super) fn for_each_active(&mut self, mut change: impl FnMut(Ipv6Addr, &mut ActiveLink)) {
         for peer in &self.live {
             if let Some(live) = self.neighbours.get_mut(peer).and_then(|link| link.live.as_mut()) {
@@ -390,7 +371,6 @@ impl Links {
         }
     }
 
-    /// The machine with this key.
     pub(super) fn by_static_key(&self, key: &[u8; 32]) -> Option<Ipv6Addr> {
         self.by_static_key.get(key).copied()
     }

@@ -3,6 +3,8 @@
 //! Members with the link modes `outbound` and `leaf` are not dialled, and dial fewer members than others do.
 //! They are not on the rings, so the links among full members keep the mesh connected. An outbound member
 //! dials its neighbours on rings that contain itself and all full members. A leaf dials only its parent.
+//!
+//! A member that this machine exchanges much traffic with gets a direct link besides.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -87,7 +89,7 @@ impl NeighbourSelection {
     fn choose(&mut self, own: Ipv6Addr, links: &Links) -> Vec<Ipv6Addr> {
         let answers = |peer: Ipv6Addr| {
             let link = links.get(&peer);
-            link.is_some_and(|it| it.live.is_some() || it.dial.failures() < FAILURES_PASSED)
+            link.is_some_and(|link| link.live.is_some() || link.dial.failures() < FAILURES_PASSED)
         };
         let is_alive = |peer: Ipv6Addr| links.get(&peer).is_some_and(|link| link.alive);
         let (wanted, wards) = match self.parent {
@@ -103,6 +105,35 @@ impl NeighbourSelection {
     }
 }
 
+/// Packets to one member within [`DEMAND_WINDOW`] that justify a link: more than gossip and document sync
+/// send, less than a transfer that somebody waits for.
+const DEMAND_PACKETS: u64 = 64;
+/// How often the packets are counted.
+pub(super) const DEMAND_WINDOW: Duration = Duration::from_secs(5);
+/// How long the link is kept after the last busy window.
+const DEMAND_DURATION: Duration = Duration::from_secs(60);
+
+/// Counts the packets sent to one member.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TrafficMeter {
+    session: u32,
+    packets: u64,
+    until: Option<Moment>,
+}
+
+impl TrafficMeter {
+    /// Takes the number of packets sent so far under a session; each session counts from zero. Returns
+    /// whether the traffic justifies a link.
+    fn count(&mut self, now: Moment, session: u32, packets: u64) -> bool {
+        let before = if session == self.session { self.packets } else { 0 };
+        (self.session, self.packets) = (session, packets);
+        if packets.saturating_sub(before) >= DEMAND_PACKETS {
+            self.until = Some(now + DEMAND_DURATION);
+        }
+        self.until.is_some_and(|until| now < until)
+    }
+}
+
 impl Mesh {
     /// Sets the parent of a leaf. Until the parent is known, a leaf behaves like an outbound member: it needs
     /// a link to learn who its parent is.
@@ -114,7 +145,7 @@ impl Mesh {
         }
         self.selection.parent = parent;
         self.choose(now);
-        self.tend_all_soon(now);
+        self.schedule_all_links(now);
     }
 
     /// Whether this machine's own selection keeps a link to `peer`.
@@ -123,7 +154,6 @@ impl Mesh {
         wanted.contains(&peer) || wards.contains(&peer) || demanded.contains(&peer)
     }
 
-    /// Selects the neighbours again.
     pub(super) fn choose(&mut self, now: Moment) {
         for peer in self.selection.choose(self.own, &self.links) {
             self.schedule.set_by(Timer::Link(peer), now);
@@ -151,7 +181,7 @@ impl Mesh {
     }
 
     /// Whether to accept a hole-punch request from `peer`.
-    pub(super) fn heeds_call(&self, peer: Ipv6Addr) -> bool {
+    pub(super) fn accepts_punch_request(&self, peer: Ipv6Addr) -> bool {
         self.settings.link_mode == LinkMode::Full || self.may_dial(peer)
     }
 
@@ -163,7 +193,7 @@ impl Mesh {
     }
 
     /// Schedules a check of all links after their selection has changed.
-    pub(super) fn tend_all_soon(&mut self, now: Moment) {
+    pub(super) fn schedule_all_links(&mut self, now: Moment) {
         for peer in self.links.keys() {
             self.schedule.set_by(Timer::Link(*peer), now);
         }
@@ -232,41 +262,10 @@ impl Mesh {
             self.schedule.set(Timer::Explore, None);
         }
     }
-}
 
-/// Packets to one member within [`WINDOW`] that justify a link: more than gossip and document sync send, less
-/// than a transfer that somebody waits for.
-const DEMAND_PACKETS: u64 = 64;
-/// How often the packets are counted.
-pub(super) const WINDOW: Duration = Duration::from_secs(5);
-/// How long the link is kept after the last busy window.
-const DEMAND_DURATION: Duration = Duration::from_secs(60);
-
-/// Counts the packets sent to one member.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct TrafficMeter {
-    session: u32,
-    packets: u64,
-    until: Option<Moment>,
-}
-
-impl TrafficMeter {
-    /// Takes the number of packets sent so far under a session; each session counts from zero. Returns
-    /// whether the traffic justifies a link.
-    fn count(&mut self, now: Moment, session: u32, packets: u64) -> bool {
-        let before = if session == self.session { self.packets } else { 0 };
-        (self.session, self.packets) = (session, packets);
-        if packets.saturating_sub(before) >= DEMAND_PACKETS {
-            self.until = Some(now + DEMAND_DURATION);
-        }
-        self.until.is_some_and(|until| now < until)
-    }
-}
-
-impl Mesh {
     /// Finds the members that were sent many packets since the last check, and gives each a direct link.
     pub(super) fn measure_demand(&mut self, now: Moment) {
-        self.schedule.set(Timer::Demand, Some(now + WINDOW));
+        self.schedule.set(Timer::Demand, Some(now + DEMAND_WINDOW));
         for (peer, sessions) in self.peer_sessions.iter() {
             let Some(session) = &sessions.current else { continue };
             let Some(link) = self.links.get_mut(peer) else { continue };
@@ -276,8 +275,9 @@ impl Mesh {
             }
         }
         let sessions = &self.peer_sessions;
-        self.selection
-            .retain_demanded(|peer| sessions.get(peer).is_some_and(|it| it.current.is_some()));
+        self.selection.retain_demanded(|peer| {
+            sessions.get(peer).is_some_and(|session| session.current.is_some())
+        });
     }
 }
 

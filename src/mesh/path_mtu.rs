@@ -24,13 +24,11 @@ const BASE: usize = 1;
 /// Index of the length that most paths support.
 const COMMON: usize = 9;
 /// The longest packet that is tried.
-pub const MTU_MAX: usize = LENGTHS[LENGTHS.len() - 1];
+pub(crate) const MTU_MAX: usize = LENGTHS[LENGTHS.len() - 1];
 /// The longest datagram that is sent or accepted.
-pub const DATAGRAM_MAX: usize = MTU_MAX - HEADERS_V4;
+pub(crate) const DATAGRAM_MAX: usize = MTU_MAX - HEADERS_V4;
 /// Pings longer than this count as padded.
-pub const PADDED_MIN: u64 = 500;
-/// The lowest limit that can be configured.
-pub const MTU_MIN: usize = LENGTHS[0];
+pub(crate) const PADDED_MIN: u64 = 500;
 
 /// Headers of IPv4 and UDP, of IPv6 and UDP.
 const HEADERS_V4: usize = 28;
@@ -48,7 +46,6 @@ const BLOCKED: Duration = Duration::from_secs(1);
 /// A padded ping to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathProbe {
-    /// Its token.
     pub token: u32,
     /// Length of its IP packet.
     pub mtu: usize,
@@ -61,7 +58,7 @@ pub struct PathProbe {
 #[derive(Debug, Clone, Copy)]
 struct PendingProbe {
     token: u32,
-    place: usize,
+    index: usize,
     is_pair: bool,
     sent_at: Moment,
     tries: u32,
@@ -75,7 +72,6 @@ enum OffloadState {
     Off,
 }
 
-/// The current result of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MtuResult {
     /// The longest IP packet that the path delivers.
@@ -91,7 +87,7 @@ pub struct MtuResult {
 pub struct PathMtu {
     most: usize,
     /// The current length, as an index into [`LENGTHS`].
-    place: usize,
+    index: usize,
     is_confirmed: bool,
     /// Index of the shortest length known to be too long, or the number of lengths.
     ceiling: usize,
@@ -110,7 +106,7 @@ impl PathMtu {
     pub fn new(now: Moment, most: usize) -> Self {
         Self {
             most,
-            place: BASE,
+            index: BASE,
             is_confirmed: false,
             ceiling: BASE + 1,
             offload: OffloadState::On,
@@ -123,15 +119,14 @@ impl PathMtu {
         }
     }
 
-    /// The current result.
     pub fn outcome(&self) -> MtuResult {
         let offload = self.offload == OffloadState::On;
-        MtuResult { mtu: self.length(self.place), offload, is_blocked: self.is_blocked }
+        MtuResult { mtu: self.length(self.index), offload, is_blocked: self.is_blocked }
     }
 
     /// The longest datagram to `remote` that needs no fragments.
     pub fn datagram_max(&self, remote: SocketAddr) -> usize {
-        datagram_length(self.length(self.place), remote)
+        datagram_length(self.length(self.index), remote)
     }
 
     /// When to call [`PathMtu::step`] next.
@@ -177,7 +172,7 @@ impl PathMtu {
                 self.pending = Some(pending);
                 return Some(self.probe(pending));
             }
-            self.lost(now, pending.place, pending.is_pair);
+            self.lost(now, pending.index, pending.is_pair);
             if self.is_blocked {
                 self.due = now + BLOCKED;
                 return None;
@@ -190,11 +185,11 @@ impl PathMtu {
                 self.offload = OffloadState::Untried;
             }
         }
-        let Some((place, is_pair)) = self.next() else {
+        let Some((index, is_pair)) = self.next() else {
             self.due = self.raise_at;
             return None;
         };
-        let pending = PendingProbe { token, place, is_pair, sent_at: now, tries: 1 };
+        let pending = PendingProbe { token, index, is_pair, sent_at: now, tries: 1 };
         self.pending = Some(pending);
         self.due = now + wait;
         Some(self.probe(pending))
@@ -208,8 +203,8 @@ impl PathMtu {
         if self.is_blocked {
             self.raise_at = now;
         }
-        self.place = pending.place;
-        self.ceiling = self.ceiling.max(self.place + 1);
+        self.index = pending.index;
+        self.ceiling = self.ceiling.max(self.index + 1);
         (self.is_confirmed, self.is_doubted, self.is_blocked) = (true, false, false);
         if pending.is_pair {
             self.offload = OffloadState::On;
@@ -219,12 +214,12 @@ impl PathMtu {
     }
 
     /// Handles a length for which no padded ping was answered.
-    fn lost(&mut self, now: Moment, place: usize, is_pair: bool) {
+    fn lost(&mut self, now: Moment, index: usize, is_pair: bool) {
         self.pending = None;
         self.is_doubted = false;
         self.checked_at = now;
-        if place > self.place {
-            self.ceiling = place;
+        if index > self.index {
+            self.ceiling = index;
             return;
         }
         if is_pair && self.offload == OffloadState::Untried {
@@ -232,9 +227,9 @@ impl PathMtu {
             return;
         }
         // The path may only lose pairs: try the same length again as a single datagram.
-        self.ceiling = if is_pair { place + 1 } else { place.max(1) };
-        self.is_blocked = !is_pair && place == 0;
-        self.place = match place {
+        self.ceiling = if is_pair { index + 1 } else { index.max(1) };
+        self.is_blocked = !is_pair && index == 0;
+        self.index = match index {
             0 => 0,
             BASE if !is_pair => 0,
             _ => BASE,
@@ -249,35 +244,35 @@ impl PathMtu {
     fn next(&self) -> Option<(usize, bool)> {
         let top = self.top();
         if self.is_doubted {
-            return Some((self.place, self.offload == OffloadState::On));
+            return Some((self.index, self.offload == OffloadState::On));
         }
-        if self.ceiling > self.place + 1 {
-            let place = match self.ceiling {
-                ceiling if ceiling <= top => usize::midpoint(self.place, ceiling),
-                _ if self.place < COMMON.min(top) => COMMON.min(top),
+        if self.ceiling > self.index + 1 {
+            let index = match self.ceiling {
+                ceiling if ceiling <= top => usize::midpoint(self.index, ceiling),
+                _ if self.index < COMMON.min(top) => COMMON.min(top),
                 _ => top,
             };
-            return Some((place, false));
+            return Some((index, false));
         }
         if !self.is_confirmed {
-            return Some((self.place, false));
+            return Some((self.index, false));
         }
-        (self.offload == OffloadState::Untried).then_some((self.place, true))
+        (self.offload == OffloadState::Untried).then_some((self.index, true))
     }
 
     fn probe(&self, pending: PendingProbe) -> PathProbe {
-        let PendingProbe { token, place, is_pair, .. } = pending;
-        PathProbe { token, mtu: self.length(place), is_pair }
+        let PendingProbe { token, index, is_pair, .. } = pending;
+        PathProbe { token, mtu: self.length(index), is_pair }
     }
 
     /// Index of the longest allowed length.
     fn top(&self) -> usize {
-        let place = LENGTHS.iter().position(|length| *length >= self.most);
-        place.unwrap_or(LENGTHS.len() - 1)
+        let index = LENGTHS.iter().position(|length| *length >= self.most);
+        index.unwrap_or(LENGTHS.len() - 1)
     }
 
-    fn length(&self, place: usize) -> usize {
-        LENGTHS.get(place).copied().unwrap_or(MTU_MAX).min(self.most)
+    fn length(&self, index: usize) -> usize {
+        LENGTHS.get(index).copied().unwrap_or(MTU_MAX).min(self.most)
     }
 }
 
@@ -288,7 +283,7 @@ fn datagram_length(mtu: usize, remote: SocketAddr) -> usize {
 
 impl Mesh {
     /// Continues the search on the path to a neighbour.
-    pub(super) fn tend_mtu(&mut self, now: Moment, peer: Ipv6Addr) {
+    pub(super) fn continue_mtu_search(&mut self, now: Moment, peer: Ipv6Addr) {
         let live = self.links.active_mut(peer);
         let Some(live) = live.filter(|live| live.mtu.due() <= now) else { return };
         let token = self.random.next_u32();

@@ -1,5 +1,8 @@
 //! End-to-end sessions between members. A session is created when there is something to send, renewed before
 //! it expires and deleted when it is unused.
+//!
+//! The handshakes travel in routed frames over authenticated links, so only members can send them. Rate
+//! limits bound how much work a member can cause.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -35,7 +38,6 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// Rate limit for handshakes caused by packets for unknown sessions, whose source is not verified.
 const UNKNOWN: Rate = Rate { burst: 64, per_second: 16 };
 
-/// The sessions with all other members.
 pub(super) struct PeerSessions {
     handshaker: Option<Handshaker>,
     by_address: BTreeMap<Ipv6Addr, PeerSession>,
@@ -46,7 +48,6 @@ pub(super) struct PeerSessions {
     unknown: TokenBucket,
 }
 
-/// The sessions with one peer.
 #[derive(Default)]
 pub(super) struct PeerSession {
     /// Encrypts what is sent.
@@ -131,7 +132,7 @@ impl PeerSession {
     }
 
     /// Gives the peer some time to use the session it was offered.
-    pub(super) fn be_patient(&mut self, now: Moment) {
+    pub(super) fn defer_retry(&mut self, now: Moment) {
         if self.attempt.is_none() {
             self.retry_at = self.retry_at.max(now + RETRY_MIN);
         }
@@ -164,6 +165,62 @@ impl PeerSession {
         });
         let retry = self.attempt.as_ref().map(|_| self.retry_at);
         forget.into_iter().chain(retry).min()
+    }
+}
+
+const KIND_INITIATION: u8 = 1;
+const KIND_RESPONSE: u8 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionMessage<'a> {
+    Initiation {
+        /// The index that the response must carry.
+        sender: u32,
+        /// Noise message 1.
+        noise: &'a [u8],
+    },
+    Response {
+        /// The index that packets to the sender must carry.
+        sender: u32,
+        /// The initiation's index.
+        receiver: u32,
+        /// Noise message 2.
+        noise: &'a [u8],
+    },
+}
+
+impl<'a> SessionMessage<'a> {
+    pub fn read(bytes: &'a [u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        match reader.u8()? {
+            KIND_INITIATION => {
+                Some(Self::Initiation { sender: reader.u32()?, noise: reader.rest() })
+            }
+            KIND_RESPONSE => Some(Self::Response {
+                sender: reader.u32()?,
+                receiver: reader.u32()?,
+                noise: reader.rest(),
+            }),
+            _ => None,
+        }
+    }
+
+    pub fn to_bytes(self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(256);
+        match self {
+            Self::Initiation { sender, noise } => {
+                bytes.push(KIND_INITIATION);
+                bytes.extend_from_slice(&sender.to_be_bytes());
+                bytes.extend_from_slice(noise);
+            }
+            Self::Response { sender, receiver, noise } => {
+                bytes.push(KIND_RESPONSE);
+                bytes.extend_from_slice(&sender.to_be_bytes());
+                bytes.extend_from_slice(&receiver.to_be_bytes());
+                bytes.extend_from_slice(noise);
+            }
+        }
+        bytes
     }
 }
 
@@ -278,8 +335,7 @@ impl Mesh {
         self.schedule.set(Timer::Sessions(peer), None);
     }
 
-    /// Maintains the sessions with one peer.
-    pub(super) fn tend_sessions(&mut self, now: Moment, peer: Ipv6Addr) {
+    pub(super) fn maintain_sessions(&mut self, now: Moment, peer: Ipv6Addr) {
         let reject_after = self.settings.reject_after;
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let gone = sessions.forget(Some(now), reject_after);
@@ -313,9 +369,7 @@ impl Mesh {
         let Some(sessions) = self.peer_sessions.by_address.get(&peer) else { return };
         self.plane.set_sessions(peer, sessions.current.clone(), sessions.iter().cloned(), gone);
     }
-}
 
-impl Mesh {
     /// Handles a message that `neighbour` delivered and that claims to be from `source`.
     pub(crate) fn receive_session_message(
         &mut self,
@@ -389,7 +443,7 @@ impl Mesh {
         self.peer_sessions.indices.insert(index, peer);
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let before = sessions.next.replace((Arc::clone(&session), boot));
-        sessions.be_patient(now);
+        sessions.defer_retry(now);
         if restarted {
             // The peer has lost its keys, and its timestamp is new. Packets under the old keys would be lost,
             // so the new keys are used at once.
@@ -458,67 +512,6 @@ impl Mesh {
         self.publish_sessions(peer, dropped.into_iter().chain(attempt));
         self.reschedule_sessions(peer);
         self.release_waiting(now);
-    }
-}
-
-const KIND_INITIATION: u8 = 1;
-const KIND_RESPONSE: u8 = 2;
-
-/// A handshake message for an end-to-end session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionMessage<'a> {
-    /// The first message.
-    Initiation {
-        /// The index that the response must carry.
-        sender: u32,
-        /// Noise message 1.
-        noise: &'a [u8],
-    },
-    /// The second message.
-    Response {
-        /// The index that packets to the sender must carry.
-        sender: u32,
-        /// The initiation's index.
-        receiver: u32,
-        /// Noise message 2.
-        noise: &'a [u8],
-    },
-}
-
-impl<'a> SessionMessage<'a> {
-    /// Reads a message.
-    pub fn read(bytes: &'a [u8]) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        match reader.u8()? {
-            KIND_INITIATION => {
-                Some(Self::Initiation { sender: reader.u32()?, noise: reader.rest() })
-            }
-            KIND_RESPONSE => Some(Self::Response {
-                sender: reader.u32()?,
-                receiver: reader.u32()?,
-                noise: reader.rest(),
-            }),
-            _ => None,
-        }
-    }
-
-    /// The message's bytes.
-    pub fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(256);
-        match self {
-            Self::Initiation { sender, noise } => {
-                bytes.push(KIND_INITIATION);
-                bytes.extend_from_slice(&sender.to_be_bytes());
-                bytes.extend_from_slice(noise);
-            }
-            Self::Response { sender, receiver, noise } => {
-                bytes.push(KIND_RESPONSE);
-                bytes.extend_from_slice(&sender.to_be_bytes());
-                bytes.extend_from_slice(&receiver.to_be_bytes());
-                bytes.extend_from_slice(noise);
-            }
-        }
-        bytes
     }
 }
 

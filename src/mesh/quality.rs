@@ -48,7 +48,6 @@ const SUSPICION_MIN: Duration = Duration::from_secs(1);
 const SUSPICIONS_MAX: u32 = 6;
 const CALM: Duration = Duration::from_secs(60);
 
-/// The measurements of one link.
 #[derive(Debug)]
 pub struct LinkQuality {
     /// Smoothed round-trip time and its mean deviation in microseconds.
@@ -77,7 +76,6 @@ pub struct LinkQuality {
 /// The effect of an answer on the link's metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PingResult {
-    /// No change.
     Nothing,
     /// The link is measured for the first time.
     First,
@@ -152,12 +150,10 @@ impl LinkQuality {
         }
     }
 
-    /// Smoothed round-trip time in microseconds.
     pub fn rtt_us(&self) -> Option<u32> {
         self.rtt.map(|(rtt, _)| rtt)
     }
 
-    /// Mean deviation of the round-trip time in microseconds.
     pub fn deviation_us(&self) -> Option<u32> {
         self.rtt.map(|(_, deviation)| deviation)
     }
@@ -167,7 +163,6 @@ impl LinkQuality {
         self.gaps.loss().map(|loss| f64::from(loss) / 65_536.0)
     }
 
-    /// Since when the link is suspect.
     pub fn suspect_since(&self) -> Option<Moment> {
         self.suspicion.since
     }
@@ -177,7 +172,6 @@ impl LinkQuality {
         self.proven_at
     }
 
-    /// Pings sent since the last answer.
     pub fn unanswered(&self) -> u32 {
         self.unanswered.map_or(0, |(_, _, count)| count)
     }
@@ -187,7 +181,6 @@ impl LinkQuality {
         self.suspicion
     }
 
-    /// The advertised metric.
     pub fn metric(&self) -> Metric {
         if self.suspicion.since.is_some() { self.advertised.suspected() } else { self.advertised }
     }
@@ -231,7 +224,6 @@ impl LinkQuality {
         true
     }
 
-    /// Records an outgoing ping.
     pub fn pinged(&mut self, token: u32, now: Moment) {
         self.ping_jitter = token.to_be_bytes()[0];
         if self.pings.len() == PINGS_MAX {
@@ -268,7 +260,6 @@ impl LinkQuality {
             })
     }
 
-    /// Handles an answer.
     pub fn on_pong(&mut self, token: u32, now: Moment, settings: &MeshSettings) -> PingResult {
         let Some(place) = self.pings.iter().position(|ping| ping.0 == token) else {
             return PingResult::Nothing;
@@ -279,7 +270,7 @@ impl LinkQuality {
         }
         self.used_at = None;
         self.unanswered = None;
-        self.gaps.judge();
+        self.gaps.update();
         let sample = u32::try_from(now.since(sent_at).as_micros()).unwrap_or(u32::MAX);
         let first = self.rtt.is_none();
         let carried = std::mem::take(&mut self.carried);
@@ -368,11 +359,12 @@ impl LinkQuality {
 }
 
 /// The minimum rises only if all samples of this time were higher.
-const WINDOW: Duration = Duration::from_secs(60);
+const LEAST_RTT_WINDOW: Duration = Duration::from_secs(60);
 /// The same for a busy link: its queue can last for minutes, and another path would have one too.
-const WINDOW_BUSY: Duration = Duration::from_secs(600);
+const LEAST_RTT_WINDOW_BUSY: Duration = Duration::from_secs(600);
 
-/// A running minimum over a time window.
+/// The lowest recent round-trip time of a link. It shows the length of the path without the queues that
+/// traffic creates.
 #[derive(Debug, Default)]
 pub struct LeastRtt {
     /// The minimum in microseconds, and when its window began.
@@ -394,7 +386,7 @@ impl LeastRtt {
             return;
         };
         let next = self.next.map_or(sample, |next| next.min(sample));
-        let window = if is_busy { WINDOW_BUSY } else { WINDOW };
+        let window = if is_busy { LEAST_RTT_WINDOW_BUSY } else { LEAST_RTT_WINDOW };
         if now.since(since) < window {
             (self.least, self.next) = (Some((least, since)), Some(next));
         } else {
@@ -407,7 +399,7 @@ impl LeastRtt {
 const LOSS_PACKETS: u64 = 32;
 const LOSS_WEIGHT: i32 = 4;
 
-/// Counts received and missing packets.
+/// Measures packet loss from gaps in the packet numbers.
 #[derive(Debug, Default)]
 pub struct LossTracker {
     expected: u64,
@@ -418,19 +410,17 @@ pub struct LossTracker {
 }
 
 impl LossTracker {
-    /// Counts `received` packets of `expected` that were sent.
     pub fn counted(&mut self, expected: u64, received: u64) {
         self.expected = self.expected.saturating_add(expected);
         self.received = self.received.saturating_add(received);
     }
 
-    /// Excludes this many expected packets from the loss.
     pub fn excluded(&mut self, packets: u64) {
         self.expected = self.expected.saturating_sub(packets);
     }
 
     /// Updates the loss once enough packets were counted.
-    pub fn judge(&mut self) {
+    pub fn update(&mut self) {
         if self.expected < LOSS_PACKETS {
             return;
         }

@@ -1,4 +1,4 @@
-//! Rate limits by source, so that one source cannot use up the others' share.
+//! Token buckets, and rate limits by source, so that one source cannot use up the others' share.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -15,14 +15,58 @@ const PER_SOURCE: Rate = Rate { burst: 8, per_second: 2 };
 /// Most sources remembered at once.
 pub(super) const SOURCES_MAX: usize = 1_024;
 
-/// A token bucket for each source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rate {
+    /// Allowed at once after a pause.
+    pub burst: u32,
+    /// Allowed per second after that.
+    pub per_second: u32,
+}
+
+/// The tokens left of a [`Rate`].
+#[derive(Debug, Clone)]
+pub struct TokenBucket {
+    rate: Rate,
+    tokens: u32,
+    /// When the tokens were last refilled.
+    counted_at: Moment,
+}
+
+impl TokenBucket {
+    pub fn new(rate: Rate, now: Moment) -> Self {
+        Self { rate, tokens: rate.burst, counted_at: now }
+    }
+
+    /// Takes a token. Returns false if there is none.
+    pub fn take(&mut self, now: Moment) -> bool {
+        self.fill(now);
+        let Some(rest) = self.tokens.checked_sub(1) else { return false };
+        self.tokens = rest;
+        true
+    }
+
+    /// Whether the bucket has refilled completely.
+    pub fn is_full(&mut self, now: Moment) -> bool {
+        self.fill(now);
+        self.tokens == self.rate.burst
+    }
+
+    fn fill(&mut self, now: Moment) {
+        let interval = Duration::from_secs(1) / self.rate.per_second.max(1);
+        let elapsed = now.since(self.counted_at).as_nanos();
+        let gained = u32::try_from(elapsed / interval.as_nanos().max(1)).unwrap_or(u32::MAX);
+        self.tokens = self.tokens.saturating_add(gained).min(self.rate.burst);
+        self.counted_at =
+            if self.tokens == self.rate.burst { now } else { self.counted_at + interval * gained };
+    }
+}
+
 pub(super) struct SourceBuckets {
     rate: Rate,
     buckets: BTreeMap<Ipv6Addr, TokenBucket>,
 }
 
 impl SourceBuckets {
-    /// Each source may send at `rate`.
     pub(super) fn new(rate: Rate) -> Self {
         Self { rate, buckets: BTreeMap::new() }
     }
@@ -65,57 +109,8 @@ impl SourceRateLimit {
         sources.take(now, source) && bucket.take(now) && self.total.take(now)
     }
 
-    /// Deletes the state of a neighbour that is gone.
     pub(super) fn forget(&mut self, neighbour: Ipv6Addr) {
         self.neighbours.remove(&neighbour);
-    }
-}
-
-/// How often something may be done.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rate {
-    /// Allowed at once after a pause.
-    pub burst: u32,
-    /// Allowed per second after that.
-    pub per_second: u32,
-}
-
-/// The tokens left of a [`Rate`].
-#[derive(Debug, Clone)]
-pub struct TokenBucket {
-    rate: Rate,
-    tokens: u32,
-    /// When the tokens were last refilled.
-    counted_at: Moment,
-}
-
-impl TokenBucket {
-    /// A full bucket.
-    pub fn new(rate: Rate, now: Moment) -> Self {
-        Self { rate, tokens: rate.burst, counted_at: now }
-    }
-
-    /// Takes a token. Returns false if there is none.
-    pub fn take(&mut self, now: Moment) -> bool {
-        self.fill(now);
-        let Some(rest) = self.tokens.checked_sub(1) else { return false };
-        self.tokens = rest;
-        true
-    }
-
-    /// Whether the bucket has refilled completely.
-    pub fn is_full(&mut self, now: Moment) -> bool {
-        self.fill(now);
-        self.tokens == self.rate.burst
-    }
-
-    fn fill(&mut self, now: Moment) {
-        let interval = Duration::from_secs(1) / self.rate.per_second.max(1);
-        let elapsed = now.since(self.counted_at).as_nanos();
-        let gained = u32::try_from(elapsed / interval.as_nanos().max(1)).unwrap_or(u32::MAX);
-        self.tokens = self.tokens.saturating_add(gained).min(self.rate.burst);
-        self.counted_at =
-            if self.tokens == self.rate.burst { now } else { self.counted_at + interval * gained };
     }
 }
 

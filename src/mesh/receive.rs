@@ -83,11 +83,11 @@ impl Mesh {
                 }
                 Some(SessionIndexOwner::PendingJoin) => {
                     self.receive_from_joiner(now, source, receiver, counter, datagram);
-                    self.tend_pending_joins(now);
+                    self.continue_pending_joins(now);
                 }
                 Some(SessionIndexOwner::Joining) => {
                     self.receive_from_host(now, source, receiver, counter, datagram);
-                    self.tend_join(now);
+                    self.continue_join(now);
                 }
                 None => {}
             },
@@ -297,7 +297,7 @@ impl Mesh {
         let is_padded = length > PADDED_MIN && matches!(frame, Some(Frame::Ping(_)));
         live.quality.counted(opened.advance, u64::from(!is_padded));
         if let Some(Frame::Ping(probe) | Frame::Pong(probe)) = &frame {
-            live.heed_padded(probe.padded);
+            live.record_padded(probe.padded);
         }
         let current =
             link.sessions.current.as_ref().is_some_and(|session| session.local_index == index);
@@ -334,7 +334,7 @@ impl Mesh {
             Frame::Pong(probe) => {
                 let Some(live) = self.links.active_mut(peer) else { return };
                 live.traffic.proved();
-                live.heed_traffic();
+                live.update_from_traffic();
                 if live.traffic.was_long() {
                     live.mtu.used(now);
                 }

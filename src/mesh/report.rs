@@ -12,20 +12,16 @@ use crate::metric::{HOP_COST_US, Metric};
 use crate::nat::NatReport;
 use crate::route::{self, Route};
 
-/// Links and routes of one machine.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MeshReport {
-    /// The machine.
     pub node: NodeId,
     /// Working links, by neighbour.
     pub links: Vec<LinkReport>,
     /// Routes to reachable members, by destination.
     pub routes: Vec<RouteReport>,
-    /// The NAT between this machine and its neighbours.
     pub nat: NatReport,
     /// End-to-end sessions, by member.
     pub sessions: Vec<SessionReport>,
-    /// Statistics about link state.
     pub flood: AdvertisementReport,
 }
 
@@ -38,7 +34,6 @@ pub struct AdvertisementReport {
     pub own_costs: u64,
     /// Sent to neighbours, this machine's own and others'.
     pub sent: u64,
-    /// Their bytes.
     pub bytes_sent: u64,
     /// Received from neighbours.
     pub received: u64,
@@ -47,19 +42,15 @@ pub struct AdvertisementReport {
 }
 
 impl MeshReport {
-    /// The route to `destination`.
     pub fn route(&self, destination: NodeId) -> Option<&RouteReport> {
         let place = self.routes.binary_search_by_key(&destination, |route| route.destination);
         place.ok().and_then(|place| self.routes.get(place))
     }
 }
 
-/// A working link.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LinkReport {
-    /// The neighbour.
     pub peer: NodeId,
-    /// The neighbour's address and port.
     pub endpoint: SocketAddr,
     /// The path MTU in bytes.
     pub mtu: usize,
@@ -73,24 +64,18 @@ pub struct LinkReport {
     pub cost: CostReport,
     /// Since when the link is suspect because no ping is answered.
     pub suspect_since: Option<Moment>,
-    /// When it came up.
     pub since: Moment,
     /// Whether this machine's own selection keeps it.
     pub wanted: bool,
-    /// Bytes of datagrams sent.
     pub bytes_sent: u64,
-    /// Bytes of datagrams received.
     pub bytes_received: u64,
-    /// Datagrams sent.
     pub packets_sent: u64,
-    /// Datagrams received.
     pub packets_received: u64,
 }
 
 /// The cost of a link in milliseconds, as the worse of its two ends advertises it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct CostReport {
-    /// The sum.
     pub total_ms: f64,
     /// The advertised round-trip time.
     pub rtt_ms: f64,
@@ -114,25 +99,18 @@ impl CostReport {
     }
 }
 
-/// An end-to-end session with another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionReport {
-    /// The member.
     pub peer: NodeId,
-    /// The cipher agreed on.
     pub suite: Suite,
-    /// When it was created.
     pub since: Moment,
 }
 
-/// The route to one member.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct RouteReport {
-    /// The member.
     pub destination: NodeId,
     /// The neighbour that forwards the packets; the member itself if the link is direct.
     pub first_hop: NodeId,
-    /// Number of links.
     pub hops: u32,
     /// Sum of the links' advertised costs in milliseconds; see [`CostReport`].
     pub cost_ms: f64,
@@ -140,10 +118,8 @@ pub struct RouteReport {
     pub rtt_ms: f64,
 }
 
-/// A possible route to a member.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct AlternativeReport {
-    /// The route.
     #[serde(flatten)]
     pub route: RouteReport,
     /// The members on the path, including the destination.
@@ -156,7 +132,6 @@ pub struct AlternativeReport {
 }
 
 impl Mesh {
-    /// The links and routes of this machine.
     pub fn report(&self) -> MeshReport {
         let metrics = self.link_metrics();
         let links = metrics.iter().filter_map(|(peer, metric)| {

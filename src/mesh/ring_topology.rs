@@ -13,7 +13,6 @@ use sha2::{Digest, Sha256};
 /// Most failed members that a walk along one ring skips.
 const WALK_MAX: usize = 8;
 
-/// The rings over one set of members.
 #[derive(Debug, Clone, Default)]
 pub struct RingTopology {
     members: BTreeSet<Ipv6Addr>,

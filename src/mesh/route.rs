@@ -1,4 +1,5 @@
-//! Shortest paths over the advertised links, with first hops that do not flap.
+//! This machine's routes: shortest paths over the advertised links, with first hops that do not flap, and
+//! when they are computed again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -20,20 +21,15 @@ const GAIN_PART: u64 = 8;
 /// others work, and the direct link usually seems worse only because it is busy.
 const GAIN_OVER_OWN_US: u64 = 5_000;
 
-/// The route to one destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     /// The neighbour that gets the packets.
     pub first_hop: Ipv6Addr,
-    /// Number of links.
     pub hops: u32,
-    /// Sum of the links' costs in microseconds.
     pub cost_us: u64,
-    /// Sum of the links' round-trip times in microseconds.
     pub rtt_us: u64,
 }
 
-/// Routes by destination.
 pub type Routes = BTreeMap<Ipv6Addr, Route>;
 
 /// Computes the routes of `own`. Its `links` count as given. A link between two others counts if both
@@ -48,22 +44,22 @@ pub fn compute(
     before: &Routes,
 ) -> Routes {
     let graph = Graph::new(own, links, states);
-    let Some(start) = graph.place(own) else { return Routes::new() };
+    let Some(start) = graph.index(own) else { return Routes::new() };
     let best = graph.paths(start, u64::MAX);
     let from_hops = paths_from_kept_hops(&graph, &best, links, before);
-    let found = graph.names().iter().zip(&best).enumerate().filter(|(place, _)| *place != start);
-    let route = |(place, (destination, path)): (usize, (&Ipv6Addr, &Option<ShortestPath>))| {
-        let path = (*path)?;
+    let mut routes = Routes::new();
+    for (index, (destination, path)) in graph.names().iter().zip(&best).enumerate() {
+        let Some(path) = path.filter(|_| index != start) else { continue };
         let kept = before.get(destination).and_then(|old| {
-            let rest = from_hops.get(&old.first_hop)?[place]?;
+            let rest = from_hops.get(&old.first_hop)?[index]?;
             through(old.first_hop, *links.get(&old.first_hop)?, rest)
                 .filter(|kept| rest.cost_us < path.cost_us && is_kept(kept, &path))
         });
         let first_hop = graph.name(path.first);
         let ShortestPath { cost_us, rtt_us, hops, .. } = path;
-        Some((*destination, kept.unwrap_or(Route { first_hop, hops, cost_us, rtt_us })))
-    };
-    found.filter_map(route).collect()
+        routes.insert(*destination, kept.unwrap_or(Route { first_hop, hops, cost_us, rtt_us }));
+    }
+    routes
 }
 
 /// Whether to keep a route although `best` costs less.
@@ -104,14 +100,12 @@ fn paths_from_kept_hops(
     }
     limits
         .into_iter()
-        .filter_map(|(hop, limit_us)| Some((hop, graph.paths(graph.place(hop)?, limit_us))))
+        .filter_map(|(hop, limit_us)| Some((hop, graph.paths(graph.index(hop)?, limit_us))))
         .collect()
 }
 
-/// A possible route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlternativeRoute {
-    /// The route.
     pub route: Route,
     /// Whether its first hop is closer to the destination. Otherwise it cannot be used.
     pub is_nearer: bool,
@@ -120,14 +114,14 @@ pub struct AlternativeRoute {
 }
 
 /// The possible routes from `own` to `destination` over each of its `links`, best first.
-pub fn alternatives(
+pub(crate) fn alternatives(
     own: Ipv6Addr,
     links: &BTreeMap<Ipv6Addr, Metric>,
     states: &LinkStateDb,
     destination: Ipv6Addr,
 ) -> Vec<AlternativeRoute> {
     let graph = Graph::new(own, links, states);
-    let (Some(start), Some(end)) = (graph.place(own), graph.place(destination)) else {
+    let (Some(start), Some(end)) = (graph.index(own), graph.index(destination)) else {
         return Vec::new();
     };
     // A link costs the same in both directions, so one search from the destination serves all first hops.
@@ -135,14 +129,14 @@ pub fn alternatives(
     let mut found: Vec<AlternativeRoute> = links
         .iter()
         .filter_map(|(hop, link)| {
-            let mut place = graph.place(*hop)?;
-            let rest = paths[place]?;
+            let mut index = graph.index(*hop)?;
+            let rest = paths[index]?;
             let route = through(*hop, *link, rest)?;
             let is_nearer = paths[start].is_some_and(|best| rest.cost_us < best.cost_us);
             let mut path = vec![*hop];
-            while place != end {
-                place = paths[place]?.last;
-                path.push(graph.name(place));
+            while index != end {
+                index = paths[index]?.last;
+                path.push(graph.name(index));
             }
             Some(AlternativeRoute { route, is_nearer, path })
         })
@@ -151,7 +145,6 @@ pub fn alternatives(
     found
 }
 
-/// The routes to all reachable members.
 pub(super) struct RouteTable {
     routes: Routes,
     /// Whether others' links have changed since the last computation.
@@ -201,19 +194,21 @@ impl Mesh {
     /// The metrics of this machine's links: for each the worse of its two ends, so that both ends use the
     /// same value.
     pub(super) fn link_metrics(&self) -> BTreeMap<Ipv6Addr, Metric> {
-        let metric = |peer: &Ipv6Addr| {
-            let live = self.links.active(*peer)?;
+        let mut metrics = BTreeMap::new();
+        for peer in self.links.live() {
+            let Some(live) = self.links.active(*peer) else { continue };
             let own = live.metric();
             let theirs =
                 self.link_state.db().get(*peer).map(|state| state.neighbours.get(&self.own));
             let metric = match theirs {
                 Some(Some(theirs)) => own.worse(*theirs),
+                // The neighbour has withdrawn the link, so it considers it dead.
                 Some(None) if live.was_named => own.suspected(),
                 _ => own,
             };
-            Some((*peer, metric))
-        };
-        self.links.live().iter().filter_map(metric).collect()
+            metrics.insert(*peer, metric);
+        }
+        metrics
     }
 
     /// Recomputes the routes and updates what depends on them.
@@ -257,11 +252,8 @@ impl Mesh {
 /// The best path from the start of a search to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShortestPath {
-    /// Sum of the links' costs in microseconds.
     pub cost_us: u64,
-    /// Sum of their round-trip times in microseconds.
     pub rtt_us: u64,
-    /// Number of links.
     pub hops: u32,
     /// The first member after the start; on the path to the start itself, the start.
     pub first: usize,
@@ -269,7 +261,8 @@ pub struct ShortestPath {
     pub last: usize,
 }
 
-/// Members and the usable links between them.
+/// The usable links as dense arrays. Members are identified by their index in the sorted list of addresses.
+/// For a thousand members a search takes well under a millisecond.
 pub struct Graph {
     names: Vec<Ipv6Addr>,
     /// Where the links of each member begin in `links`, with one extra entry at the end.
@@ -289,20 +282,20 @@ impl Graph {
         names.sort_unstable();
         let mut graph = Self { names, starts: Vec::new(), links: Vec::new() };
         let mut pairs = Vec::new();
-        if let Some(start) = graph.place(own) {
+        if let Some(start) = graph.index(own) {
             pairs.extend(
-                links.iter().filter_map(|(peer, link)| Some((start, graph.place(*peer)?, *link))),
+                links.iter().filter_map(|(peer, link)| Some((start, graph.index(*peer)?, *link))),
             );
         }
         for state in states.iter().filter(|state| state.origin != own) {
-            let Some(one) = graph.place(state.origin) else { continue };
+            let Some(one) = graph.index(state.origin) else { continue };
             // Take each pair once, from its lower end.
             for (peer, link) in state.neighbours.range(state.origin..) {
                 let theirs = states.get(*peer).and_then(|peer| peer.neighbours.get(&state.origin));
                 if let Some(theirs) = theirs
                     && *peer != own
                     && *peer != state.origin
-                    && let Some(other) = graph.place(*peer)
+                    && let Some(other) = graph.index(*peer)
                 {
                     pairs.push((one, other, link.worse(*theirs)));
                 }
@@ -319,8 +312,8 @@ impl Graph {
             starts[one + 1] += 1;
             starts[other + 1] += 1;
         }
-        for place in 1..starts.len() {
-            starts[place] += starts[place - 1];
+        for index in 1..starts.len() {
+            starts[index] += starts[index - 1];
         }
         let mut next = starts.clone();
         self.links = vec![(0, Metric::from_bits(0)); pairs.len() * 2];
@@ -333,17 +326,14 @@ impl Graph {
         self.starts = starts;
     }
 
-    /// The index of a member.
-    pub fn place(&self, name: Ipv6Addr) -> Option<usize> {
+    pub fn index(&self, name: Ipv6Addr) -> Option<usize> {
         self.names.binary_search(&name).ok()
     }
 
-    /// The member at an index.
-    pub fn name(&self, place: usize) -> Ipv6Addr {
-        self.names[place]
+    pub fn name(&self, index: usize) -> Ipv6Addr {
+        self.names[index]
     }
 
-    /// All members, by index.
     pub fn names(&self) -> &[Ipv6Addr] {
         &self.names
     }
@@ -357,18 +347,18 @@ impl Graph {
         let origin = ShortestPath { cost_us: 0, rtt_us: 0, hops: 0, first: start, last: start };
         paths[start] = Some(origin);
         let mut queue = BinaryHeap::from([Reverse((rank(&origin), start))]);
-        while let Some(Reverse((_, place))) = queue.pop() {
-            let Some(path) = paths[place] else { continue };
-            if std::mem::replace(&mut done[place], true) {
+        while let Some(Reverse((_, index))) = queue.pop() {
+            let Some(path) = paths[index] else { continue };
+            if std::mem::replace(&mut done[index], true) {
                 continue;
             }
-            for &(next, link) in &self.links[self.starts[place]..self.starts[place + 1]] {
+            for &(next, link) in &self.links[self.starts[index]..self.starts[index + 1]] {
                 let longer = ShortestPath {
                     cost_us: path.cost_us + u64::from(link.cost_us()),
                     rtt_us: path.rtt_us + u64::from(link.rtt_us()),
                     hops: path.hops + 1,
-                    first: if place == start { next } else { path.first },
-                    last: place,
+                    first: if index == start { next } else { path.first },
+                    last: index,
                 };
                 let better = paths[next].is_none_or(|known| rank(&longer) < rank(&known));
                 if better && !done[next] && longer.cost_us < limit_us {

@@ -1,4 +1,5 @@
-//! The session that a handshake creates: counters, encryption in place, replay window.
+//! The session that a link's handshake creates: counters, encryption in place, the replay window, and the
+//! random index by which packets name it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +19,7 @@ const LABEL: &[u8] = b"raptor/1 control";
 
 /// The keys of the macs on data packets over one link.
 pub struct HopKeys {
-    /// Signs outgoing packets.
     pub sender: Arc<HopSigner>,
-    /// Checks incoming packets.
     pub receiver: Arc<HopVerifier>,
 }
 
@@ -34,7 +33,6 @@ pub struct Session {
     pub created_at: Moment,
     /// Whether this side began the handshake.
     pub initiator: bool,
-    /// The keys for data packets.
     pub hop: HopKeys,
     sending: aead::LessSafeKey,
     receiving: aead::LessSafeKey,
@@ -42,9 +40,7 @@ pub struct Session {
     window: ReplayWindow,
 }
 
-/// A decrypted packet.
 pub struct DecryptedFrame<'a> {
-    /// The frame.
     pub frame: &'a [u8],
     /// Whether it has the highest counter so far.
     pub newest: bool,
@@ -79,8 +75,8 @@ impl Session {
     }
 
     /// Whether the key has to be replaced because of the number of packets.
-    pub fn is_worn(&self) -> bool {
-        self.counter >= REKEY_AFTER_PACKETS || self.hop.sender.is_worn()
+    pub fn needs_rekey(&self) -> bool {
+        self.counter >= REKEY_AFTER_PACKETS || self.hop.sender.needs_rekey()
     }
 
     /// Encrypts `frame` into a datagram. Returns None once the counter is used up.
@@ -132,7 +128,8 @@ const BLOCK_BITS: u64 = 64;
 const BLOCK_COUNT: u64 = SLOTS as u64;
 const SLOTS: usize = 128;
 
-/// Remembers the received counters.
+/// A sliding window over packet counters. Each counter is accepted once; late ones are accepted while they
+/// are within the window.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     /// One above the highest accepted counter.
@@ -177,7 +174,6 @@ impl ReplayWindow {
         true
     }
 
-    /// Whether `counter` is higher than all accepted ones.
     pub fn is_newest(&self, counter: u64) -> bool {
         counter >= self.next
     }

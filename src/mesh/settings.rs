@@ -57,7 +57,6 @@ pub struct MeshSettings {
     pub mtu: usize,
     /// The ciphers that this machine offers for data packets.
     pub suites: Suites,
-    /// This machine's link mode.
     pub link_mode: LinkMode,
 }
 

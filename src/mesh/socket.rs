@@ -36,44 +36,25 @@ const KERNEL_BUFFER_BYTES: usize = 2 << 20;
 /// If the kernel's buffer is full, sending is tried again after this time.
 const RETRY_AFTER: Duration = Duration::from_millis(1);
 
-/// Why the socket could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// Another program uses the port.
     #[error("UDP port {} is in use (address {address})", address.port())]
-    AddressInUse {
-        /// The requested address.
-        address: SocketAddr,
-    },
-    /// No interface of this machine has the address.
+    AddressInUse { address: SocketAddr },
     #[error("this machine has no address {}", address.ip())]
-    NotOurs {
-        /// The requested address.
-        address: SocketAddr,
-    },
-    /// The port is reserved for other users.
+    NotOurs { address: SocketAddr },
     #[error("this user is not allowed to listen on UDP port {}", address.port())]
-    Forbidden {
-        /// The requested address.
-        address: SocketAddr,
-    },
-    /// Any other failure.
+    Forbidden { address: SocketAddr },
     #[error("cannot listen on UDP address {address}")]
     Other {
-        /// The requested address.
         address: SocketAddr,
-        /// The operating system's error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Datagrams counted by a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SocketCounters {
-    /// Received.
     pub received: u64,
-    /// Handed to the kernel.
     pub sent: u64,
     /// Not sent because the queue was full or the socket does not support the address family.
     pub dropped: u64,
@@ -81,7 +62,6 @@ pub struct SocketCounters {
     pub refused: u64,
 }
 
-/// The address families of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Family {
     V4,
@@ -120,15 +100,12 @@ pub struct MeshSocket {
     buffers: Vec<u8>,
     counters: SocketCounters,
     /// The traffic of the data plane.
-    tally: Arc<DataSocketCounters>,
+    data_counters: Arc<DataSocketCounters>,
 }
 
 impl MeshSocket {
     /// Binds to `listen`, or to any free port of all addresses. `[::]` includes all IPv4 addresses, and on a
     /// machine without IPv6 it means only those. Needs a tokio runtime.
-    ///
-    /// # Errors
-    /// [`SocketError`] with the address and the reason.
     pub fn bind(listen: Option<SocketAddr>) -> Result<Self, SocketError> {
         let address = listen.unwrap_or(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 0));
         let (socket, family) = match open(address) {
@@ -157,14 +134,11 @@ impl MeshSocket {
             backlog: Backlog::new(BACKLOG_BYTES_MAX),
             buffers: vec![0; RECEIVE_BUFFERS * RECEIVE_BUFFER_BYTES],
             counters: SocketCounters::default(),
-            tally: Arc::default(),
+            data_counters: Arc::default(),
         })
     }
 
     /// The bound address, with the port that the system chose.
-    ///
-    /// # Errors
-    /// An error of the operating system, which does not occur on a bound socket.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         match &self.io {
             SocketReader::Loop(io) => io.get_ref().local_addr(),
@@ -173,13 +147,10 @@ impl MeshSocket {
     }
 
     /// Hands receiving over to the data plane's threads and returns a socket for them. From then on `self`
-    /// only sends.
-    ///
-    /// # Errors
-    /// An error of the operating system. The socket then still receives.
+    /// only sends. After an error the socket still receives.
     pub fn leave_receiving(&mut self) -> io::Result<DataSocket> {
         let io = self.io.as_fd().try_clone_to_owned()?.into();
-        let data = DataSocket::new(io, self.family, Arc::clone(&self.tally))?;
+        let data = DataSocket::new(io, self.family, Arc::clone(&self.data_counters))?;
         let own = self.io.as_fd().try_clone_to_owned()?;
         self.io = SocketReader::Threads(own.into());
         Ok(data)
@@ -187,7 +158,7 @@ impl MeshSocket {
 
     /// The current counts, including the traffic of the data plane.
     pub fn counters(&self) -> SocketCounters {
-        let (own, others) = (self.counters, self.tally.counters());
+        let (own, others) = (self.counters, self.data_counters.counters());
         SocketCounters {
             received: own.received + others.received,
             sent: own.sent + others.sent,
@@ -197,10 +168,7 @@ impl MeshSocket {
     }
 
     /// Waits until there is something to [`receive`](Self::receive), or until [`flush`](Self::flush) can send
-    /// queued datagrams. Call both afterwards. It is safe to cancel.
-    ///
-    /// # Errors
-    /// An error of the operating system. The socket is then unusable.
+    /// queued datagrams. Call both afterwards. It is safe to cancel. After an error the socket is unusable.
     pub async fn ready(&self) -> io::Result<()> {
         let arrival = async {
             match &self.io {
@@ -217,10 +185,7 @@ impl MeshSocket {
     }
 
     /// Calls `handle` for each datagram of one batch, with its source and local address. Returns the number
-    /// of datagrams: zero if nothing has arrived. Does not block.
-    ///
-    /// # Errors
-    /// An error of the operating system. The socket is then unusable.
+    /// of datagrams: zero if nothing has arrived. Does not block. After an error the socket is unusable.
     pub fn receive(&mut self, mut handle: impl FnMut(Endpoint, &mut [u8])) -> io::Result<usize> {
         let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS];
         let mut slices = self.buffers.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
@@ -360,7 +325,7 @@ fn endpoint_for(family: Family, endpoint: Endpoint) -> Option<Endpoint> {
 }
 
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.
-pub fn without_mapping(address: SocketAddr) -> SocketAddr {
+pub(crate) fn without_mapping(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), address.port()),
         IpAddr::V6(_) => address,
@@ -373,7 +338,8 @@ const RETRY_ADDRESS: Duration = Duration::from_secs(1);
 /// may have been reduced at that moment.
 const RETRY_OFFLOAD: Duration = Duration::from_secs(10);
 
-/// The sending side of one socket handle.
+/// Passes datagrams to the kernel: several in one piece if possible, and from the local address that the
+/// neighbour knows.
 #[derive(Debug)]
 struct DatagramSender {
     state: UdpSocketState,
@@ -392,7 +358,6 @@ impl DatagramSender {
         Ok(Self { state, gone: None, single_since: None, segments_best })
     }
 
-    /// Most datagrams in one call.
     fn segments_max(&self) -> usize {
         self.state.max_gso_segments().max(1)
     }
@@ -474,7 +439,7 @@ impl DatagramBatch {
     }
 
     /// Adds `datagram` if the batch has room for it, with at most `segments_max` in total.
-    fn take_in(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
+    fn try_append(&mut self, destination: Endpoint, datagram: &[u8], segments_max: usize) -> bool {
         let is_open = destination.offload
             && self.sent_bytes == 0
             && !self.contents.is_empty()
@@ -497,7 +462,7 @@ impl DatagramBatch {
     }
 }
 
-/// A bounded queue of batches.
+/// The bounded send queue: datagrams that wait for the kernel, in batches for one system call each.
 #[derive(Debug)]
 struct Backlog {
     batches: VecDeque<DatagramBatch>,
@@ -520,17 +485,16 @@ impl Backlog {
             return false;
         }
         self.bytes += datagram.len();
-        let taken_in = self
+        let is_appended = self
             .batches
             .back_mut()
-            .is_some_and(|batch| batch.take_in(destination, datagram, segments_max));
-        if !taken_in {
+            .is_some_and(|batch| batch.try_append(destination, datagram, segments_max));
+        if !is_appended {
             self.batches.push_back(DatagramBatch::new(destination, datagram));
         }
         true
     }
 
-    /// The oldest batch.
     fn front(&self) -> Option<&DatagramBatch> {
         self.batches.front()
     }

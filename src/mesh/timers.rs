@@ -1,4 +1,4 @@
-//! The mesh's timers: links are dialled, pinged, rekeyed and closed.
+//! The mesh's timers, and what they do: links are dialled, pinged, rekeyed and closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -22,6 +22,67 @@ use crate::route;
 use crate::settings::MeshSettings;
 use crate::wire::{Frame, PingPayload};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Timer {
+    Link(Ipv6Addr),
+    Sessions(Ipv6Addr),
+    /// Send pending link state.
+    Flood,
+    /// Sign the own link state again.
+    Advertise,
+    /// Dial an unreachable member.
+    Explore,
+    /// Announce this machine to its networks if a member is unreachable.
+    Discover,
+    /// Send or drop queued packets.
+    Queue,
+    /// Count the traffic to each member.
+    Demand,
+    /// Continue this machine's join request.
+    Join,
+    /// Continue others' join requests.
+    PendingJoins,
+}
+
+/// Pending timers, at most one for each purpose.
+#[derive(Debug, Default)]
+pub struct TimerQueue {
+    times: BTreeMap<Timer, Moment>,
+    order: BTreeSet<(Moment, Timer)>,
+}
+
+impl TimerQueue {
+    /// Sets or clears a timer.
+    pub fn set(&mut self, timer: Timer, time: Option<Moment>) {
+        if let Some(before) = self.times.remove(&timer) {
+            self.order.remove(&(before, timer));
+        }
+        if let Some(time) = time {
+            self.times.insert(timer, time);
+            self.order.insert((time, timer));
+        }
+    }
+
+    /// Sets a timer unless it is already due earlier.
+    pub(crate) fn set_by(&mut self, timer: Timer, time: Moment) {
+        if self.times.get(&timer).is_none_or(|before| time < *before) {
+            self.set(timer, Some(time));
+        }
+    }
+
+    pub fn next(&self) -> Option<Moment> {
+        self.order.first().map(|(time, _)| *time)
+    }
+
+    pub fn pop(&mut self, now: Moment) -> Option<Timer> {
+        let (time, timer) = *self.order.first()?;
+        (time <= now).then(|| {
+            self.set(timer, None);
+            timer
+        })
+    }
+}
+
 /// When to close a link that is not needed since `since`. All such links of this machine close together, so
 /// that one advertisement covers them.
 fn closes_at(since: Moment, linger: Duration) -> Moment {
@@ -32,12 +93,11 @@ fn closes_at(since: Moment, linger: Duration) -> Moment {
 }
 
 impl Mesh {
-    /// Runs all timers that are due.
     pub fn handle_timeout(&mut self, now: Moment) {
         while let Some(timer) = self.schedule.pop(now) {
             match timer {
-                Timer::Link(peer) => self.tend(now, peer),
-                Timer::Sessions(peer) => self.tend_sessions(now, peer),
+                Timer::Link(peer) => self.maintain_link(now, peer),
+                Timer::Sessions(peer) => self.maintain_sessions(now, peer),
                 Timer::Flood => self.flood(now),
                 Timer::Advertise => {
                     let jitter = self.jitter();
@@ -49,25 +109,25 @@ impl Mesh {
                 Timer::Discover => self.announce(now),
                 Timer::Demand => self.measure_demand(now),
                 Timer::Queue => self.release_waiting(now),
-                Timer::Join => self.tend_join(now),
-                Timer::PendingJoins => self.tend_pending_joins(now),
+                Timer::Join => self.continue_join(now),
+                Timer::PendingJoins => self.continue_pending_joins(now),
             }
         }
         self.handle_plane_events(now);
     }
 
     /// Maintains the link to one machine.
-    fn tend(&mut self, now: Moment, peer: Ipv6Addr) {
-        self.tend_live(now, peer);
-        self.tend_dial(now, peer);
+    fn maintain_link(&mut self, now: Moment, peer: Ipv6Addr) {
+        self.maintain_active_link(now, peer);
+        self.maintain_dial(now, peer);
         self.reschedule(now, peer);
     }
 
-    fn tend_live(&mut self, now: Moment, peer: Ipv6Addr) {
+    fn maintain_active_link(&mut self, now: Moment, peer: Ipv6Addr) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let expired = link.sessions.expire(now, &self.settings);
         if let Some(live) = &mut link.live {
-            live.heed_traffic();
+            live.update_from_traffic();
         }
         if !expired.is_empty() {
             self.publish_link(peer);
@@ -91,12 +151,12 @@ impl Mesh {
             }
             self.ping(now, peer);
         }
-        self.tend_mtu(now, peer);
-        self.tend_unwanted(now, peer);
+        self.continue_mtu_search(now, peer);
+        self.close_if_unwanted(now, peer);
     }
 
     /// Closes a link that neither side has needed for a while, unless it is the only path to `peer`.
-    fn tend_unwanted(&mut self, now: Moment, peer: Ipv6Addr) {
+    fn close_if_unwanted(&mut self, now: Moment, peer: Ipv6Addr) {
         let keeps = self.keeps(peer);
         let linger = self.settings.linger;
         let Some(live) = self.links.active_mut(peer) else { return };
@@ -149,7 +209,7 @@ impl Mesh {
         (begins || punches) && !link.candidates(now).is_empty()
     }
 
-    fn tend_dial(&mut self, now: Moment, peer: Ipv6Addr) {
+    fn maintain_dial(&mut self, now: Moment, peer: Ipv6Addr) {
         if !self.is_dialled(now, peer) {
             return;
         }
@@ -260,7 +320,7 @@ impl Mesh {
         self.exchange_states(now, peer);
         self.choose(now);
         if self.selection.is_parent(peer) {
-            self.tend_all_soon(now);
+            self.schedule_all_links(now);
         }
         let way = self.routes.get(&peer);
         let was_reached = way.is_some_and(|way| way.cost_us < u64::from(SUSPECT_COST_US));
@@ -284,72 +344,6 @@ impl Mesh {
     pub(super) fn own_links_changed(&mut self, now: Moment, delay: Duration) {
         self.schedule_own_links(now + delay);
         self.refresh_routes(now);
-    }
-}
-
-/// The purpose of a timer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Timer {
-    /// Maintain the link to one machine.
-    Link(Ipv6Addr),
-    /// Maintain the end-to-end sessions with one member.
-    Sessions(Ipv6Addr),
-    /// Send pending link state.
-    Flood,
-    /// Sign the own link state again.
-    Advertise,
-    /// Dial an unreachable member.
-    Explore,
-    /// Announce this machine to its networks if a member is unreachable.
-    Discover,
-    /// Send or drop queued packets.
-    Queue,
-    /// Count the traffic to each member.
-    Demand,
-    /// Continue this machine's join request.
-    Join,
-    /// Continue others' join requests.
-    PendingJoins,
-}
-
-/// Pending timers, at most one for each purpose.
-#[derive(Debug, Default)]
-pub struct TimerQueue {
-    times: BTreeMap<Timer, Moment>,
-    order: BTreeSet<(Moment, Timer)>,
-}
-
-impl TimerQueue {
-    /// Sets or clears a timer.
-    pub fn set(&mut self, timer: Timer, time: Option<Moment>) {
-        if let Some(before) = self.times.remove(&timer) {
-            self.order.remove(&(before, timer));
-        }
-        if let Some(time) = time {
-            self.times.insert(timer, time);
-            self.order.insert((time, timer));
-        }
-    }
-
-    /// Sets a timer unless it is already due earlier.
-    pub fn set_by(&mut self, timer: Timer, time: Moment) {
-        if self.times.get(&timer).is_none_or(|before| time < *before) {
-            self.set(timer, Some(time));
-        }
-    }
-
-    /// When the earliest timer is due.
-    pub fn next(&self) -> Option<Moment> {
-        self.order.first().map(|(time, _)| *time)
-    }
-
-    /// Returns one timer that is due.
-    pub fn pop(&mut self, now: Moment) -> Option<Timer> {
-        let (time, timer) = *self.order.first()?;
-        (time <= now).then(|| {
-            self.set(timer, None);
-            timer
-        })
     }
 }
 

@@ -10,15 +10,11 @@ pub const DATAGRAM_LENGTH_MAX: usize = 1452;
 pub const TAG_LENGTH: usize = 16;
 /// Length of each of the two macs that end an initiation.
 pub const MAC_LENGTH: usize = 16;
-/// Length of a cookie.
 pub const COOKIE_LENGTH: usize = 16;
-/// Length of an encrypted cookie.
 pub const SEALED_COOKIE_LENGTH: usize = COOKIE_LENGTH + TAG_LENGTH;
-/// Length of a datagram with a cookie.
 pub const CHALLENGE_LENGTH: usize = 4 + 4 + 16 + SEALED_COOKIE_LENGTH;
 /// Version, kind, two zero bytes, receiver's index, counter.
 pub const TRANSPORT_HEADER_LENGTH: usize = 16;
-/// Longest frame.
 pub const FRAME_LENGTH_MAX: usize = DATAGRAM_LENGTH_MAX - TRANSPORT_HEADER_LENGTH - TAG_LENGTH;
 /// Protocol number of a routed payload: handshake message for an end-to-end session.
 pub const PROTOCOL_SESSION: u8 = 3;
@@ -69,7 +65,6 @@ pub enum Packet<'a> {
         receiver: u32,
         /// Makes the key of the encrypted cookie unique.
         salt: [u8; 16],
-        /// The encrypted cookie.
         sealed: [u8; SEALED_COOKIE_LENGTH],
     },
     /// The second message of a handshake.
@@ -145,7 +140,6 @@ pub fn write_challenge(
     bytes
 }
 
-/// Encodes an announcement.
 pub fn write_announcement(salt: &[u8; 16], sealed: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION, KIND_ANNOUNCEMENT, 0, 0];
     bytes.extend_from_slice(salt);
@@ -161,7 +155,6 @@ pub fn write_initiation(sender: u32, noise: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a response.
 pub fn write_response(sender: u32, receiver: u32, noise: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION, KIND_RESPONSE, 0, 0];
     bytes.extend_from_slice(&sender.to_be_bytes());
@@ -170,7 +163,6 @@ pub fn write_response(sender: u32, receiver: u32, noise: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a transport packet's header.
 pub fn transport_header(receiver: u32, counter: u64) -> [u8; TRANSPORT_HEADER_LENGTH] {
     let mut header = [0u8; TRANSPORT_HEADER_LENGTH];
     header[0] = VERSION;
@@ -183,32 +175,25 @@ pub fn transport_header(receiver: u32, counter: u64) -> [u8; TRANSPORT_HEADER_LE
 /// A message between neighbours.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame<'a> {
-    /// Asks for a pong.
     Ping(PingPayload),
     /// Answers a ping with its token.
     Pong(PingPayload),
-    /// A payload that is forwarded.
     Routed(RoutedPayload<'a>),
     /// Signed advertisements, each with its length in front.
     LinkStateUpdate(Vec<&'a [u8]>),
     /// The sequences of the advertisements that the sender has.
     LinkStateAck(Vec<(Ipv6Addr, u64)>),
-    /// Closes the link.
     Close,
     /// A part of a join request or of its answer.
     JoinChunk {
-        /// Total length.
         total: u32,
-        /// Offset of this part.
         offset: u32,
-        /// The content.
         bytes: &'a [u8],
     },
     /// Confirms how many bytes have arrived without a gap.
     JoinHeld(u32),
 }
 
-/// The content of pings and pongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PingPayload {
     /// Identifies the ping. The pong repeats it.
@@ -225,15 +210,11 @@ pub struct PingPayload {
 /// A payload that is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoutedPayload<'a> {
-    /// Remaining hops.
     pub ttl: u8,
-    /// The receiver.
     pub destination: Ipv6Addr,
-    /// The sender.
     pub source: Ipv6Addr,
     /// The type of the payload: [`PROTOCOL_SESSION`] or [`PROTOCOL_RENDEZVOUS`].
     pub protocol: u8,
-    /// The payload.
     pub payload: &'a [u8],
 }
 
@@ -343,51 +324,42 @@ pub fn write_endpoint(bytes: &mut Vec<u8>, endpoint: SocketAddr) {
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Reads `bytes` from their start.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    /// The remaining bytes.
     pub fn rest(&self) -> &'a [u8] {
         self.0
     }
 
-    /// The next `length` bytes.
     pub fn slice(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(taken)
     }
 
-    /// The next `N` bytes.
     pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (taken, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
         Some(*taken)
     }
 
-    /// One byte.
     pub fn u8(&mut self) -> Option<u8> {
         self.array::<1>().map(|[byte]| byte)
     }
 
-    /// Two bytes.
     pub fn u16(&mut self) -> Option<u16> {
         self.array().map(u16::from_be_bytes)
     }
 
-    /// Four bytes.
     pub fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_be_bytes)
     }
 
-    /// Eight bytes.
     pub fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// A mesh address.
     pub fn address(&mut self) -> Option<Ipv6Addr> {
         self.array::<16>().map(Ipv6Addr::from)
     }

@@ -13,26 +13,16 @@ use crate::machine::RequestId;
 use crate::name::Name;
 use crate::ssh::{JumpHosts, SshDestination};
 
-/// One action of a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum PlanAction {
     /// Create a cluster on the first machine of the plan.
-    Found {
-        /// The cluster's name.
-        cluster: Name,
-    },
-    /// Create a machine.
+    Found { cluster: Name },
     Create {
-        /// Id of its machine request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
-        /// Its compute type.
         compute_type: String,
-        /// Its server type.
         server_type: String,
-        /// Its labels.
         labels: Labels,
         /// Lifetime in milliseconds; none keeps it until somebody destroys it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -40,48 +30,25 @@ pub enum PlanAction {
     },
     /// Set up an existing machine: provision it, install the agent, let it join.
     Slave {
-        /// Id of its machine request.
         request_id: RequestId,
         /// Its name; none keeps its host name.
         name: Option<Name>,
         /// Its address, for a machine that raptor did not create.
         destination: Option<SshDestination>,
-        /// The jump host to reach it.
         #[serde(default)]
         via: Option<JumpHosts>,
-        /// Its server type.
         server_type: String,
-        /// Its labels.
         #[serde(default)]
         labels: Labels,
-        /// Whether to provision it.
         provision: bool,
-        /// Whether to install the agent and let it join.
         join: bool,
     },
     /// Evict a member: remove its key from the document.
-    Evict {
-        /// The member.
-        node: NodeId,
-        /// Its name.
-        name: Name,
-    },
+    Evict { node: NodeId, name: Name },
     /// Remove a machine's record from the document; the machine stays.
-    Forget {
-        /// Id of its machine request.
-        request_id: RequestId,
-        /// Its name.
-        name: Name,
-    },
+    Forget { request_id: RequestId, name: Name },
     /// Destroy a machine and remove its record.
-    Destroy {
-        /// Id of its machine request.
-        request_id: RequestId,
-        /// Its name.
-        name: Name,
-        /// Its compute type.
-        compute_type: String,
-    },
+    Destroy { request_id: RequestId, name: Name, compute_type: String },
 }
 
 impl fmt::Display for PlanAction {
@@ -126,22 +93,17 @@ impl fmt::Display for PlanAction {
 /// A list of actions in the order in which they start, each with its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Plan {
-    /// The steps.
     pub steps: Vec<PlanStep>,
 }
 
-/// One action and its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanStep {
-    /// The action.
     #[serde(flatten)]
     pub action: PlanAction,
-    /// The reason.
     pub reason: String,
 }
 
 impl Plan {
-    /// Adds a step at the end.
     pub fn push(&mut self, action: PlanAction, reason: impl Into<String>) {
         self.steps.push(PlanStep { action, reason: reason.into() });
     }

@@ -36,15 +36,13 @@ pub struct CertificateRecord {
     /// Certificates from before this time are replaced, because a person wants it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_before: Option<Timestamp>,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// The records by host name.
 pub type CertificateRecords = BTreeMap<String, CertificateRecord>;
 
-/// Longest host name in the name of a secret, so that the whole fits into 63 letters.
+/// Longest host name in the name of a secret, so that the whole fits into 63 characters.
 const PLAIN_LENGTH_MAX: usize = 50;
 
 /// The secret with the private key of a host's certificate: `tls-shop-example-org` for `shop.example.org`.
@@ -54,9 +52,10 @@ pub fn secret_name(host: &str) -> String {
     if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) {
         return format!("tls-{}", host.replace('.', "-"));
     }
-    let letters = host.chars().filter(|letter| *letter != '*');
-    let letters = letters.map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
-    let start: String = letters.take(PLAIN_LENGTH_MAX - 4).collect();
+    let characters = host.chars().filter(|character| *character != '*');
+    let characters =
+        characters.map(|character| if character.is_ascii_alphanumeric() { character } else { '-' });
+    let start: String = characters.take(PLAIN_LENGTH_MAX - 4).collect();
     let hash = HEXLOWER.encode(&Sha256::digest(host.as_bytes())[..4]);
     format!("tls-{}-{hash}", start.trim_matches('-').to_ascii_lowercase())
 }

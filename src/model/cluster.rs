@@ -23,7 +23,6 @@ pub struct Genesis {
 }
 
 impl Genesis {
-    /// The id of this cluster.
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId::derive(self.nonce, &self.name)
     }
@@ -38,7 +37,6 @@ impl Genesis {
 pub struct ClusterId([u8; 16]);
 
 impl ClusterId {
-    /// The id of the cluster `name` with `nonce`.
     pub fn derive(nonce: u64, name: &Name) -> Self {
         let mut hash = Sha512::new();
         hash.update(b"raptor/1 cluster\0");
@@ -50,7 +48,6 @@ impl ClusterId {
         Self(id)
     }
 
-    /// The id's 16 bytes.
     pub fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
@@ -68,7 +65,6 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// The text is not a cluster id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a cluster id (26 base32 characters)")]
 pub struct ClusterIdError;

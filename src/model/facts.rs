@@ -1,4 +1,5 @@
-//! Facts that a machine reports about itself. It signs them; others only store them.
+//! Facts that a machine reports about itself, among them its kind of NAT and its link mode. It signs them;
+//! others only store them.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,20 +15,16 @@ use crate::time::Timestamp;
 /// One machine's facts. `rest` keeps fields of newer versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// The machine.
     pub node: NodeId,
     /// Grows with every change, also across restarts: the time of the change in milliseconds since 1970, or
     /// one more than the last version.
     pub version: u64,
-    /// The machine's name.
     pub name: Name,
-    /// Version of the running program.
     pub build: String,
     /// Version of its network protocol.
     pub protocol: u32,
     /// The machine's compute type: `local`, `docker`, ...; `adopted` when it was taken over.
     pub compute_type: String,
-    /// Its server type.
     pub server_type: String,
     /// Labels given by the user.
     #[serde(default)]
@@ -44,7 +41,6 @@ pub struct Facts {
     /// The only member that a `leaf` machine connects to.
     #[serde(default)]
     pub parent: Option<NodeId>,
-    /// The port of its `sshd`, if it has one.
     #[serde(default)]
     pub ssh_port: Option<u16>,
     /// Login that `raptor ssh` should use.
@@ -60,7 +56,6 @@ pub struct Facts {
     pub joined_at: Timestamp,
     /// When its agent started.
     pub started_at: Timestamp,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -78,30 +73,18 @@ pub struct SignedFacts {
 /// Largest encoded facts to accept, in bytes.
 pub const FACTS_SIZE_MAX: usize = 16 * 1024;
 
-/// Why facts are refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FactsError {
-    /// Longer than [`FACTS_SIZE_MAX`].
     #[error("facts of {0} bytes; at most 16 KiB are accepted")]
     TooLarge(usize),
-    /// Not signed by their owner.
     #[error("the facts of {0:?} are not signed by it")]
     Forged(NodeId),
-    /// Not JSON of the known shape, or the header contradicts the body.
     #[error("the facts of {node:?} cannot be read: {why}")]
-    Malformed {
-        /// Whose facts.
-        node: NodeId,
-        /// What is wrong.
-        why: String,
-    },
+    Malformed { node: NodeId, why: String },
 }
 
 impl SignedFacts {
     /// Signs `facts` with their owner's key.
-    ///
-    /// # Errors
-    /// [`FactsError::TooLarge`], or [`FactsError::Malformed`] when `rest` cannot be written.
     pub fn sign(facts: &Facts, key: &SecretKey) -> Result<Self, FactsError> {
         let json = serde_json::to_vec(facts)
             .map_err(|error| FactsError::Malformed { node: facts.node, why: error.to_string() })?;
@@ -216,10 +199,7 @@ pub enum LinkMode {
 impl LinkMode {
     /// Reads the word in a member's facts. An unknown word of a newer version counts as `full`: such a member
     /// refuses unwanted links itself.
-    ///
-    /// # Errors
-    /// Only those of the format.
-    pub fn lenient<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    pub(crate) fn lenient<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let word = serde_json::Value::deserialize(from)?;
         Ok(serde_json::from_value(word).unwrap_or_default())
     }

@@ -1,4 +1,5 @@
-//! Paths in a JSON tree: `mesh.rings`, `modules."a.b"` or `/mesh/rings`.
+//! Paths in a JSON tree (`mesh.rings`, `modules."a.b"` or `/mesh/rings`), and changes at them, as `config
+//! set` and `config unset` make them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +18,6 @@ pub const KEY_LENGTH_MAX: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FieldPath(Vec<String>);
 
-/// Why a text is not a path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FieldPathError {
     /// Two dots in a row, or a dot at either end.
@@ -29,16 +29,13 @@ pub enum FieldPathError {
     /// A `~` that is neither `~0` nor `~1` (RFC 6901, section 3).
     #[error("{0:?} has a '~' that is neither ~0 nor ~1")]
     Tilde(String),
-    /// More than [`DEPTH_MAX`] keys.
     #[error("the path has {0} keys; the limit is 64")]
     TooDeep(usize),
-    /// A key longer than 1,024 bytes.
     #[error("the key has {0} bytes; the limit is 1024")]
     KeyTooLong(usize),
 }
 
 impl FieldPath {
-    /// Creates a path from keys.
     pub fn from_keys<K: Into<String>>(
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Self, FieldPathError> {
@@ -52,22 +49,18 @@ impl FieldPath {
         }
     }
 
-    /// The root.
     pub fn root() -> Self {
         Self::default()
     }
 
-    /// The keys from the root down.
     pub fn keys(&self) -> &[String] {
         &self.0
     }
 
-    /// Whether this is the root.
     pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// This path with one more key.
     pub fn join(&self, key: impl Into<String>) -> Self {
         let mut keys = self.0.clone();
         keys.push(key.into());
@@ -118,10 +111,10 @@ impl FromStr for FieldPath {
 fn parse_pointer(text: &str, pointer: &str) -> Result<Vec<String>, FieldPathError> {
     let unescape = |part: &str| {
         let mut key = String::with_capacity(part.len());
-        let mut letters = part.chars();
-        while let Some(letter) = letters.next() {
-            key.push(match letter {
-                '~' => match letters.next() {
+        let mut characters = part.chars();
+        while let Some(character) = characters.next() {
+            key.push(match character {
+                '~' => match characters.next() {
                     Some('0') => '~',
                     Some('1') => '/',
                     _ => return Err(FieldPathError::Tilde(shorten(text))),
@@ -168,7 +161,7 @@ fn shorten(text: &str) -> String {
 /// Whether a key can be written without quotes.
 fn is_plain(key: &str) -> bool {
     !key.is_empty()
-        && key.chars().all(|letter| letter.is_alphanumeric() || "_-@:$".contains(letter))
+        && key.chars().all(|character| character.is_alphanumeric() || "_-@:$".contains(character))
 }
 
 impl fmt::Display for FieldPath {
@@ -187,54 +180,29 @@ impl fmt::Display for FieldPath {
     }
 }
 
-/// One change.
 #[derive(Debug, Clone, PartialEq)]
 pub enum FieldChange {
     /// Sets the value at `path` and replaces any old one.
-    Set {
-        /// The place.
-        path: FieldPath,
-        /// The new value.
-        value: Value,
-    },
+    Set { path: FieldPath, value: Value },
     /// Like `Set`, with a value whose numbers [`Value`] would round.
-    SetExact {
-        /// The place.
-        path: FieldPath,
-        /// The new value.
-        value: Json,
-    },
+    SetExact { path: FieldPath, value: Json },
     /// Removes the value at `path`. A missing value is not an error.
-    Unset {
-        /// The place.
-        path: FieldPath,
-    },
+    Unset { path: FieldPath },
 }
 
-/// Why a change is not possible.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FieldChangeError {
-    /// The root itself cannot be replaced or removed.
     #[error("cannot change the root: give the path of a key")]
     Root,
     /// A value above the path is not an object.
     #[error("{path} is {found}, not an object, so it cannot contain keys")]
-    NotAnObject {
-        /// Path of that value.
-        path: FieldPath,
-        /// What it is.
-        found: &'static str,
-    },
+    NotAnObject { path: FieldPath, found: &'static str },
     /// Deeper than [`DEPTH_MAX`] levels.
     #[error("{path} would be nested deeper than 64 levels")]
-    TooDeep {
-        /// The path of the change.
-        path: FieldPath,
-    },
+    TooDeep { path: FieldPath },
 }
 
 impl FieldChange {
-    /// The path of the change.
     pub fn path(&self) -> &FieldPath {
         match self {
             Self::Set { path, .. } | Self::SetExact { path, .. } | Self::Unset { path } => path,
@@ -268,10 +236,7 @@ impl FieldChange {
     }
 
     /// Applies the change to `tree`, which becomes an object if it is not one. An object goes with its last
-    /// key, as in the document.
-    ///
-    /// # Errors
-    /// [`FieldChangeError`]; then `tree` is unchanged.
+    /// key, as in the document. An error leaves `tree` unchanged.
     pub fn apply(&self, tree: &mut Value) -> Result<(), FieldChangeError> {
         self.check()?;
         let Some((last, parents)) = self.path().keys().split_last() else {
@@ -281,7 +246,7 @@ impl FieldChange {
             remove(tree, parents, last);
             return Ok(());
         };
-        check_way(self.path(), tree, parents)?;
+        check_parents(self.path(), tree, parents)?;
         let mut map = object(tree);
         for key in parents {
             map = object(map.entry(key.clone()).or_insert(Value::Null));
@@ -317,7 +282,11 @@ fn object(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-fn check_way(path: &FieldPath, tree: &Value, parents: &[String]) -> Result<(), FieldChangeError> {
+fn check_parents(
+    path: &FieldPath,
+    tree: &Value,
+    parents: &[String],
+) -> Result<(), FieldChangeError> {
     let mut here = Some(tree);
     for (depth, key) in parents.iter().enumerate() {
         here = here.and_then(|value| value.get(key.as_str()));

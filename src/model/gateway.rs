@@ -45,7 +45,6 @@ pub struct Listener {
     /// None: any free port. The answer says which. The listener keeps it as long as it has this name.
     #[serde(default)]
     pub port: Option<u16>,
-    /// What it speaks.
     pub protocol: Protocol,
     /// For `tcp` and `udp`: exactly one, for every host and path.
     pub routes: Vec<Route>,
@@ -112,7 +111,6 @@ fn root_path() -> String {
 pub struct Backend {
     /// The task's id, or the member's.
     pub task: String,
-    /// Where it listens.
     pub address: BackendAddress,
     /// Whether it gets new requests.
     #[serde(default)]
@@ -132,7 +130,6 @@ pub enum BackendAddress {
 /// A service port of another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberPort {
-    /// The member.
     pub node: NodeId,
     /// See [`service_port`].
     pub port: String,
@@ -172,7 +169,6 @@ pub fn service_port(app: &str, service: &str, port: u16, protocol: Protocol) -> 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackendState {
-    /// It does.
     #[default]
     Ready,
     /// It finishes the open ones and gets no others. A backend that is taken out of the table drains as well.
@@ -189,7 +185,6 @@ pub struct GatewayMessage<T> {
 }
 
 impl<T> GatewayMessage<T> {
-    /// A message of this version.
     pub fn new(message: T) -> Self {
         Self { version: GATEWAY_VERSION, message }
     }
@@ -270,37 +265,22 @@ pub enum ListenerError {
     /// Another program listens there.
     #[error("port {port} is taken{}", by.as_deref().map(|by| format!(" by {by}")).unwrap_or_default())]
     Taken {
-        /// The port.
         port: u16,
         /// The program, if it could be found out.
         by: Option<String>,
     },
     /// Another service has the same address, host and path.
     #[error("{address} already leads to {service} of cluster {cluster}")]
-    Conflict {
-        /// Address, host and path.
-        address: String,
-        /// The service that was there first.
-        service: String,
-        /// Its cluster.
-        cluster: String,
-    },
+    Conflict { address: String, service: String, cluster: String },
     /// The system refuses.
     #[error("cannot listen on {address}: {why}")]
-    Failed {
-        /// The address.
-        address: String,
-        /// The system's reason.
-        why: String,
-    },
+    Failed { address: String, why: String },
 }
 
 /// What the gateway does at this moment, and what it has done.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct GatewayStatus {
-    /// Version of the program.
     pub build: String,
-    /// Its process id.
     pub pid: u32,
     /// Every backend that is in the table or still has something open.
     pub backends: Vec<BackendCounts>,
@@ -321,7 +301,6 @@ impl GatewayStatus {
 pub struct BackendCounts {
     /// The task's id, or the member's.
     pub task: String,
-    /// Where it listens.
     pub address: BackendAddress,
     /// HTTP requests whose answer is not complete.
     pub requests: u64,
@@ -332,13 +311,10 @@ pub struct BackendCounts {
 /// What a route has done since the gateway started.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteTotals {
-    /// The cluster of the service.
     pub cluster: String,
-    /// The service.
     pub service: String,
     /// Where the gateway listens.
     pub listener: SocketAddr,
-    /// The host, if the route has one.
     pub host: Option<String>,
     /// The beginning of the path.
     pub path: String,
@@ -361,7 +337,6 @@ pub struct HandedSocket {
 
 /// The usual ports of HTTP and of HTTP over TLS.
 pub const HTTP_PORT: u16 = 80;
-/// See [`HTTP_PORT`].
 pub const HTTPS_PORT: u16 = 443;
 
 /// Where ACME looks for the answer to its challenge (RFC 8555, 8.3).
@@ -374,7 +349,6 @@ pub struct GatewayTls {
     /// The port of each host that is published as `https`, as its visitors see it. Their requests to
     /// `http` are redirected there.
     pub hosts: BTreeMap<String, u16>,
-    /// The certificates by host.
     pub certificates: BTreeMap<String, TlsCertificate>,
     /// The thumbprint of the ACME account's key. With it, every gateway can answer every challenge for this
     /// account.
@@ -397,12 +371,10 @@ impl Default for GatewayTls {
     }
 }
 
-/// A certificate with its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TlsCertificate {
     /// The certificate and those between it and its root, as PEM.
     pub chain: String,
-    /// The private key.
     pub key: PrivateKeyPem,
 }
 
@@ -412,12 +384,10 @@ pub struct TlsCertificate {
 pub struct PrivateKeyPem(String);
 
 impl PrivateKeyPem {
-    /// Takes the text.
     pub fn new(pem: String) -> Self {
         Self(pem)
     }
 
-    /// The text.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -463,9 +433,9 @@ impl ContainerNetwork {
 
     /// Whether the bridge can have this name, and the subnet this size.
     pub fn is_valid(&self) -> bool {
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=15).contains(&self.bridge.len())
-            && self.bridge.bytes().all(is_letter)
+            && self.bridge.bytes().all(is_allowed)
             && (8..=PREFIX_LENGTH_MAX).contains(&self.prefix_length)
             && u32::from(self.subnet).trailing_zeros() >= 32 - self.prefix_length
     }

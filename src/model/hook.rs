@@ -30,7 +30,6 @@ pub enum HookEvent {
 }
 
 impl HookEvent {
-    /// All events.
     pub const ALL: [Self; 8] = [
         Self::AfterStartInstance,
         Self::AfterSlave,
@@ -84,13 +83,11 @@ impl Default for Hook {
 }
 
 impl Hook {
-    /// `timeout_ms` as a duration.
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 }
 
-/// Hooks by name.
 pub type Hooks = BTreeMap<String, Hook>;
 
 #[cfg(test)]

@@ -38,21 +38,16 @@ impl SecretKey {
     }
 
     /// Reads a key as [`SecretKey::to_seed`] wrote it.
-    ///
-    /// # Errors
-    /// [`IdentityError::NotInMesh`] when the key's address is outside `fc00::/8`.
     pub fn from_seed(seed: &[u8; 32]) -> Result<Self, IdentityError> {
         let key = SigningKey::from_bytes(seed);
         NodeId::from_bytes(&key.verifying_key().to_bytes())?;
         Ok(Self(key))
     }
 
-    /// The 32 bytes from which the key can be restored.
     pub fn to_seed(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
-    /// The public key.
     pub fn node_id(&self) -> NodeId {
         NodeId(self.0.verifying_key().to_bytes())
     }
@@ -95,7 +90,6 @@ impl NodeId {
         Ok(Self(*bytes))
     }
 
-    /// The key's 32 bytes.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -174,12 +168,10 @@ impl<'de> Deserialize<'de> for NodeId {
     }
 }
 
-/// An Ed25519 signature.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Signature([u8; 64]);
 
 impl Signature {
-    /// Length in bytes.
     pub const LENGTH: usize = 64;
 
     /// Wraps the 64 bytes of a signature; nothing is checked before [`NodeId::verify`].
@@ -187,7 +179,6 @@ impl Signature {
         Self(bytes)
     }
 
-    /// The signature's 64 bytes.
     pub fn to_bytes(self) -> [u8; 64] {
         self.0
     }
@@ -212,17 +203,13 @@ impl fmt::Debug for Signature {
 /// What a signature is for. Each purpose has a prefix of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SigningDomain {
-    /// An update of the replicated document.
     Document,
-    /// The permission to write to the document.
     Admission,
-    /// A machine's facts about itself.
     Facts,
     /// A machine's list of its links.
     LinkState,
     /// A message with which two machines agree to dial each other at the same time.
     Rendezvous,
-    /// A ticket.
     Ticket,
     /// The proof of a machine that is taken over that it has the key it names.
     Possession,
@@ -243,13 +230,10 @@ impl SigningDomain {
     }
 }
 
-/// Why bytes are not a valid key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// Not a canonical Ed25519 public key.
     #[error("not a public key")]
     NotAKey,
-    /// A valid key, but its address is outside `fc00::/8`.
     #[error("the key's address is outside fc00::/8")]
     NotInMesh,
 }
@@ -259,6 +243,36 @@ fn derive_address(public_key: &[u8; 32]) -> Ipv6Addr {
     let mut octets = [0u8; 16];
     octets.copy_from_slice(&digest[..16]);
     Ipv6Addr::from(octets)
+}
+
+/// Proof of possession: a machine signs this to prove that it has the secret key of its id. Each machine gets
+/// a new one, so an old answer is useless, and it contains the cluster, so an answer is not valid for another
+/// one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Challenge {
+    cluster: ClusterId,
+    nonce: String,
+}
+
+impl Challenge {
+    pub fn new(cluster: ClusterId, random: &[u8; 32]) -> Self {
+        Self { cluster, nonce: data_encoding::BASE32_NOPAD.encode(random) }
+    }
+
+    /// Signs the challenge with `key`.
+    pub fn answer(&self, key: &SecretKey) -> String {
+        key.sign(SigningDomain::Possession, &self.message()).to_text()
+    }
+
+    /// Whether the key `node` signed this challenge as `proof`.
+    pub fn is_met(&self, node: NodeId, proof: &str) -> bool {
+        Signature::from_text(proof)
+            .is_some_and(|proof| node.verify(SigningDomain::Possession, &self.message(), &proof))
+    }
+
+    fn message(&self) -> Vec<u8> {
+        [b"slave\0".as_slice(), self.cluster.as_bytes(), self.nonce.as_bytes()].concat()
+    }
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -281,38 +295,6 @@ pub mod testing {
             })
         });
         made.clone()
-    }
-}
-
-/// The challenge to sign. Each machine gets a new one, so an old answer is useless, and it contains the
-/// cluster, so an answer is not valid for another one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Challenge {
-    /// The cluster to join.
-    cluster: ClusterId,
-    /// The random part.
-    nonce: String,
-}
-
-impl Challenge {
-    /// Creates a challenge for one machine from 32 random bytes.
-    pub fn new(cluster: ClusterId, random: &[u8; 32]) -> Self {
-        Self { cluster, nonce: data_encoding::BASE32_NOPAD.encode(random) }
-    }
-
-    /// Signs the challenge with `key`.
-    pub fn answer(&self, key: &SecretKey) -> String {
-        key.sign(SigningDomain::Possession, &self.message()).to_text()
-    }
-
-    /// Whether the key `node` signed this challenge as `proof`.
-    pub fn is_met(&self, node: NodeId, proof: &str) -> bool {
-        Signature::from_text(proof)
-            .is_some_and(|proof| node.verify(SigningDomain::Possession, &self.message(), &proof))
-    }
-
-    fn message(&self) -> Vec<u8> {
-        [b"slave\0".as_slice(), self.cluster.as_bytes(), self.nonce.as_bytes()].concat()
     }
 }
 

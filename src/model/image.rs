@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Docker's own registry, which references leave out.
 const DOCKER_HUB: &str = "docker.io";
 
 /// What begins the name of the secret with the login of a registry.
@@ -11,19 +10,16 @@ const LOGIN_PREFIX: &str = "registry-";
 /// Digits of a digest that people see.
 const SHORT_DIGITS: usize = 12;
 
-/// A reference in its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageReference<'a> {
     /// The registry and the name in it.
     pub repository: &'a str,
-    /// The tag.
     pub tag: Option<&'a str>,
     /// The digits of the digest: the registry's, or the image's id if no registry has it.
     pub digest: Option<&'a str>,
 }
 
 impl<'a> ImageReference<'a> {
-    /// Splits a reference.
     pub fn parse(text: &'a str) -> Self {
         let (name, digest) = match text.split_once("@sha256:") {
             Some((name, digest)) => (name, Some(digest)),
@@ -48,8 +44,8 @@ impl<'a> ImageReference<'a> {
 
     /// The secret with the login of the registry, as `USER:PASSWORD`.
     pub fn login_secret(&self) -> String {
-        let plain = |letter: char| {
-            if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '-' }
+        let plain = |character: char| {
+            if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' }
         };
         LOGIN_PREFIX.chars().chain(self.registry().chars().map(plain)).collect()
     }
@@ -90,12 +86,9 @@ impl<'a> ImageReference<'a> {
     }
 }
 
-/// A file of an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageBlob {
-    /// SHA-256 of its bytes.
     pub sha256: String,
-    /// Number of bytes.
     pub bytes: u64,
 }
 

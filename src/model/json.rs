@@ -12,13 +12,11 @@ use crate::field_path::{DEPTH_MAX, FieldPath};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Json(Box<str>);
 
-/// Why a text is not accepted as a JSON value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JsonError {
     /// Not JSON, or a number beyond the range of a double.
     #[error("not valid JSON: {0}")]
     Syntax(String),
-    /// Nested deeper than [`DEPTH_MAX`] levels.
     #[error("nested deeper than 64 levels")]
     TooDeep,
 }
@@ -37,7 +35,6 @@ impl Json {
         Self(text.into())
     }
 
-    /// The text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -84,27 +81,27 @@ impl From<&Value> for Json {
 impl fmt::Display for Json {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);
-        let mut letters = self.0.chars().peekable();
-        while let Some(letter) = letters.next() {
-            if in_string || letter == '"' {
-                in_string = !in_string || is_escaped || letter != '"';
-                is_escaped = in_string && !is_escaped && letter == '\\';
-                write!(formatter, "{letter}")?;
+        let mut characters = self.0.chars().peekable();
+        while let Some(character) = characters.next() {
+            if in_string || character == '"' {
+                in_string = !in_string || is_escaped || character != '"';
+                is_escaped = in_string && !is_escaped && character == '\\';
+                write!(formatter, "{character}")?;
                 continue;
             }
-            match letter {
-                '{' | '[' if letters.next_if(|next| matches!(next, '}' | ']')).is_some() => {
-                    formatter.write_str(if letter == '{' { "{}" } else { "[]" })?;
+            match character {
+                '{' | '[' if characters.next_if(|next| matches!(next, '}' | ']')).is_some() => {
+                    formatter.write_str(if character == '{' { "{}" } else { "[]" })?;
                 }
                 '{' | '[' => {
-                    write!(formatter, "{letter}")?;
+                    write!(formatter, "{character}")?;
                     depth += 1;
                     write_line_break(formatter, depth)?;
                 }
                 '}' | ']' => {
                     depth = depth.saturating_sub(1);
                     write_line_break(formatter, depth)?;
-                    write!(formatter, "{letter}")?;
+                    write!(formatter, "{character}")?;
                 }
                 ',' => {
                     formatter.write_str(",")?;

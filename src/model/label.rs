@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A machine's labels, in a fixed order.
 pub type Labels = BTreeMap<String, String>;
 
 /// Longest key or value: the limit of the strictest cloud.
@@ -15,16 +14,13 @@ const PART_LENGTH_MAX: usize = 63;
 /// One `KEY=VALUE`, as `--label` takes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
-    /// The text before the first `=`.
     pub key: String,
     /// The text after it; may be empty.
     pub value: String,
 }
 
-/// Why a text is not a label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// No `=`.
     #[error("{0:?} is not KEY=VALUE")]
     NoEquals(String),
     /// A key or value with characters that some compute type cannot store.
@@ -99,7 +95,7 @@ impl Selector {
     /// Whether it names the subject itself, not only one of its labels.
     pub fn names_subject(&self, subject: &impl Selectable) -> bool {
         let is_its = |key| {
-            self.equal_to(key).is_some_and(|it| subject.attribute(key).as_deref() == Some(it))
+            self.equal_to(key).is_some_and(|value| subject.attribute(key).as_deref() == Some(value))
         };
         self.names.iter().any(|name| is_named(subject, name)) || is_its("name") || is_its("id")
     }
@@ -114,17 +110,16 @@ impl Selector {
     }
 
     /// Its `KEY=VALUE` terms.
-    pub fn equalities(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn equalities(&self) -> impl Iterator<Item = (&str, &str)> {
         let equal = self.terms.iter().filter(|term| term.equal);
         equal.map(|term| (term.key.as_str(), term.value.as_str()))
     }
 
     /// The value that `key` must have, if any.
-    pub fn equal_to(&self, key: &str) -> Option<&str> {
+    pub(crate) fn equal_to(&self, key: &str) -> Option<&str> {
         self.equalities().find(|(named, _)| *named == key).map(|(_, value)| value)
     }
 
-    /// The keys of all its terms.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.terms.iter().map(|term| term.key.as_str())
     }
@@ -140,7 +135,6 @@ impl Selector {
     }
 }
 
-/// The text is not a selector.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a selector: NAME, KEY=VALUE or KEY!=VALUE, joined by commas")]
 pub struct SelectorError(String);

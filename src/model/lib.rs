@@ -56,5 +56,4 @@ pub use task::{
 pub use text_decoding::TextEncodingError;
 pub use time::{Moment, Timestamp};
 
-/// Version of raptor.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");

@@ -1,4 +1,5 @@
-//! Machines: what raptor requests from a compute type, and what it gets.
+//! Machines: what raptor requests from a compute type, what it gets, and what the members record about its
+//! lifecycle: the rule it serves, who creates it, when it is removed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +25,6 @@ use crate::time::Timestamp;
 pub struct RequestId([u8; 10]);
 
 impl RequestId {
-    /// Wraps random bytes.
     pub fn from_bytes(bytes: [u8; 10]) -> Self {
         Self(bytes)
     }
@@ -42,7 +42,6 @@ impl fmt::Debug for RequestId {
     }
 }
 
-/// The text is not 16 base32 characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a machine request id (16 base32 characters)")]
 pub struct RequestIdError;
@@ -75,11 +74,8 @@ impl From<RequestId> for String {
 /// The machine that a compute type should create.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MachineSpec {
-    /// Id of its machine request.
     pub request_id: RequestId,
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Its name.
     pub name: Name,
     /// Labels besides those for request and cluster.
     pub labels: Labels,
@@ -96,28 +92,19 @@ pub struct Machine {
     pub request_id: RequestId,
     /// Its cluster, from its label.
     pub cluster: ClusterId,
-    /// Its name.
     pub name: Name,
-    /// Whether it runs.
     pub running: bool,
     /// How to access it; none while the compute type does not know yet.
     pub access: Option<MachineAccess>,
 }
 
-/// How to access a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum MachineAccess {
     /// A process group on this computer, with its own home folder.
-    Local {
-        /// The home folder.
-        home: PathBuf,
-    },
-    /// Through SSH.
+    Local { home: PathBuf },
     Ssh {
-        /// Its address.
         destination: SshDestination,
-        /// The jump host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         via: Option<JumpHosts>,
         /// The secret key file to use when the user's own keys are not accepted.
@@ -131,16 +118,13 @@ pub enum MachineAccess {
 /// A machine in the document, from its request until it is destroyed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineRecord {
-    /// Its name.
     pub name: Name,
     /// Its compute type; `adopted` when it was taken over.
     pub compute_type: String,
-    /// Its server type.
     pub server_type: String,
     /// Labels given by the user.
     #[serde(default)]
     pub labels: Labels,
-    /// When it was requested.
     pub created_at: Timestamp,
     /// Its id at the compute type, once it exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -152,10 +136,8 @@ pub struct MachineRecord {
     /// unknown machine must not overwrite what others know about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
-    /// What the members record about its lifecycle.
     #[serde(flatten)]
     pub lifecycle: Lifecycle,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -183,16 +165,13 @@ impl MachineRecord {
         }
     }
 
-    /// Sets whether the machine should become a member.
     pub fn set_meant_to_join(&mut self, join: bool) {
         self.rest.insert(JOIN_KEY.to_owned(), Value::Bool(join));
     }
 }
 
-/// Tombstones of destroyed machines, by machine request id.
 pub type Tombstones = BTreeMap<RequestId, Tombstone>;
 
-/// The machines in the document, by machine request id.
 pub type MachineRecords = BTreeMap<RequestId, MachineRecord>;
 
 /// The lifecycle of one machine. Empty for a machine that a person created and no rule manages.
@@ -249,7 +228,6 @@ impl Lifecycle {
 /// The right to create a machine, with an expiry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreationLease {
-    /// The member that has it.
     pub holder: NodeId,
     /// Its start, by that member's clock: distinguishes one lease from the next.
     pub at: Timestamp,
@@ -263,7 +241,6 @@ pub struct CreationLease {
 pub struct RemovalMark {
     /// Why, in a few words.
     pub reason: String,
-    /// When it was decided.
     pub at: Timestamp,
     /// Whether the machine's creation failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -273,9 +250,7 @@ pub struct RemovalMark {
 /// `retired.<machine request id>`: the record of a destroyed machine, so that it never comes back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
-    /// Its name.
     pub name: Name,
-    /// Its compute type.
     pub compute_type: String,
     /// The rule that requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -284,12 +259,10 @@ pub struct Tombstone {
     pub created_at: Timestamp,
     /// When it was destroyed.
     pub at: Timestamp,
-    /// Why.
     pub reason: String,
     /// Whether its creation failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }

@@ -28,7 +28,6 @@ pub enum Status {
 }
 
 impl Status {
-    /// All statuses.
     pub const ALL: [Self; 5] =
         [Self::Alive, Self::Suspect, Self::Failed, Self::Left, Self::Booting];
 }
@@ -59,37 +58,26 @@ pub enum Role {
 /// One row of `raptor members`. Programs rely on the keys (`-o json`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its public key.
     pub id: NodeId,
-    /// Its name.
     pub name: Name,
-    /// Its mesh address.
     pub address: Ipv6Addr,
-    /// Its status.
     pub status: Status,
-    /// Its server type.
     #[serde(rename = "type")]
     pub server_type: String,
     /// Version of its program.
     pub build: String,
-    /// Version of its network protocol.
     pub protocol: u32,
-    /// The cluster's name.
     pub dc: Name,
-    /// Its compute type.
     pub compute_type: String,
     /// UDP addresses at which others may reach it.
     pub endpoints: Vec<SocketAddr>,
-    /// The kind of NAT in front of it.
     #[serde(default)]
     pub nat: NatKind,
     /// The first member on the way to it; none when the link is direct.
     pub via: Option<Name>,
     /// Round-trip time of the path in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// When it joined the cluster.
     pub joined_at: Timestamp,
-    /// Its labels.
     pub labels: Labels,
     /// Milliseconds since it stopped for a restart; none if it announced none or is back.
     #[serde(default, skip_serializing_if = "Option::is_none")]

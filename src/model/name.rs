@@ -14,7 +14,6 @@ const LENGTH_MAX: usize = 63;
 pub struct Name(String);
 
 impl Name {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -24,7 +23,7 @@ impl Name {
         let label = text.split('.').next().unwrap_or_default();
         let cleaned: String = label
             .chars()
-            .map(|letter| match letter.to_ascii_lowercase() {
+            .map(|character| match character.to_ascii_lowercase() {
                 plain @ ('a'..='z' | '0'..='9') => plain,
                 _ => '-',
             })
@@ -41,7 +40,6 @@ impl fmt::Display for Name {
     }
 }
 
-/// Why a text is not a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a name: 1 to 63 of a-z, 0-9 and '-', no '-' at either end")]
 pub struct NameError {

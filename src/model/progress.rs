@@ -12,7 +12,6 @@ pub trait Progress: Send + Sync {
     fn failed(&self, machine: &str, summary: &str);
 }
 
-/// Ignores all progress.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoProgress;
 
@@ -24,9 +23,7 @@ impl Progress for NoProgress {
 
 /// Adds the reason of a delay to every stage.
 pub struct AnnotatedProgress {
-    /// Receives the stages.
     pub progress: Arc<dyn Progress>,
-    /// The reason of the delay.
     pub note: String,
 }
 

@@ -53,7 +53,6 @@ impl Default for ScalingRule {
 }
 
 impl ScalingRule {
-    /// `cooldown_ms` as a duration.
     pub fn cooldown(&self) -> Duration {
         Duration::from_millis(self.cooldown_ms)
     }
@@ -88,12 +87,11 @@ impl ScalingRule {
 }
 
 /// What a rule can select by, besides labels.
-pub const SELECTABLE_WORDS: [&str; 2] = ["compute_type", "server_type"];
+pub(crate) const SELECTABLE_WORDS: [&str; 2] = ["compute_type", "server_type"];
 
 /// What a rule cannot select by: it does not say what machine to create.
 pub const UNSELECTABLE_WORDS: [&str; 3] = ["name", "id", "status"];
 
-/// Rules by name.
 pub type ScalingRules = BTreeMap<String, ScalingRule>;
 
 /// Limits and delays of automatic changes to the fleet.

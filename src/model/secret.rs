@@ -26,7 +26,6 @@ pub struct SecretRecord {
     /// each member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -51,7 +50,6 @@ pub struct EncryptedValue {
     /// Members that could read it and may not any more.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -59,17 +57,14 @@ pub struct EncryptedValue {
 /// A machine that knows a value and may not read it any more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretExposure {
-    /// The machine's name.
     pub name: Name,
     /// The value that it knows.
     pub value: String,
     /// Why it may not read it any more.
     pub reason: String,
-    /// Since when.
     pub at: Timestamp,
 }
 
-/// Secrets by name.
 pub type SecretRecords = BTreeMap<Name, SecretRecord>;
 
 impl SecretRecord {

@@ -21,11 +21,9 @@ pub const PORT_VARIABLE: &str = "$PORT";
 /// The network of services that name none.
 const DEFAULT_NETWORK: &str = "default";
 
-/// One service of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSpec {
-    /// What runs its tasks.
     pub runtime: Runtime,
     /// Replaces the image's command. For a process: the program and its arguments.
     #[serde(skip_serializing_if = "is_default")]
@@ -40,7 +38,6 @@ pub struct ServiceSpec {
     /// In a fixed order.
     #[serde(skip_serializing_if = "is_default")]
     pub engine_options: Vec<String>,
-    /// Labels for the container.
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 
@@ -115,20 +112,17 @@ pub struct ServiceSpec {
     /// Memory that its member must have free, for each task.
     #[serde(skip_serializing_if = "is_default")]
     pub reserved_memory_bytes: u64,
-    /// Thousandths of a processor that its member must have free, for each task.
+    /// Thousandths of a CPU that its member must have free, for each task.
     #[serde(skip_serializing_if = "is_default")]
     pub reserved_cpu_millis: u64,
 }
 
-/// What runs the tasks of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum Runtime {
-    /// A container.
     Docker {
         /// The image. `deploy` pins it to its digest.
         image: String,
-        /// When to fetch the image.
         #[serde(default, skip_serializing_if = "is_default")]
         pull: PullPolicy,
     },
@@ -142,7 +136,6 @@ impl Default for Runtime {
     }
 }
 
-/// When to fetch an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PullPolicy {
@@ -155,7 +148,6 @@ pub enum PullPolicy {
     Never,
 }
 
-/// How many tasks a service has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Replicas {
@@ -168,7 +160,6 @@ pub enum Replicas {
     Global,
 }
 
-/// Which members may run a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
@@ -184,7 +175,7 @@ pub struct Placement {
     /// Most tasks of the service on one member; 0: no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_per_member: u32,
-    /// The processors for which its image exists, as Docker names them; empty: any. A deploy finds them.
+    /// The architectures for which its image exists, as Docker names them; empty: any. A deploy finds them.
     #[serde(skip_serializing_if = "is_default")]
     pub architectures: BTreeSet<String>,
 }
@@ -192,12 +183,10 @@ pub struct Placement {
 /// A condition such as `node.labels.zone == home`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Constraint {
-    /// What is compared.
     pub subject: ConstraintSubject,
     /// Whether it must differ from the value (`!=`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub negated: bool,
-    /// The value.
     pub value: String,
 }
 
@@ -217,7 +206,6 @@ pub enum ConstraintSubject {
     Label(String),
 }
 
-/// When a job runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// Five fields of cron, in UTC.
@@ -227,7 +215,6 @@ pub struct Schedule {
     pub overlap: bool,
 }
 
-/// Whose network a task uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
@@ -236,14 +223,12 @@ pub enum NetworkMode {
     App,
     /// The machine's: its ports are the machine's ports.
     Host,
-    /// None.
     None,
 }
 
 /// What a service waits for before it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
-    /// What the other service must have reached.
     #[serde(default, skip_serializing_if = "is_default")]
     pub condition: DependencyCondition,
     /// Restart this service after the other one was replaced.
@@ -260,7 +245,6 @@ impl Default for Dependency {
     }
 }
 
-/// What a service that another one needs must have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DependencyCondition {
@@ -342,7 +326,6 @@ impl ServiceSpec {
     }
 }
 
-/// Whether a field can be left out of the JSON.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -361,13 +344,11 @@ const fn is_true(value: &bool) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Healthcheck {
-    /// What is tried.
     #[serde(skip_serializing_if = "is_default")]
     pub test: HealthTest,
     /// Time between two tries.
     #[serde(skip_serializing_if = "is_default")]
     pub interval_ms: Option<u64>,
-    /// How long one try may take.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: Option<u64>,
     /// How many failures in a row make it unhealthy.
@@ -381,7 +362,6 @@ pub struct Healthcheck {
     pub start_interval_ms: Option<u64>,
 }
 
-/// What a health check tries.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthTest {
@@ -402,7 +382,6 @@ pub enum HealthTest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestartPolicy {
-    /// When it is started again.
     #[serde(skip_serializing_if = "is_default")]
     pub condition: RestartCondition,
     /// Time before a restart; none: 0.5 s, doubling to 1 min.
@@ -416,11 +395,9 @@ pub struct RestartPolicy {
     pub window_ms: Option<u64>,
 }
 
-/// When a task is started again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartCondition {
-    /// Never.
     Never,
     /// When its exit status is not 0. Holds for services that name no policy: a server comes back, and a job
     /// that is done stays done.
@@ -430,7 +407,6 @@ pub enum RestartCondition {
     Always,
 }
 
-/// How a new revision replaces the old one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdatePolicy {
@@ -462,7 +438,6 @@ impl Default for UpdatePolicy {
     }
 }
 
-/// Which task goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
@@ -472,7 +447,6 @@ pub enum UpdateOrder {
     StopFirst,
 }
 
-/// What happens when a new task does not become ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureAction {
@@ -496,7 +470,6 @@ pub struct PublishedPort {
     pub published: Option<u16>,
     /// The port on which the task listens.
     pub target: u16,
-    /// The transport.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: PortProtocol,
     /// Which HTTP requests it gets; none: every connection.
@@ -504,18 +477,14 @@ pub struct PublishedPort {
     pub http: Option<HttpRoute>,
 }
 
-/// TCP or UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PortProtocol {
-    /// TCP.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
 }
 
-/// Which HTTP requests a service gets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HttpRoute {

@@ -1,4 +1,4 @@
-//! `[USER@]HOST[:PORT]`: an SSH destination.
+//! SSH destinations (`[USER@]HOST[:PORT]`) and key pairs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,15 +12,12 @@ use zeroize::Zeroizing;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshDestination {
-    /// Login name.
     pub user: Option<String>,
     /// Host name, alias of `ssh_config`, or address (an IPv6 address without brackets).
     pub host: String,
-    /// TCP port.
     pub port: Option<u16>,
 }
 
-/// The text is not a destination.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not [USER@]HOST[:PORT]: {why}")]
 pub struct SshDestinationError {
@@ -56,7 +53,7 @@ impl FromStr for SshDestination {
         let (host, port) = split_port(rest).map_err(refuse)?;
         let unsafe_part = |part: &str| {
             part.starts_with('-')
-                || part.chars().any(|letter| letter.is_whitespace() || letter.is_control())
+                || part.chars().any(|character| character.is_whitespace() || character.is_control())
         };
         if host.is_empty() {
             return Err(refuse("the host is empty"));
@@ -74,7 +71,6 @@ impl FromStr for SshDestination {
 pub struct JumpHosts(Vec<SshDestination>);
 
 impl JumpHosts {
-    /// The jump hosts.
     pub fn hosts(&self) -> &[SshDestination] {
         &self.0
     }
@@ -163,9 +159,11 @@ const KIND: &[u8] = b"ssh-ed25519";
 /// Characters per line in the secret key's file.
 const LINE_WIDTH: usize = 70;
 
-/// A key pair of type `ssh-ed25519`.
+/// A key pair of type `ssh-ed25519`, derived from a seed: the cluster's own, or a machine's first host key.
+/// The host key exists before the machine, so its first connection can be verified.
+///
+/// The format is OpenSSH's `PROTOCOL.key` (openssh-key-v1), unencrypted.
 pub struct SshKey {
-    /// The 32 bytes of the public key.
     pub public: [u8; 32],
     /// The content of the secret key's file.
     pub secret_file: Zeroizing<String>,
@@ -303,8 +301,8 @@ mod tests {
             fs::write(&file, key.secret_file.as_bytes()).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
             let output = Command::new("ssh-keygen").args(["-y", "-f"]).arg(&file).output().unwrap();
-            let said = String::from_utf8_lossy(&output.stdout).into_owned();
-            assert_eq!(said.trim(), format!("{} raptor", public_line(&key.public)), "{output:?}");
+            let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+            assert_eq!(stdout.trim(), format!("{} raptor", public_line(&key.public)), "{output:?}");
         }
     }
 }

@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 
-/// Why bytes are not text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextEncodingError {
     /// UTF-16 that is cut off or has half a character.
@@ -12,7 +11,6 @@ pub enum TextEncodingError {
     /// UTF-32, which nobody uses on purpose.
     #[error("it is UTF-32: save it as UTF-8")]
     Utf32,
-    /// Another encoding.
     #[error("line {line} is not UTF-8: save it as UTF-8")]
     Other {
         /// The line of the first invalid byte.
@@ -53,15 +51,15 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextEnc
     if !rest.is_empty() {
         return Err(TextEncodingError::Utf16);
     }
-    let letters = char::decode_utf16(units.iter().map(|pair| unit(*pair)));
-    letters.collect::<Result<String, _>>().map(Cow::Owned).map_err(|_| TextEncodingError::Utf16)
+    let characters = char::decode_utf16(units.iter().map(|pair| unit(*pair)));
+    characters.collect::<Result<String, _>>().map(Cow::Owned).map_err(|_| TextEncodingError::Utf16)
 }
 
 /// Whether a character is blank or invisible: nobody types it on purpose at the end of a token.
-pub fn is_invisible(letter: char) -> bool {
-    letter.is_whitespace()
-        || letter.is_control()
-        || matches!(letter,
+pub fn is_invisible(character: char) -> bool {
+    character.is_whitespace()
+        || character.is_control()
+        || matches!(character,
             '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}'
             | '\u{180b}'..='\u{180f}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{2800}' | '\u{3164}' | '\u{fe00}'..='\u{fe0f}'
@@ -70,7 +68,7 @@ pub fn is_invisible(letter: char) -> bool {
 
 /// A secret without the line end and invisible characters around it. Blanks stay: a password may have them.
 pub fn without_marks(text: &str) -> &str {
-    text.trim_matches(|letter| is_invisible(letter) && !matches!(letter, ' ' | '\t'))
+    text.trim_matches(|character| is_invisible(character) && !matches!(character, ' ' | '\t'))
 }
 
 /// Pairs of quotes that people, shells and word processors put around a value.
@@ -110,7 +108,7 @@ pub fn token(text: &str, words: usize) -> Result<&str, String> {
     if is_assignment(token) {
         return Err("it starts with a variable name and `=`: give only the value".to_owned());
     }
-    odd_letter(token, words).map_or(Ok(token), Err)
+    invalid_character(token, words).map_or(Ok(token), Err)
 }
 
 /// Whether a text is `NAME=VALUE`, as in an environment file.
@@ -123,24 +121,24 @@ fn is_assignment(text: &str) -> bool {
 }
 
 /// The first character that no token contains.
-fn odd_letter(token: &str, words: usize) -> Option<String> {
+fn invalid_character(token: &str, words: usize) -> Option<String> {
     let (mut found, mut is_blank) = (1, false);
-    for (index, letter) in token.chars().enumerate() {
+    for (index, character) in token.chars().enumerate() {
         let place = index + 1;
-        let code = u32::from(letter);
-        let was_blank = std::mem::replace(&mut is_blank, letter.is_ascii_whitespace());
+        let code = u32::from(character);
+        let was_blank = std::mem::replace(&mut is_blank, character.is_ascii_whitespace());
         if is_blank {
             found += usize::from(!was_blank);
             if found > words {
                 return Some(format!("it contains a blank or a line end (character {place})"));
             }
-        } else if is_invisible(letter) {
+        } else if is_invisible(character) {
             return Some(format!(
                 "it contains an invisible character (U+{code:04X}, character {place})"
             ));
-        } else if matches!(letter, '"' | '\'' | '`') {
+        } else if matches!(character, '"' | '\'' | '`') {
             return Some(format!("it contains a quote (character {place})"));
-        } else if !letter.is_ascii() {
+        } else if !character.is_ascii() {
             return Some(format!(
                 "it contains U+{code:04X}, which no token has (character {place})"
             ));

@@ -11,12 +11,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// From milliseconds since 1970.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
-    /// Milliseconds since 1970.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
@@ -76,15 +74,12 @@ impl<'de> Deserialize<'de> for Timestamp {
 pub struct Moment(Duration);
 
 impl Moment {
-    /// The start itself.
     pub const START: Self = Self(Duration::ZERO);
 
-    /// The moment `elapsed` after the start.
     pub const fn at(elapsed: Duration) -> Self {
         Self(elapsed)
     }
 
-    /// Time since the start.
     pub const fn elapsed(self) -> Duration {
         self.0
     }

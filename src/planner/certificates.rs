@@ -1,4 +1,5 @@
-//! Decides when a certificate is ordered, and whether a host leads to the cluster. Pure.
+//! Decides when a certificate is ordered, and says what is wrong when a host's DNS record does not lead to
+//! the cluster: an ACME server would see the same, and count it as a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,6 +9,8 @@ use raptor_model::{CertificateRecord, Name, Timestamp};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
 
 /// The issuer that is the cluster's own certificate authority.
 pub const INTERNAL: &str = "internal";
@@ -39,9 +42,7 @@ const PRIVATE_DOMAINS: [&str; 8] =
 /// The certificate that a host has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldCertificate {
-    /// When it is valid.
     pub validity: Validity,
-    /// When it was stored.
     pub set_at: Timestamp,
     /// Whether a machine that is not a member any more knows its key.
     pub is_exposed: bool,
@@ -112,15 +113,12 @@ const ADVISED_MAX: usize = 3;
 /// What answered at port 80 of one of a host's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostAnswer {
-    /// A gateway of the cluster.
     Gateway,
-    /// Another program.
     Other,
     /// Nobody; and why.
     Nobody(String),
 }
 
-/// The addresses of the members.
 #[derive(Debug, Clone, Default)]
 pub struct MemberAddresses {
     /// Which member has an address.
@@ -144,7 +142,8 @@ impl MemberAddresses {
     }
 }
 
-/// What is wrong with the DNS record of `host`, and what to do; none if an ACME server may look.
+/// What is wrong with the DNS record of `host`, and what to do; none if an ACME server would reach the
+/// cluster.
 pub fn reachability_problem(
     host: &str,
     answers: &BTreeMap<IpAddr, HostAnswer>,
@@ -187,12 +186,6 @@ fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// Tags of DER.
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-
 /// When a certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
@@ -209,63 +202,13 @@ impl Validity {
     }
 
     fn of_der(der: &[u8]) -> Option<Self> {
-        let certificate = Der(der).expect(SEQUENCE)?;
-        let mut fields = Der(Der(certificate).expect(SEQUENCE)?);
-        if fields.0.first() == Some(&VERSION) {
-            fields.next()?;
-        }
-        // The serial number, the signature's algorithm and the issuer.
-        for _ in 0..3 {
-            fields.next()?;
-        }
-        let mut times = Der(fields.expect(SEQUENCE)?);
-        Some(Self { from: time(times.next()?)?, until: time(times.next()?)? })
+        let certificate = Certificate::from_der(der).ok()?;
+        let validity = certificate.tbs_certificate().validity();
+        Some(Self {
+            from: Timestamp::default().after(validity.not_before.to_unix_duration()),
+            until: Timestamp::default().after(validity.not_after.to_unix_duration()),
+        })
     }
-}
-
-/// The rest of a DER encoding.
-struct Der<'a>(&'a [u8]);
-
-impl<'a> Der<'a> {
-    /// The next element: its tag and content.
-    fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (tag, rest) = self.0.split_first()?;
-        let (first, mut rest) = rest.split_first()?;
-        let mut length = usize::from(*first);
-        if *first >= 0x80 {
-            let (digits, after) = rest.split_at_checked(usize::from(first & 0x7f))?;
-            if digits.is_empty() || digits.len() > 4 {
-                return None;
-            }
-            length = digits.iter().fold(0, |length, digit| (length << 8) | usize::from(*digit));
-            rest = after;
-        }
-        let (content, rest) = rest.split_at_checked(length)?;
-        self.0 = rest;
-        Some((*tag, content))
-    }
-
-    fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
-        self.next().filter(|(found, _)| *found == tag).map(|(_, content)| content)
-    }
-}
-
-/// `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`.
-fn time((tag, content): (u8, &[u8])) -> Option<Timestamp> {
-    let digits = std::str::from_utf8(content).ok()?.strip_suffix('Z')?;
-    let full = match tag {
-        UTC_TIME if digits < "50" => format!("20{digits}"),
-        UTC_TIME => format!("19{digits}"),
-        GENERALIZED_TIME => digits.to_owned(),
-        _ => return None,
-    };
-    if full.len() != 14 || !full.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let part = |from: usize| &full[from..from + 2];
-    let (year, month, day) = (&full[..4], part(4), part(6));
-    let text = format!("{year}-{month}-{day}T{}:{}:{}Z", part(8), part(10), part(12));
-    humantime::parse_rfc3339(&text).ok().map(Timestamp::from)
 }
 
 #[cfg(test)]

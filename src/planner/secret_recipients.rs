@@ -11,7 +11,7 @@ use raptor_model::{
 pub const EVICTED: &str = "it is not a member any more";
 
 /// Why a member may not read a secret that it could read before.
-pub const NOT_SELECTED: &str = "the secret does not select it any more";
+pub(crate) const NOT_SELECTED: &str = "the secret does not select it any more";
 
 /// Why a machine may not read a secret that it could read before, although nobody evicted it.
 pub const UNKNOWN: &str = "the cluster has no record of it";
@@ -22,7 +22,6 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 /// What matters here about a member.
 #[derive(Debug, Clone)]
 pub struct RecipientCandidate<'a> {
-    /// Its name.
     pub name: &'a Name,
     /// Its role: only full members read secrets.
     pub role: Role,
@@ -44,7 +43,6 @@ impl RecipientCandidate<'_> {
 /// The members and the recovery keys.
 #[derive(Debug, Clone, Default)]
 pub struct Recipients<'a> {
-    /// The members.
     pub members: BTreeMap<NodeId, RecipientCandidate<'a>>,
     /// Names of evicted members.
     pub gone: BTreeMap<NodeId, &'a Name>,
@@ -87,7 +85,6 @@ impl UnknownHolders {
 /// Changes to one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewrap {
-    /// The secret.
     pub secret: Name,
     /// Its current value.
     pub value: String,
@@ -110,7 +107,7 @@ impl Rewrap {
     }
 
     /// Whether there are changes that any full member can write.
-    pub fn is_more_than_opening(&self) -> bool {
+    pub(crate) fn is_more_than_opening(&self) -> bool {
         !self.remove.is_empty() || !self.remove_recovery.is_empty() || !self.forget.is_empty()
     }
 
@@ -134,14 +131,22 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
     // A machine without a record may come back and bring it. If it is the last reader, it keeps its access.
     let is_readable = !value.recovery.is_empty()
         || value.keys.keys().any(|node| recipients.members.contains_key(node));
-    let surplus = value.keys.keys().filter_map(|node| match recipients.members.get(node) {
-        Some(candidate) if may_hold(candidate) != Some(false) => None,
-        Some(candidate) => Some((*node, (candidate.name.clone(), NOT_SELECTED))),
-        None if is_readable && recipients.lost.contains(node) => {
-            Some((*node, (Name::from_hostname(&node.short()), UNKNOWN)))
-        }
-        None => Some((*node, ((*recipients.gone.get(node)?).clone(), EVICTED))),
-    });
+    let mut remove = BTreeMap::new();
+    for node in value.keys.keys() {
+        let removal = match recipients.members.get(node) {
+            Some(candidate) if may_hold(candidate) != Some(false) => continue,
+            Some(candidate) => (candidate.name.clone(), NOT_SELECTED),
+            None if is_readable && recipients.lost.contains(node) => {
+                (Name::from_hostname(&node.short()), UNKNOWN)
+            }
+            None => match recipients.gone.get(node) {
+                Some(name) => ((*name).clone(), EVICTED),
+                // Its record may still be on the way.
+                None => continue,
+            },
+        };
+        remove.insert(*node, removal);
+    }
     let sealed = |key: &&String| value.recovery.contains_key(*key);
     let wanted = |key: &&String| recipients.recovery.contains(*key);
     // Old recovery keys stay until a new one can read the value: without them, it may be lost.
@@ -151,7 +156,7 @@ fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) ->
         value: current.to_owned(),
         add: missing.map(|(node, _)| *node).collect(),
         add_recovery: recipients.recovery.iter().filter(|key| !sealed(key)).cloned().collect(),
-        remove: surplus.collect(),
+        remove,
         remove_recovery: value
             .recovery
             .keys()
@@ -172,8 +177,9 @@ pub fn assigned_member(
     recipients: &Recipients<'_>,
     living: &BTreeSet<NodeId>,
 ) -> Option<NodeId> {
-    let is_full =
-        |node: &&NodeId| recipients.members.get(node).is_some_and(|it| it.role == Role::Full);
+    let is_full = |node: &&NodeId| {
+        recipients.members.get(node).is_some_and(|member| member.role == Role::Full)
+    };
     let mut full = living.iter().filter(is_full).copied();
     let opener = full.clone().find(|node| value.keys.contains_key(node));
     match opener {

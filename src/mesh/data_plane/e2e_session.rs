@@ -8,7 +8,7 @@ use raptor_model::Moment;
 use ring::aead;
 
 use crate::data_plane::header::{
-    BOUND_PLACE, HEADROOM, Header, OVERHEAD, PayloadType, SEALED_PLACE, TTL,
+    AAD_OFFSET, HEADROOM, Header, OVERHEAD, PayloadType, SEALED_OFFSET, TTL,
 };
 use crate::data_plane::hop_mac::{REFUSE_AFTER_PACKETS, REKEY_AFTER_PACKETS};
 use crate::data_plane::suite::{DirectionKeys, Suite, nonce};
@@ -19,13 +19,11 @@ const LABEL: &[u8] = b"raptor/1 session";
 
 /// An end-to-end session, with a key for each direction.
 pub struct E2eSession {
-    /// The peer.
     pub peer: Ipv6Addr,
     /// The index in the peer's packets.
     pub local_index: u32,
     /// The index in packets to the peer.
     pub remote_index: u32,
-    /// The agreed cipher.
     pub suite: Suite,
     /// When the handshake ended.
     pub created_at: Moment,
@@ -38,24 +36,17 @@ pub struct E2eSession {
     used: AtomicBool,
 }
 
-/// The identifiers of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionIds {
-    /// The peer.
     pub peer: Ipv6Addr,
-    /// See [`E2eSession::local_index`].
     pub local_index: u32,
-    /// See [`E2eSession::remote_index`].
     pub remote_index: u32,
-    /// See [`E2eSession::initiator`].
     pub initiator: bool,
 }
 
-/// A decrypted payload.
 pub struct Decrypted<'a> {
     /// Its type; None for one that only later versions know.
     pub protocol: Option<PayloadType>,
-    /// The payload.
     pub payload: &'a mut [u8],
     /// Whether it is the first packet under these keys.
     pub first: bool,
@@ -81,12 +72,11 @@ impl E2eSession {
     }
 
     /// Whether the key has to be replaced because of the number of packets.
-    pub fn is_worn(&self) -> bool {
+    pub(crate) fn needs_rekey(&self) -> bool {
         self.counter.load(Ordering::Relaxed) >= REKEY_AFTER_PACKETS
     }
 
-    /// Packets encrypted so far.
-    pub fn packets_sealed(&self) -> u64 {
+    pub(crate) fn packets_sealed(&self) -> u64 {
         self.counter.load(Ordering::Relaxed)
     }
 
@@ -110,10 +100,10 @@ impl E2eSession {
             session_counter: counter,
         };
         header.write(datagram)?;
-        datagram[SEALED_PLACE] = protocol as u8;
-        let (head, sealed) = datagram.split_at_mut(SEALED_PLACE);
+        datagram[SEALED_OFFSET] = protocol as u8;
+        let (head, sealed) = datagram.split_at_mut(SEALED_OFFSET);
         let (sealed, tail) = sealed.split_at_mut(sealed.len() - TAG_LENGTH);
-        let bound = aead::Aad::from(&head[BOUND_PLACE..]);
+        let bound = aead::Aad::from(&head[AAD_OFFSET..]);
         let tag = self.sending.seal_in_place_separate_tag(nonce(counter), bound, sealed).ok()?;
         tail.copy_from_slice(tag.as_ref());
         Some(())
@@ -124,8 +114,8 @@ impl E2eSession {
         if datagram.len() < OVERHEAD {
             return None;
         }
-        let (head, sealed) = datagram.split_at_mut(SEALED_PLACE);
-        let bound = aead::Aad::from(&head[BOUND_PLACE..]);
+        let (head, sealed) = datagram.split_at_mut(SEALED_OFFSET);
+        let bound = aead::Aad::from(&head[AAD_OFFSET..]);
         let opened = self.receiving.open_in_place(nonce(counter), bound, sealed).ok()?;
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         if !window.accept(counter) {
@@ -138,4 +128,4 @@ impl E2eSession {
     }
 }
 
-const _: () = assert!(HEADROOM == SEALED_PLACE + 1);
+const _: () = assert!(HEADROOM == SEALED_OFFSET + 1);

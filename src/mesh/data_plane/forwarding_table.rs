@@ -1,4 +1,5 @@
-//! The current keys and routes. The mesh updates them, and packets use them.
+//! The path of a data packet: the keys and routes that the mesh publishes, how a packet is encrypted,
+//! received or forwarded with them, and the events that go back to the mesh.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -38,15 +39,11 @@ pub struct Traffic {
 pub struct TrafficCounts {
     /// When the last authentic datagram arrived.
     pub received_at: Moment,
-    /// Authentic datagrams received.
     pub packets_received: u64,
     /// Datagrams that the neighbour has sent, according to their counters.
     pub packets_expected: u64,
-    /// Their bytes.
     pub bytes_received: u64,
-    /// Datagrams sent.
     pub packets_sent: u64,
-    /// Their bytes.
     pub bytes_sent: u64,
 }
 
@@ -69,7 +66,7 @@ impl Traffic {
     }
 
     /// Whether a long datagram was sent since the last call. Some paths drop those.
-    pub fn was_long(&self) -> bool {
+    pub(crate) fn was_long(&self) -> bool {
         self.is_long.swap(false, Ordering::Relaxed)
     }
 
@@ -80,11 +77,10 @@ impl Traffic {
     }
 
     /// Records that a ping was answered.
-    pub fn proved(&self) {
+    pub(crate) fn proved(&self) {
         self.is_loaded.store(false, Ordering::Relaxed);
     }
 
-    /// The current counts.
     pub fn counts(&self) -> TrafficCounts {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         TrafficCounts {
@@ -101,13 +97,10 @@ impl Traffic {
 /// How to send to one neighbour.
 #[derive(Clone)]
 pub struct OutboundLink {
-    /// Signs the packets.
     pub keys: Arc<HopSigner>,
-    /// Its address.
     pub endpoint: Endpoint,
     /// Longest datagram for the link, in bytes.
     pub datagram_max: usize,
-    /// Counts the packets.
     pub traffic: Arc<Traffic>,
 }
 
@@ -130,7 +123,6 @@ pub(super) struct ForwardingTables {
 }
 
 impl ForwardingTables {
-    /// How to send to a neighbour.
     pub(super) fn outbound(&self, peer: Ipv6Addr) -> Option<&OutboundLink> {
         self.outbound.get(&peer.to_bits())
     }
@@ -171,13 +163,11 @@ impl DataPlane {
         }
     }
 
-    /// This machine's address.
     pub fn own(&self) -> Ipv6Addr {
         self.own
     }
 
-    /// Returns and clears the pending events.
-    pub fn take_events(&self) -> Vec<PlaneEvent> {
+    pub(crate) fn take_events(&self) -> Vec<PlaneEvent> {
         if !self.has_events.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
@@ -225,7 +215,6 @@ impl DataPlane {
         datagram_max.saturating_sub(OVERHEAD)
     }
 
-    /// Sets the first hop to each destination.
     pub fn set_routes(&self, routes: impl IntoIterator<Item = (Ipv6Addr, Ipv6Addr)>) {
         let bits = |(one, other): (Ipv6Addr, Ipv6Addr)| (one.to_bits(), other.to_bits());
         let routes = routes.into_iter().map(bits).collect();
@@ -260,20 +249,7 @@ impl DataPlane {
     fn write(&self) -> RwLockWriteGuard<'_, ForwardingTables> {
         self.tables.write().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// The responder of a session waits a twelfth longer before replacing it, so that usually only one side
-/// begins.
-const GRACE_SHARE: u32 = 12;
-
-/// Sends payloads to one destination. Keep it for one batch only, because keys and routes change.
-pub struct PacketEncryptor {
-    own: Ipv6Addr,
-    session: Arc<E2eSession>,
-    hop: OutboundLink,
-}
-
-impl DataPlane {
     /// A sender for `destination`. Returns None if there is no route or no session. The mesh is then asked to
     /// create a session, and the caller queues or drops the packet.
     pub fn sender(&self, now: Moment, destination: Ipv6Addr) -> Option<PacketEncryptor> {
@@ -293,82 +269,22 @@ impl DataPlane {
         let aged = session.as_ref().is_none_or(|session| {
             let grace = u32::from(!session.initiator);
             let rekey_after = self.rekey_after + self.rekey_after / GRACE_SHARE * grace;
-            now.since(session.created_at) >= rekey_after || session.is_worn()
+            now.since(session.created_at) >= rekey_after || session.needs_rekey()
         });
         if aged && destination != self.own {
             self.push(PlaneEvent::SessionWanted(destination));
         }
         let session = session.filter(|_| usable)?;
         let (peer, hop) = hop?;
-        if hop.keys.is_worn() {
-            self.push(PlaneEvent::LinkWorn(peer));
+        if hop.keys.needs_rekey() {
+            self.push(PlaneEvent::LinkRekeyDue(peer));
         }
         if hop.traffic.load() {
             self.push(PlaneEvent::LinkLoaded(peer));
         }
         Some(PacketEncryptor { own: self.own, session, hop })
     }
-}
 
-impl PacketEncryptor {
-    /// Free bytes needed before the payload in a datagram.
-    pub const HEADROOM: usize = header::HEADROOM;
-    /// Free bytes needed after it.
-    pub const TAILROOM: usize = header::TAILROOM;
-
-    /// The next hop's address.
-    pub fn endpoint(&self) -> Endpoint {
-        self.hop.endpoint
-    }
-
-    /// Longest payload that fits into a datagram to the first hop, in bytes.
-    pub fn payload_max(&self) -> usize {
-        self.hop.datagram_max.saturating_sub(OVERHEAD)
-    }
-
-    /// Encrypts `datagram`, which consists of [`Self::HEADROOM`] free bytes, the payload and
-    /// [`Self::TAILROOM`] free bytes. Returns None if a key is used up or the datagram is too short.
-    pub fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
-        self.session.seal(self.own, protocol, datagram)?;
-        self.hop.keys.sign(datagram)?;
-        self.hop.traffic.sent(datagram.len());
-        Some(())
-    }
-
-    /// Splits an encrypted datagram into fragments. Returns None if it fits the path to the first hop.
-    pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
-        self.hop.keys.fragment(datagram, self.hop.datagram_max)
-    }
-}
-
-/// What to do with a received datagram.
-#[derive(Debug, PartialEq, Eq)]
-pub enum PacketAction<'a> {
-    /// Deliver it: it is for this machine, authentic and new.
-    Deliver {
-        /// The member that sent it.
-        source: Ipv6Addr,
-        /// Its type.
-        protocol: PayloadType,
-        /// The payload.
-        payload: &'a mut [u8],
-    },
-    /// Forward it: it was rewritten in place for the next hop.
-    Forward {
-        /// The next hop.
-        destination: Endpoint,
-        /// Its fragments to send instead, if it is longer than the path allows.
-        fragments: Option<Fragments>,
-    },
-    /// This datagram was the last fragment. Handle the complete one as if it had arrived in one piece.
-    Whole(Vec<u8>),
-    /// It is of another kind: pass it to the mesh.
-    Control,
-    /// Drop it: it is forged, repeated, invalid or has no route.
-    Drop,
-}
-
-impl DataPlane {
     /// Authenticates a datagram, then decrypts it in place or prepares it for the next hop.
     pub fn receive<'a>(
         &self,
@@ -469,8 +385,8 @@ impl DataPlane {
         if outbound.keys.sign(datagram).is_none() {
             return PacketAction::Drop;
         }
-        if outbound.keys.is_worn() {
-            self.push(PlaneEvent::LinkWorn(peer));
+        if outbound.keys.needs_rekey() {
+            self.push(PlaneEvent::LinkRekeyDue(peer));
         }
         if outbound.traffic.load() {
             self.push(PlaneEvent::LinkLoaded(peer));
@@ -481,48 +397,87 @@ impl DataPlane {
     }
 }
 
+/// The responder of a session waits a twelfth longer before replacing it, so that usually only one side
+/// begins.
+const GRACE_SHARE: u32 = 12;
+
+/// Sends payloads to one destination. Keep it for one batch only, because keys and routes change.
+pub struct PacketEncryptor {
+    own: Ipv6Addr,
+    session: Arc<E2eSession>,
+    hop: OutboundLink,
+}
+
+impl PacketEncryptor {
+    /// Free bytes needed before the payload in a datagram.
+    pub const HEADROOM: usize = header::HEADROOM;
+    /// Free bytes needed after it.
+    pub const TAILROOM: usize = header::TAILROOM;
+
+    pub fn endpoint(&self) -> Endpoint {
+        self.hop.endpoint
+    }
+
+    /// Longest payload that fits into a datagram to the first hop, in bytes.
+    pub fn payload_max(&self) -> usize {
+        self.hop.datagram_max.saturating_sub(OVERHEAD)
+    }
+
+    /// Encrypts `datagram`, which consists of [`Self::HEADROOM`] free bytes, the payload and
+    /// [`Self::TAILROOM`] free bytes. Returns None if a key is used up or the datagram is too short.
+    pub fn seal(&self, protocol: PayloadType, datagram: &mut [u8]) -> Option<()> {
+        self.session.seal(self.own, protocol, datagram)?;
+        self.hop.keys.sign(datagram)?;
+        self.hop.traffic.sent(datagram.len());
+        Some(())
+    }
+
+    /// Splits an encrypted datagram into fragments. Returns None if it fits the path to the first hop.
+    pub fn fragment(&self, datagram: &[u8]) -> Option<Fragments> {
+        self.hop.keys.fragment(datagram, self.hop.datagram_max)
+    }
+}
+
+/// What to do with a received datagram.
+#[derive(Debug, PartialEq, Eq)]
+pub enum PacketAction<'a> {
+    /// Deliver it: it is for this machine, authentic and new.
+    Deliver { source: Ipv6Addr, protocol: PayloadType, payload: &'a mut [u8] },
+    /// Forward it: it was rewritten in place for the next hop.
+    Forward {
+        destination: Endpoint,
+        /// Its fragments to send instead, if it is longer than the path allows.
+        fragments: Option<Fragments>,
+    },
+    /// This datagram was the last fragment. Handle the complete one as if it had arrived in one piece.
+    Whole(Vec<u8>),
+    /// It is of another kind: pass it to the mesh.
+    Control,
+    /// Drop it: it is forged, repeated, invalid or has no route.
+    Drop,
+}
+
 /// Most events kept of one kind. More are dropped; the next packets cause them again.
 const EVENTS_MAX: usize = 256;
 
-/// An event for the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlaneEvent {
     /// There is a packet for this member, but no session, or one that must be replaced.
     SessionWanted(Ipv6Addr),
     /// The peer has used a session for the first time.
-    SessionUsed {
-        /// The peer.
-        peer: Ipv6Addr,
-        /// The session's local index.
-        index: u32,
-    },
+    SessionUsed { peer: Ipv6Addr, index: u32 },
     /// A packet arrived for a session that does not exist here.
     SessionUnknown {
         /// Its unverified source.
         peer: Ipv6Addr,
-        /// The neighbour that delivered it.
         neighbour: Ipv6Addr,
     },
     /// A neighbour has used a link's keys for the first time.
-    LinkUsed {
-        /// The neighbour.
-        peer: Ipv6Addr,
-        /// The keys' local index.
-        index: u32,
-        /// The packet's source address.
-        source: Endpoint,
-    },
+    LinkUsed { peer: Ipv6Addr, index: u32, source: Endpoint },
     /// A neighbour's newest packet came from a new address.
-    LinkMoved {
-        /// The neighbour.
-        peer: Ipv6Addr,
-        /// The local index of the keys that it used.
-        index: u32,
-        /// The packet's source address.
-        source: Endpoint,
-    },
+    LinkMoved { peer: Ipv6Addr, index: u32, source: Endpoint },
     /// The keys of a link must be replaced.
-    LinkWorn(Ipv6Addr),
+    LinkRekeyDue(Ipv6Addr),
     /// The first packet since the last answered ping was sent over a link.
     LinkLoaded(Ipv6Addr),
 }
@@ -535,7 +490,7 @@ impl PlaneEvent {
             Self::SessionUnknown { .. } => 2,
             Self::LinkUsed { .. } => 3,
             Self::LinkMoved { .. } => 4,
-            Self::LinkWorn(_) => 5,
+            Self::LinkRekeyDue(_) => 5,
             Self::LinkLoaded(_) => 6,
         }
     }
@@ -547,7 +502,7 @@ impl PlaneEvent {
             | Self::SessionUnknown { peer, .. }
             | Self::LinkUsed { peer, .. }
             | Self::LinkMoved { peer, .. }
-            | Self::LinkWorn(peer)
+            | Self::LinkRekeyDue(peer)
             | Self::LinkLoaded(peer) => *peer,
         }
     }

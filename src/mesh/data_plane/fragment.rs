@@ -17,7 +17,7 @@ use crate::path_mtu::DATAGRAM_MAX;
 use crate::wire::{Reader, VERSION};
 
 /// Second byte of a fragment.
-pub const KIND_FRAGMENT: u8 = 6;
+pub(crate) const KIND_FRAGMENT: u8 = 6;
 /// Length of a fragment's header.
 pub const HEADER_LENGTH: usize = 40;
 /// Most fragments of one datagram.
@@ -29,14 +29,11 @@ const PENDING_MAX: usize = 16;
 /// length except the last, which can be shorter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fragments {
-    /// All fragments.
     pub bytes: Vec<u8>,
-    /// Length of each fragment.
     pub length: usize,
 }
 
 impl Fragments {
-    /// Each fragment.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.bytes.chunks(self.length.max(1))
     }
@@ -51,7 +48,6 @@ pub(super) fn plan(length: usize, datagram_max: usize) -> Option<(usize, usize)>
     (!fits).then(|| (count, length.div_ceil(count)))
 }
 
-/// A fragment's header without the mac.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FragmentHeader {
     /// The receiver's index for the link's keys.
@@ -60,9 +56,7 @@ pub(super) struct FragmentHeader {
     pub(super) counter: u64,
     /// The same in all fragments of a datagram.
     pub(super) identification: u32,
-    /// Length of the whole datagram.
     pub(super) whole: u16,
-    /// Offset of this fragment in the datagram.
     pub(super) offset: u16,
 }
 
@@ -89,7 +83,6 @@ impl FragmentHeader {
     }
 }
 
-/// An incomplete datagram.
 #[derive(Debug)]
 struct PartialDatagram {
     identification: u32,
@@ -139,7 +132,6 @@ impl Reassembly {
 }
 
 impl DataPlane {
-    /// Handles a fragment.
     pub(super) fn receive_fragment<'a>(
         &self,
         now: Moment,

@@ -16,34 +16,32 @@ pub const KIND_CARRIED: u8 = 4;
 /// Most hops of a packet.
 pub const TTL: u8 = 32;
 /// Offset of the hop's mac.
-pub const MAC_PLACE: usize = 16;
+pub(crate) const MAC_OFFSET: usize = 16;
 /// Offset of the route. From here on only the ttl changes between the two ends.
-pub const ROUTE_PLACE: usize = 32;
+pub(crate) const ROUTE_OFFSET: usize = 32;
 /// Offset of the bytes that the encryption authenticates: destination, source, session.
-pub const BOUND_PLACE: usize = 34;
+pub(crate) const AAD_OFFSET: usize = 34;
 /// Offset of the encrypted part.
-pub const SEALED_PLACE: usize = 78;
+pub(crate) const SEALED_OFFSET: usize = 78;
 /// Bytes before a payload.
-pub const HEADROOM: usize = SEALED_PLACE + 1;
+pub const HEADROOM: usize = SEALED_OFFSET + 1;
 /// Bytes after a payload.
 pub const TAILROOM: usize = TAG_LENGTH;
 /// Length that a data packet adds to its payload.
 pub const OVERHEAD: usize = HEADROOM + TAILROOM;
 
-const TTL_PLACE: usize = ROUTE_PLACE;
-const SOURCE_PLACE: usize = 50;
-const SESSION_PLACE: usize = 66;
+const TTL_OFFSET: usize = ROUTE_OFFSET;
+const SOURCE_OFFSET: usize = 50;
+const SESSION_OFFSET: usize = 66;
 
 /// The type of an encrypted payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PayloadType {
     /// Empty: shows that the session works.
     Nothing = 0,
-    /// Gossip.
     Gossip = 1,
     /// QUIC packets of streams.
     Stream = 2,
-    /// An IPv6 packet.
     Ipv6 = 3,
     /// An IPv6 packet whose TCP or UDP checksum the receiver completes. The field contains the sum of the
     /// pseudo-header.
@@ -51,7 +49,6 @@ pub enum PayloadType {
 }
 
 impl PayloadType {
-    /// Decodes the first encrypted byte.
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Nothing),
@@ -64,26 +61,23 @@ impl PayloadType {
     }
 
     /// Whether programs exchange such payloads, through the device.
-    pub fn is_of_programs(self) -> bool {
+    pub(crate) fn is_of_programs(self) -> bool {
         matches!(self, Self::Ipv6 | Self::Ipv6Partial)
     }
 }
 
 /// Whether a datagram is a data packet. Does not check its length.
-pub fn is_carried(datagram: &[u8]) -> bool {
+pub(crate) fn is_carried(datagram: &[u8]) -> bool {
     datagram.get(..4) == Some(&[VERSION, KIND_CARRIED, 0, 0])
 }
 
-/// The headers of a data packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// The receiver's index for the link's keys on this hop.
     pub receiver: u32,
     /// The packet's number on this hop.
     pub counter: u64,
-    /// Remaining hops.
     pub ttl: u8,
-    /// The receiver.
     pub destination: Ipv6Addr,
     /// The sender. Only the encryption proves it; members on the path do not.
     pub source: Ipv6Addr,
@@ -99,48 +93,47 @@ impl Header {
         if !is_carried(datagram) || datagram.len() < OVERHEAD {
             return None;
         }
-        let (head, _) = datagram.split_first_chunk::<SEALED_PLACE>()?;
+        let (head, _) = datagram.split_first_chunk::<SEALED_OFFSET>()?;
         Some(Self {
             receiver: u32::from_be_bytes(array(head, 4)),
             counter: u64::from_be_bytes(array(head, 8)),
-            ttl: head[TTL_PLACE],
-            destination: Ipv6Addr::from(array::<16>(head, BOUND_PLACE)),
-            source: Ipv6Addr::from(array::<16>(head, SOURCE_PLACE)),
-            session: u32::from_be_bytes(array(head, SESSION_PLACE)),
-            session_counter: u64::from_be_bytes(array(head, SESSION_PLACE + 4)),
+            ttl: head[TTL_OFFSET],
+            destination: Ipv6Addr::from(array::<16>(head, AAD_OFFSET)),
+            source: Ipv6Addr::from(array::<16>(head, SOURCE_OFFSET)),
+            session: u32::from_be_bytes(array(head, SESSION_OFFSET)),
+            session_counter: u64::from_be_bytes(array(head, SESSION_OFFSET + 4)),
         })
     }
 
     /// Writes all headers except the hop's mac. The datagram must have at least [`OVERHEAD`] bytes.
     pub fn write(&self, datagram: &mut [u8]) -> Option<()> {
-        let head = datagram.first_chunk_mut::<SEALED_PLACE>()?;
+        let head = datagram.first_chunk_mut::<SEALED_OFFSET>()?;
         write_hop(head, self.receiver, self.counter);
-        head[TTL_PLACE] = self.ttl;
-        head[TTL_PLACE + 1] = 0;
-        head[BOUND_PLACE..SOURCE_PLACE].copy_from_slice(&self.destination.octets());
-        head[SOURCE_PLACE..SESSION_PLACE].copy_from_slice(&self.source.octets());
-        head[SESSION_PLACE..SESSION_PLACE + 4].copy_from_slice(&self.session.to_be_bytes());
-        head[SESSION_PLACE + 4..].copy_from_slice(&self.session_counter.to_be_bytes());
+        head[TTL_OFFSET] = self.ttl;
+        head[TTL_OFFSET + 1] = 0;
+        head[AAD_OFFSET..SOURCE_OFFSET].copy_from_slice(&self.destination.octets());
+        head[SOURCE_OFFSET..SESSION_OFFSET].copy_from_slice(&self.source.octets());
+        head[SESSION_OFFSET..SESSION_OFFSET + 4].copy_from_slice(&self.session.to_be_bytes());
+        head[SESSION_OFFSET + 4..].copy_from_slice(&self.session_counter.to_be_bytes());
         Some(())
     }
 }
 
 /// Writes the fields that change at every hop, except ttl and mac.
-pub(super) fn write_hop(head: &mut [u8; SEALED_PLACE], receiver: u32, counter: u64) {
+pub(super) fn write_hop(head: &mut [u8; SEALED_OFFSET], receiver: u32, counter: u64) {
     head[..4].copy_from_slice(&[VERSION, KIND_CARRIED, 0, 0]);
     head[4..8].copy_from_slice(&receiver.to_be_bytes());
-    head[8..MAC_PLACE].copy_from_slice(&counter.to_be_bytes());
+    head[8..MAC_OFFSET].copy_from_slice(&counter.to_be_bytes());
 }
 
-/// Writes the ttl.
 pub(super) fn write_ttl(datagram: &mut [u8], ttl: u8) {
-    if let Some(byte) = datagram.get_mut(TTL_PLACE) {
+    if let Some(byte) = datagram.get_mut(TTL_OFFSET) {
         *byte = ttl;
     }
 }
 
 /// `N` bytes at `place`, which all callers choose within the header.
-fn array<const N: usize>(head: &[u8; SEALED_PLACE], place: usize) -> [u8; N] {
+fn array<const N: usize>(head: &[u8; SEALED_OFFSET], place: usize) -> [u8; N] {
     let mut bytes = [0u8; N];
     bytes.copy_from_slice(&head[place..place + N]);
     bytes

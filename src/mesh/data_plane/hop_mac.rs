@@ -11,20 +11,20 @@ use siphasher::sip128::{Hasher128, SipHasher24};
 use zeroize::Zeroizing;
 
 use crate::data_plane::fragment::{self, Fragments, Reassembly};
-use crate::data_plane::header::{MAC_PLACE, OVERHEAD, ROUTE_PLACE, SEALED_PLACE, write_hop};
+use crate::data_plane::header::{MAC_OFFSET, OVERHEAD, ROUTE_OFFSET, SEALED_OFFSET, write_hop};
 use crate::data_plane::suite::derive;
 use crate::session::ReplayWindow;
 use crate::wire::TAG_LENGTH;
 
 /// A key must be replaced after this many packets: half of what RFC 9001, appendix B, allows for AES-GCM with
 /// packets of up to 2 KiB.
-pub const REKEY_AFTER_PACKETS: u64 = 1 << 27;
+pub(crate) const REKEY_AFTER_PACKETS: u64 = 1 << 27;
 /// A key is refused after this many packets: the limit of RFC 9001.
-pub const REFUSE_AFTER_PACKETS: u64 = 1 << 28;
+pub(crate) const REFUSE_AFTER_PACKETS: u64 = 1 << 28;
 
 const LABEL: &[u8] = b"raptor/1 hop";
 /// Length of the headers without the mac, and of the encryption's tag.
-const COVERED_LENGTH: usize = MAC_PLACE + (SEALED_PLACE - ROUTE_PLACE) + TAG_LENGTH;
+const COVERED_LENGTH: usize = MAC_OFFSET + (SEALED_OFFSET - ROUTE_OFFSET) + TAG_LENGTH;
 
 /// Signs packets to a neighbour.
 pub struct HopSigner {
@@ -57,7 +57,7 @@ impl HopSigner {
         }
         write_hop(datagram.first_chunk_mut()?, self.index, counter);
         let mac = self.key.mac(datagram)?;
-        datagram.get_mut(MAC_PLACE..ROUTE_PLACE)?.copy_from_slice(&mac.to_le_bytes());
+        datagram.get_mut(MAC_OFFSET..ROUTE_OFFSET)?.copy_from_slice(&mac.to_le_bytes());
         Some(())
     }
 
@@ -82,7 +82,7 @@ impl HopSigner {
             header.write(&mut bytes);
             bytes.extend_from_slice(piece);
             let mac = self.key.mac_of_fragment(bytes.get(start..)?)?;
-            let place = start + MAC_PLACE..start + ROUTE_PLACE;
+            let place = start + MAC_OFFSET..start + ROUTE_OFFSET;
             bytes.get_mut(place)?.copy_from_slice(&mac.to_le_bytes());
             offset = offset.saturating_add(u16::try_from(piece.len()).ok()?);
         }
@@ -90,7 +90,7 @@ impl HopSigner {
     }
 
     /// Whether the key has to be replaced because of the number of packets.
-    pub fn is_worn(&self) -> bool {
+    pub(crate) fn needs_rekey(&self) -> bool {
         self.counter.load(Ordering::Relaxed) >= REKEY_AFTER_PACKETS
     }
 }
@@ -115,7 +115,6 @@ impl HopVerifier {
         Self { index, key, window, used: AtomicBool::new(false), pending }
     }
 
-    /// The local index for these keys.
     pub fn index(&self) -> u32 {
         self.index
     }
@@ -141,7 +140,7 @@ impl HopVerifier {
     }
 
     fn admit(&self, counter: u64, datagram: &[u8], mac: u128) -> Option<CheckedPacket> {
-        let claimed = datagram.get(MAC_PLACE..ROUTE_PLACE)?.try_into().ok()?;
+        let claimed = datagram.get(MAC_OFFSET..ROUTE_OFFSET)?.try_into().ok()?;
         // One comparison of all bits takes constant time.
         if mac ^ u128::from_le_bytes(claimed) != 0 {
             return None;
@@ -175,10 +174,10 @@ impl MacKey {
         }
         let tag = datagram.last_chunk::<TAG_LENGTH>()?;
         let mut covered = [0u8; COVERED_LENGTH];
-        let (front, rest) = covered.split_at_mut(MAC_PLACE);
-        let (route, end) = rest.split_at_mut(SEALED_PLACE - ROUTE_PLACE);
-        front.copy_from_slice(datagram.get(..MAC_PLACE)?);
-        route.copy_from_slice(datagram.get(ROUTE_PLACE..SEALED_PLACE)?);
+        let (front, rest) = covered.split_at_mut(MAC_OFFSET);
+        let (route, end) = rest.split_at_mut(SEALED_OFFSET - ROUTE_OFFSET);
+        front.copy_from_slice(datagram.get(..MAC_OFFSET)?);
+        route.copy_from_slice(datagram.get(ROUTE_OFFSET..SEALED_OFFSET)?);
         end.copy_from_slice(tag);
         let mut hash = SipHasher24::new_with_key(&self.0);
         hash.write(&covered);
@@ -188,8 +187,8 @@ impl MacKey {
     /// The mac over all other bytes of a fragment.
     fn mac_of_fragment(&self, datagram: &[u8]) -> Option<u128> {
         let mut hash = SipHasher24::new_with_key(&self.0);
-        hash.write(datagram.get(..MAC_PLACE)?);
-        hash.write(datagram.get(ROUTE_PLACE..)?);
+        hash.write(datagram.get(..MAC_OFFSET)?);
+        hash.write(datagram.get(ROUTE_OFFSET..)?);
         Some(hash.finish128().as_u128())
     }
 }

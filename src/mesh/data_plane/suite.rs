@@ -1,4 +1,4 @@
-//! The two ciphers for data packets, and how two machines agree on one.
+//! The two ciphers for data packets, how two machines agree on one, and the keys that they derive for it.
 
 use ring::{aead, hmac};
 use zeroize::Zeroizing;
@@ -19,7 +19,6 @@ pub struct Suites(u8);
 impl Suites {
     /// The cipher that every machine supports.
     pub const PORTABLE: Self = Self(1 << (Suite::ChaCha20Poly1305 as u8 - 1));
-    /// Both ciphers.
     pub const ALL: Self = Self(Self::PORTABLE.0 | 1 << (Suite::Aes256Gcm as u8 - 1));
 
     /// The ciphers that are fast on this machine's processor.
@@ -32,12 +31,10 @@ impl Suites {
         Self(byte)
     }
 
-    /// Encodes the byte in a handshake.
     pub const fn to_byte(self) -> u8 {
         self.0
     }
 
-    /// Whether `suite` is in the set.
     pub fn contains(self, suite: Suite) -> bool {
         self.0 & 1 << (suite as u8 - 1) != 0
     }
@@ -64,7 +61,6 @@ fn has_aes_instructions() -> bool {
 }
 
 impl Suite {
-    /// Decodes the byte in a handshake.
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::ChaCha20Poly1305),
@@ -103,11 +99,8 @@ pub fn nonce(counter: u64) -> aead::Nonce {
 
 /// One secret for each direction. All keys are derived from them.
 pub struct DirectionKeys {
-    /// For packets that this side sends.
     pub sending: Zeroizing<[u8; 32]>,
-    /// For packets that this side receives.
     pub receiving: Zeroizing<[u8; 32]>,
-    /// The agreed cipher for data packets.
     pub suite: Suite,
 }
 

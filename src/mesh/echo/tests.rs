@@ -132,8 +132,8 @@ fn forged_echo_replies_are_ignored() {
     assert_eq!(answer(&sim, 0, token), None);
     // It can answer that the request ended there, which is true.
     let ends = EchoEndpoints { asker: address(0), asked: address(2), answerer: address(1) };
-    let said = EchoMessage::sealed(&own, KIND_EXPIRED, 9, token, ends).write();
-    inject(&mut sim, 1, 0, &said);
+    let expired = EchoMessage::sealed(&own, KIND_EXPIRED, 9, token, ends).write();
+    inject(&mut sim, 1, 0, &expired);
     assert_eq!(answer(&sim, 0, token).map(|answer| (answer.0, answer.1)), Some((1, false)));
 }
 

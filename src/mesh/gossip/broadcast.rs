@@ -1,5 +1,7 @@
 //! Broadcasts of what SWIM does not cover: members that leave, and facts. Each member forwards each broadcast
 //! a few times to random members, until all have it.
+//!
+//! Facts are verified before they are stored.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -17,24 +19,18 @@ const ROOM: usize = PACKET_SIZE_MAX - 4;
 /// it in an exchange.
 const QUEUE_LENGTH_MAX: usize = 64;
 
-/// One broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Broadcast {
     /// A member has left. Like all updates of SWIM this is not signed: a member that is still alive refutes
     /// it with a new generation.
     Left {
-        /// The member.
         address: Ipv6Addr,
-        /// Its generation.
         generation: u64,
     },
-    /// A member's facts.
     Facts(EncodedFacts),
     /// The sender has facts that are too large for a packet.
     FactsHeld {
-        /// The owner of the facts.
         address: Ipv6Addr,
-        /// Their version.
         version: u64,
     },
 }
@@ -52,7 +48,6 @@ struct QueuedBroadcast {
     remaining: u8,
 }
 
-/// The queue of broadcasts.
 #[derive(Debug, Default)]
 pub(super) struct BroadcastQueue {
     items: BTreeMap<BroadcastKey, QueuedBroadcast>,
@@ -86,7 +81,6 @@ impl BroadcastQueue {
         }
     }
 
-    /// Removes all broadcasts about a member.
     pub(super) fn forget(&mut self, address: Ipv6Addr) {
         self.items.remove(&BroadcastKey::Left(address));
         self.items.remove(&BroadcastKey::Facts(address));
@@ -198,7 +192,6 @@ impl FactsStore {
 }
 
 impl EncodedFacts {
-    /// Encodes facts. Returns None if that fails.
     pub(super) fn pack(signed: &SignedFacts) -> Option<Self> {
         let blob = postcard::to_allocvec(signed).ok()?;
         Some(Self { address: signed.node().address(), version: signed.version(), blob })

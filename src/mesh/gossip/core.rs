@@ -1,4 +1,4 @@
-//! Membership and facts of one agent, without sockets or clocks.
+//! Membership and facts of one agent, without sockets or clocks: its packets and its timers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv6Addr;
@@ -32,7 +32,6 @@ const GOODBYES: usize = 16;
 pub enum GossipOutput {
     /// Send `packet` to a member through the mesh. It may be lost.
     Send {
-        /// The member.
         to: NodeId,
         /// At most 1,300 bytes.
         packet: Vec<u8>,
@@ -40,19 +39,13 @@ pub enum GossipOutput {
     /// Open a stream to a member for a state exchange. Send [`Gossip::exchange_request`], pass the answer to
     /// [`Gossip::handle_exchange_response`] and send what it returns. Repeat this until it returns nothing.
     WantExchange {
-        /// The member.
         with: NodeId,
     },
-    /// The status of a member has changed.
     StatusChanged {
-        /// The member.
         node: NodeId,
-        /// The new status.
         status: Status,
     },
-    /// A member has new facts.
     FactsChanged {
-        /// The member.
         node: NodeId,
     },
     /// Facts of this member that differ from those it published last: from an earlier run, or from another
@@ -192,7 +185,6 @@ impl Gossip {
         self.timers.clear();
     }
 
-    /// The next output.
     pub fn poll_output(&mut self) -> Option<GossipOutput> {
         self.outputs.pop_front()
     }
@@ -202,7 +194,6 @@ impl Gossip {
         self.timers.next_due(self.swim.has_news())
     }
 
-    /// Runs all timers that are due.
     pub fn handle_timeout(&mut self, now: Moment) {
         self.timers.notice_pause(now);
         while let Some(event) = self.timers.pop_due(now) {
@@ -346,9 +337,7 @@ impl Gossip {
             }
         }
     }
-}
 
-impl Gossip {
     /// Handles a packet from the mesh, which has authenticated `source`. Invalid packets and those from
     /// unknown machines are dropped.
     pub fn handle_packet(&mut self, now: Moment, source: NodeId, packet: &[u8]) {
@@ -370,7 +359,7 @@ impl Gossip {
             Some(GossipPacket::Superseded { generation })
                 if generation > self.swim.me().generation =>
             {
-                self.live_past(generation);
+                self.supersede_generation(generation);
             }
             Some(GossipPacket::Superseded { .. }) | None => {}
         }
@@ -406,7 +395,7 @@ impl Gossip {
         let own = updates.iter().filter(|update| update.id().address == self.address);
         let latest = own.map(|update| update.id().generation).max();
         if let Some(generation) = latest.filter(|generation| *generation > mine) {
-            self.live_past(generation);
+            self.supersede_generation(generation);
         }
         let me = self.swim.me();
         updates.retain(|update| {
@@ -417,7 +406,7 @@ impl Gossip {
     }
 
     /// Changes this member's generation to one above `generation`, unless it already is higher.
-    pub(super) fn live_past(&mut self, generation: u64) {
+    pub(super) fn supersede_generation(&mut self, generation: u64) {
         let is_past = generation < self.swim.me().generation;
         if !is_past && generation < GENERATION_MAX && !self.has_left {
             self.swim.renew_past(generation);
@@ -439,7 +428,7 @@ impl Gossip {
             Broadcast::Left { address, generation } => {
                 let identity = MemberIdentity { address, generation };
                 if address == self.address {
-                    self.live_past(generation);
+                    self.supersede_generation(generation);
                 } else if identity.is_sound() && self.handle_goodbye(now, identity) {
                     self.spread(now, &broadcast);
                 }
@@ -499,24 +488,17 @@ const PAUSE_MIN: Duration = Duration::from_millis(150);
 /// Extra time after a pause, in which waiting packets are read before any timeout applies.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// The purpose of a timer.
 #[derive(Debug, Clone)]
 pub(super) enum GossipTimer {
-    /// A timer of foca.
     Swim(Timer<MemberIdentity>),
-    /// Send broadcasts.
     Broadcasts,
     /// Contact members that are not alive.
     ReachOut,
-    /// Exchange states with another member.
     Exchange,
     /// Notify a member again that it is suspected because it did not answer a probe.
     Notice {
-        /// The member.
         identity: MemberIdentity,
-        /// The suspected incarnation.
         incarnation: Incarnation,
-        /// Number of further notices.
         repeats: u8,
     },
 }
@@ -529,7 +511,7 @@ impl GossipTimer {
     }
 }
 
-/// Timers by due time.
+/// Timers by due time. Their clock stops while the process is not running.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     queue: BTreeMap<(Moment, u64), GossipTimer>,
@@ -549,7 +531,6 @@ impl Timers {
         self.insert(due, event);
     }
 
-    /// Whether there is a timer like this.
     pub(super) fn contains(&self, event: &GossipTimer) -> bool {
         let kind = std::mem::discriminant(event);
         self.queue.values().any(|queued| std::mem::discriminant(queued) == kind)

@@ -10,7 +10,6 @@ use raptor_model::{Moment, NodeId, Status};
 
 use crate::gossip::swim::MemberIdentity;
 
-/// One member.
 #[derive(Debug, Clone)]
 pub(super) struct ListedMember {
     pub(super) node: NodeId,
@@ -19,10 +18,9 @@ pub(super) struct ListedMember {
     /// The last generation that left gracefully. SWIM does not distinguish that from a failure.
     goodbye: Option<u64>,
     /// Its position in the list of members with the same status.
-    place: usize,
+    index: usize,
 }
 
-/// The added and removed members.
 #[derive(Debug, Default)]
 pub(super) struct MemberListChange {
     pub(super) added: Vec<Ipv6Addr>,
@@ -39,15 +37,14 @@ pub(super) struct MemberList {
 }
 
 impl MemberList {
-    /// Sets the members.
     pub(super) fn set(&mut self, now: Moment, nodes: &BTreeSet<NodeId>) -> MemberListChange {
         let mut change = MemberListChange::default();
         for node in nodes {
             if !self.addresses.contains_key(node) {
                 let address = node.address();
                 let (status, goodbye) = (Status::Booting, None);
-                let place = self.enlist(address, status);
-                let entry = ListedMember { node: *node, status, since: now, goodbye, place };
+                let index = self.add_to_status(address, status);
+                let entry = ListedMember { node: *node, status, since: now, goodbye, index };
                 self.addresses.insert(*node, address);
                 self.entries.insert(address, entry);
                 change.added.push(address);
@@ -58,7 +55,7 @@ impl MemberList {
         for node in gone {
             let Some(address) = self.addresses.swap_remove(&node) else { continue };
             if let Some(entry) = self.entries.swap_remove(&address) {
-                self.strike(entry.status, entry.place);
+                self.remove_from_status(entry.status, entry.index);
             }
             change.removed.push(address);
         }
@@ -66,20 +63,20 @@ impl MemberList {
     }
 
     /// Adds a member to the list for `status`. Returns its position.
-    fn enlist(&mut self, address: Ipv6Addr, status: Status) -> usize {
+    fn add_to_status(&mut self, address: Ipv6Addr, status: Status) -> usize {
         let alike = &mut self.seen[status as usize];
         alike.push(address);
         alike.len() - 1
     }
 
-    /// Removes the member at `place` from the list for `status`. The last one moves to its position.
-    fn strike(&mut self, status: Status, place: usize) {
+    /// Removes the member at `index` from the list for `status`. The last one moves to its position.
+    fn remove_from_status(&mut self, status: Status, index: usize) {
         let alike = &mut self.seen[status as usize];
-        if place < alike.len() {
-            alike.swap_remove(place);
+        if index < alike.len() {
+            alike.swap_remove(index);
         }
-        if let Some(moved) = alike.get(place).and_then(|moved| self.entries.get_mut(moved)) {
-            moved.place = place;
+        if let Some(moved) = alike.get(index).and_then(|moved| self.entries.get_mut(moved)) {
+            moved.index = index;
         }
     }
 
@@ -103,7 +100,6 @@ impl MemberList {
         self.entries.iter().map(|(address, entry)| (*address, entry))
     }
 
-    /// The addresses of the members with this status.
     pub(super) fn seen_as(&self, status: Status) -> &[Ipv6Addr] {
         &self.seen[status as usize]
     }
@@ -139,15 +135,17 @@ impl MemberList {
         };
         let address = member.id().address;
         let before = self.get(address).filter(|entry| entry.status != status)?;
-        let (earlier, place) = (before.status, before.place);
-        self.strike(earlier, place);
-        let place = self.enlist(address, status);
+        let (earlier, index) = (before.status, before.index);
+        self.remove_from_status(earlier, index);
+        let index = self.add_to_status(address, status);
         let entry = self.entries.get_mut(&address)?;
-        (entry.status, entry.since, entry.place) = (status, now, place);
+        (entry.status, entry.since, entry.index) = (status, now, index);
         Some((entry.node, status))
     }
 }
 
+/// A hash map for keys that are already hashes: the addresses and keys of members. Every packet needs several
+/// lookups. The order of iteration depends only on insertions and removals, so simulations are reproducible.
 pub(super) type MemberTable<K, V> = IndexMap<K, V, BuildHasherDefault<KeyBits>>;
 
 /// Takes the last bytes of a key as its hash. An attacker with many keys that share these could make lookups

@@ -1,17 +1,17 @@
 //! Cluster membership and the members' facts, without I/O.
 //!
-//! [`core::Gossip`] is the entry point: packets, exchanges and the time go in, packets and changes come out.
-//! The SWIM protocol is implemented by foca (`swim.rs`). This module adds the members in the document
-//! (`member_list.rs`), other broadcasts (`broadcast.rs`, `facts.rs`), and push-pull exchanges that repair
-//! what lost packets have caused (`push_pull.rs`).
+//! [`Gossip`] is the entry point: packets, exchanges and the time go in, packets and changes come out. The
+//! SWIM protocol is implemented by foca (`swim.rs`). This module adds the members in the document
+//! (`member_list.rs`), other broadcasts (`broadcast.rs`), and push-pull exchanges that repair what lost
+//! packets have caused (`push_pull.rs`).
 
-pub(crate) mod broadcast;
-pub mod core;
-pub(crate) mod member_list;
+mod broadcast;
+mod core;
+mod member_list;
 mod packet;
-pub mod push_pull;
-pub mod settings;
-pub(crate) mod swim;
+mod push_pull;
+mod settings;
+mod swim;
 
 pub use self::core::{Gossip, GossipOutput};
 pub use settings::GossipSettings;

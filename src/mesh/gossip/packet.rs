@@ -14,7 +14,6 @@ const VERSION: u8 = 1;
 /// Largest packet in bytes, sent or accepted: what the mesh sends in one datagram.
 pub(super) const PACKET_SIZE_MAX: usize = 1_300;
 
-/// Length of the header.
 const FRAME_SIZE: usize = 2;
 
 /// Largest packet of foca that fits together with the header.
@@ -27,7 +26,6 @@ const BROADCASTS: u8 = 2;
 const SUSPECTED: u8 = 3;
 const SUPERSEDED: u8 = 4;
 
-/// A decoded packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum GossipPacket {
     /// A packet of SWIM: a probe, an answer, or updates.
@@ -35,17 +33,9 @@ pub(super) enum GossipPacket {
     /// Broadcasts that are not part of SWIM.
     Broadcasts(Vec<Broadcast>),
     /// The sender's probe of the receiver has failed, and the receiver should refute the suspicion.
-    Suspected {
-        /// The suspected generation.
-        generation: u64,
-        /// The suspected incarnation.
-        incarnation: Incarnation,
-    },
+    Suspected { generation: u64, incarnation: Incarnation },
     /// The sender knows a later generation of the receiver and ignores this one.
-    Superseded {
-        /// The later generation.
-        generation: u64,
-    },
+    Superseded { generation: u64 },
 }
 
 /// A decoded packet of foca. Updates about unknown members can be removed from it.
@@ -116,7 +106,6 @@ impl SwimPacket {
 }
 
 impl GossipPacket {
-    /// Decodes a packet. Returns None if it is invalid.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > PACKET_SIZE_MAX {
             return None;
@@ -150,7 +139,6 @@ impl GossipPacket {
         bytes
     }
 
-    /// Builds a packet from encoded broadcasts.
     pub(super) fn frame_broadcasts(encoded: &[&[u8]]) -> Vec<u8> {
         // Postcard encodes a list as its length (one byte up to 127), followed by the items.
         let mut body = postcard::to_allocvec(&encoded.len()).unwrap_or_default();

@@ -1,4 +1,7 @@
-//! Both sides of a state exchange.
+//! The push-pull exchange: two members compare their states, and each gets what it lacks.
+//!
+//! `Compare` takes about twenty bytes, and nothing follows if both states are equal. Otherwise the answer
+//! lists all entries, and a second round (`Reconcile`) transfers the differences in both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -17,6 +20,107 @@ use crate::gossip::swim::{MemberIdentity, Swim};
 /// Most updates from an exchange that are forwarded. A larger number means that this member was away, and the
 /// others already know them.
 const PASSED_ON_MAX: usize = 16;
+
+/// Protocol version, the first byte of every message.
+const VERSION: u8 = 1;
+
+/// Largest message in bytes: the entries of 10,000 members and the facts that fit beside them.
+pub(super) const EXCHANGE_SIZE_MAX: usize = 4 * 1024 * 1024;
+
+/// Most bytes of facts in one message. The rest follows in the next exchange.
+pub(super) const FACTS_BUDGET: usize = 2 * 1024 * 1024;
+
+/// One side's knowledge about a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MemberEntry {
+    pub(super) address: Ipv6Addr,
+    /// None if the member was never seen.
+    pub(super) known: Option<SwimState>,
+    /// Version of its facts; 0 if there are none.
+    pub(super) facts: u64,
+}
+
+/// The SWIM state of a member, and whether it left gracefully.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SwimState {
+    pub(super) generation: u64,
+    pub(super) incarnation: Incarnation,
+    pub(super) state: State,
+    pub(super) has_left: bool,
+}
+
+impl SwimState {
+    /// Whether this state replaces `other` by the rules of SWIM (section 4.2 of its paper).
+    fn outranks(&self, other: &Self) -> bool {
+        let rank = |known: &Self| {
+            let is_down = known.state == State::Down;
+            let order = if is_down { 0 } else { known.incarnation };
+            (known.generation, is_down, known.has_left, order, known.state == State::Suspect)
+        };
+        rank(self) > rank(other)
+    }
+}
+
+impl MemberEntry {
+    pub(super) fn member(&self) -> Option<Member<MemberIdentity>> {
+        let known = self.known?;
+        let identity = MemberIdentity { address: self.address, generation: known.generation };
+        Some(Member::new(identity, known.incarnation, known.state))
+    }
+
+    /// Whether this contains anything that `other` lacks.
+    pub(super) fn is_news_to(&self, other: Option<&Self>) -> bool {
+        match (self.known, other.and_then(|other| other.known)) {
+            (Some(mine), Some(theirs)) => mine.outranks(&theirs),
+            (mine, _) => mine.is_some(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PushPullRequest {
+    /// Asks whether both states are equal.
+    Compare {
+        /// The digest of the sender's state, see [`StateDigest`].
+        fingerprint: [u8; 16],
+    },
+    /// Sends what the other member lacks, and asks for what is missing here.
+    Reconcile {
+        /// Entries that the other member lacks.
+        entries: Vec<MemberEntry>,
+        /// Facts that it lacks.
+        facts: Vec<EncodedFacts>,
+        /// Members whose facts are missing here.
+        wanted: Vec<Ipv6Addr>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PushPullResponse {
+    Same,
+    /// They differ. These are the sender's entries.
+    Digest(Vec<MemberEntry>),
+    Facts(Vec<EncodedFacts>),
+}
+
+/// Encodes a message. Postcard cannot fail for these types.
+pub(super) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
+    postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
+}
+
+pub(super) fn decode<T: DeserializeOwned>(node: NodeId, bytes: &[u8]) -> Result<T, GossipError> {
+    if bytes.len() > EXCHANGE_SIZE_MAX {
+        let limit = EXCHANGE_SIZE_MAX;
+        return Err(GossipError::TooLarge { node, size: bytes.len(), limit });
+    }
+    match bytes.split_first() {
+        Some((&VERSION, body)) => {
+            postcard::from_bytes(body).map_err(|_| GossipError::Malformed(node))
+        }
+        Some((&version, _)) => Err(GossipError::Version { node, version }),
+        None => Err(GossipError::Malformed(node)),
+    }
+}
 
 impl Gossip {
     /// The first message of an exchange.
@@ -95,12 +199,11 @@ impl Gossip {
     fn fingerprint(&mut self) -> [u8; 16] {
         let others =
             self.state_digest.sum(|address| known(&self.members, &self.swim, &self.facts, address));
-        let all = others.wrapping_add(print(&self.own_entry())).to_le_bytes();
+        let all = others.wrapping_add(entry_hash(&self.own_entry())).to_le_bytes();
         debug_assert_eq!(all, fingerprint(&self.digest()), "a change was not followed");
         all
     }
 
-    /// This member's own entry.
     fn own_entry(&self) -> MemberEntry {
         let me = self.swim.me();
         let own = SwimState {
@@ -183,11 +286,11 @@ impl Gossip {
         let Some(known) = entry.known else { return };
         let me = self.swim.me();
         match known.state {
-            State::Down => self.live_past(known.generation),
+            State::Down => self.supersede_generation(known.generation),
             State::Suspect if known.generation == me.generation => {
                 self.swim.apply(entry.member().into_iter().collect(), true);
             }
-            _ if known.generation > me.generation => self.live_past(known.generation),
+            _ if known.generation > me.generation => self.supersede_generation(known.generation),
             State::Suspect | State::Alive => {}
         }
     }
@@ -233,114 +336,11 @@ fn known(
     is_named.then(|| MemberEntry { address, known, facts: facts.version(address) })
 }
 
-/// Protocol version, the first byte of every message.
-const VERSION: u8 = 1;
-
-/// Largest message in bytes: the entries of 10,000 members and the facts that fit beside them.
-pub(super) const EXCHANGE_SIZE_MAX: usize = 4 * 1024 * 1024;
-
-/// Most bytes of facts in one message. The rest follows in the next exchange.
-pub(super) const FACTS_BUDGET: usize = 2 * 1024 * 1024;
-
-/// One side's knowledge about a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MemberEntry {
-    pub(super) address: Ipv6Addr,
-    /// None if the member was never seen.
-    pub(super) known: Option<SwimState>,
-    /// Version of its facts; 0 if there are none.
-    pub(super) facts: u64,
-}
-
-/// The SWIM state of a member, and whether it left gracefully.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SwimState {
-    pub(super) generation: u64,
-    pub(super) incarnation: Incarnation,
-    pub(super) state: State,
-    pub(super) has_left: bool,
-}
-
-impl SwimState {
-    /// Whether this state replaces `other` by the rules of SWIM (section 4.2 of its paper).
-    fn outranks(&self, other: &Self) -> bool {
-        let rank = |known: &Self| {
-            let is_down = known.state == State::Down;
-            let order = if is_down { 0 } else { known.incarnation };
-            (known.generation, is_down, known.has_left, order, known.state == State::Suspect)
-        };
-        rank(self) > rank(other)
-    }
-}
-
-impl MemberEntry {
-    /// Converts this state to foca's type.
-    pub(super) fn member(&self) -> Option<Member<MemberIdentity>> {
-        let known = self.known?;
-        let identity = MemberIdentity { address: self.address, generation: known.generation };
-        Some(Member::new(identity, known.incarnation, known.state))
-    }
-
-    /// Whether this contains anything that `other` lacks.
-    pub(super) fn is_news_to(&self, other: Option<&Self>) -> bool {
-        match (self.known, other.and_then(|other| other.known)) {
-            (Some(mine), Some(theirs)) => mine.outranks(&theirs),
-            (mine, _) => mine.is_some(),
-        }
-    }
-}
-
-/// A request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum PushPullRequest {
-    /// Asks whether both states are equal.
-    Compare {
-        /// The digest of the sender's state, see [`crate::gossip::push_pull`].
-        fingerprint: [u8; 16],
-    },
-    /// Sends what the other member lacks, and asks for what is missing here.
-    Reconcile {
-        /// Entries that the other member lacks.
-        entries: Vec<MemberEntry>,
-        /// Facts that it lacks.
-        facts: Vec<EncodedFacts>,
-        /// Members whose facts are missing here.
-        wanted: Vec<Ipv6Addr>,
-    },
-}
-
-/// An answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum PushPullResponse {
-    /// Both states are equal.
-    Same,
-    /// They differ. These are the sender's entries.
-    Digest(Vec<MemberEntry>),
-    /// The requested facts.
-    Facts(Vec<EncodedFacts>),
-}
-
-/// Encodes a message. Postcard cannot fail for these types.
-pub(super) fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
-}
-
-/// Decodes a message from `node`.
-pub(super) fn decode<T: DeserializeOwned>(node: NodeId, bytes: &[u8]) -> Result<T, GossipError> {
-    if bytes.len() > EXCHANGE_SIZE_MAX {
-        let limit = EXCHANGE_SIZE_MAX;
-        return Err(GossipError::TooLarge { node, size: bytes.len(), limit });
-    }
-    match bytes.split_first() {
-        Some((&VERSION, body)) => {
-            postcard::from_bytes(body).map_err(|_| GossipError::Malformed(node))
-        }
-        Some((&version, _)) => Err(GossipError::Version { node, version }),
-        None => Err(GossipError::Malformed(node)),
-    }
-}
-
-/// The sum over the other members, updated when it is needed.
+/// A digest of the state that all members should agree on. Suspicions are left out because they change faster
+/// than exchanges happen.
+///
+/// It is the sum of one hash for each member, so a change costs only one hash. It detects differences but is
+/// no protection: a member that wants to hide one can simply claim that there is none.
 #[derive(Debug, Default)]
 pub(super) struct StateDigest {
     of: MemberTable<Ipv6Addr, u128>,
@@ -357,7 +357,7 @@ impl StateDigest {
     /// The sum. `known` returns the state of a member, or None if it is gone.
     pub(super) fn sum(&mut self, known: impl Fn(Ipv6Addr) -> Option<MemberEntry>) -> u128 {
         for address in std::mem::take(&mut self.touched) {
-            let later = known(address).map(|entry| print(&entry));
+            let later = known(address).map(|entry| entry_hash(&entry));
             let earlier = match later {
                 Some(later) => self.of.insert(address, later),
                 None => self.of.swap_remove(&address),
@@ -370,7 +370,7 @@ impl StateDigest {
 }
 
 /// The hash of one member's state.
-pub(super) fn print(entry: &MemberEntry) -> u128 {
+pub(super) fn entry_hash(entry: &MemberEntry) -> u128 {
     let mut hash = Sha512::new();
     hash.update(entry.address.octets());
     if let Some(known) = &entry.known {
@@ -388,36 +388,21 @@ pub(super) fn print(entry: &MemberEntry) -> u128 {
 
 /// The digest of all entries.
 pub(super) fn fingerprint(digest: &[MemberEntry]) -> [u8; 16] {
-    digest.iter().map(print).fold(0, u128::wrapping_add).to_le_bytes()
+    digest.iter().map(entry_hash).fold(0, u128::wrapping_add).to_le_bytes()
 }
 
 /// An error in the other member's message. None of its content was used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GossipError {
-    /// The document does not name the other machine.
     #[error("{0:?} is not a member")]
     NotAMember(NodeId),
-    /// The message is too large.
     #[error("a state exchange of {size} bytes from {node:?} exceeds the limit of {limit}")]
-    TooLarge {
-        /// The sender.
-        node: NodeId,
-        /// Its size in bytes.
-        size: usize,
-        /// The limit in bytes.
-        limit: usize,
-    },
+    TooLarge { node: NodeId, size: usize, limit: usize },
     /// The message has the format of a later version.
     #[error(
         "{node:?} uses version {version} of the state exchange, which this build does not support"
     )]
-    Version {
-        /// The sender.
-        node: NodeId,
-        /// The message's version.
-        version: u8,
-    },
-    /// The message cannot be decoded.
+    Version { node: NodeId, version: u8 },
     #[error("cannot read the state exchange from {0:?}")]
     Malformed(NodeId),
 }
@@ -451,14 +436,14 @@ mod tests {
 
     #[test]
     fn state_digest_covers_members_and_facts_but_not_suspicion() {
-        let print = |entry: MemberEntry| fingerprint(&[entry]);
+        let entry_hash = |entry: MemberEntry| fingerprint(&[entry]);
         let alive = digest_entry(1, 1, State::Alive);
-        assert_eq!(print(alive), print(digest_entry(1, 1, State::Suspect)));
-        assert_ne!(print(alive), print(digest_entry(1, 1, State::Down)));
-        assert_ne!(print(alive), print(digest_entry(1, 2, State::Alive)));
-        assert_ne!(print(alive), print(digest_entry(2, 1, State::Alive)));
-        assert_ne!(print(alive), print(MemberEntry { facts: 4, ..alive }));
-        assert_ne!(print(alive), print(MemberEntry { known: None, ..alive }));
+        assert_eq!(entry_hash(alive), entry_hash(digest_entry(1, 1, State::Suspect)));
+        assert_ne!(entry_hash(alive), entry_hash(digest_entry(1, 1, State::Down)));
+        assert_ne!(entry_hash(alive), entry_hash(digest_entry(1, 2, State::Alive)));
+        assert_ne!(entry_hash(alive), entry_hash(digest_entry(2, 1, State::Alive)));
+        assert_ne!(entry_hash(alive), entry_hash(MemberEntry { facts: 4, ..alive }));
+        assert_ne!(entry_hash(alive), entry_hash(MemberEntry { known: None, ..alive }));
         // Two members that have swapped states result in another sum.
         let swapped = [digest_entry(1, 2, State::Alive), digest_entry(2, 1, State::Alive)];
         assert_ne!(fingerprint(&[alive, digest_entry(2, 2, State::Alive)]), fingerprint(&swapped));

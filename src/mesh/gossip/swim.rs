@@ -1,4 +1,4 @@
-//! Wraps foca, and keeps a table of its members for fast lookups.
+//! SWIM through foca: a table of its members for fast lookups, their identities, and its codec.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -19,7 +19,6 @@ use crate::gossip::packet::{SWIM_SIZE_MAX, SwimPacket};
 /// The outputs of foca during one call.
 #[derive(Debug, Default)]
 pub(super) struct SwimOutput {
-    /// Packets, each with its destination.
     pub(super) sends: Vec<(Ipv6Addr, Vec<u8>)>,
     /// Timers, each with the time after which foca wants it back.
     pub(super) timers: Vec<(Timer<MemberIdentity>, Duration)>,
@@ -74,7 +73,6 @@ impl Swim {
         }
     }
 
-    /// This member's identity.
     pub(super) fn me(&self) -> MemberIdentity {
         *self.foca.identity()
     }
@@ -84,12 +82,10 @@ impl Swim {
         self.effects.is_connected
     }
 
-    /// Whether there are updates to send.
     pub(super) fn has_news(&self) -> bool {
         self.foca.updates_backlog() > 0
     }
 
-    /// The SWIM state of the member at `address`.
     pub(super) fn get(&self, address: Ipv6Addr) -> Option<&Member<MemberIdentity>> {
         self.table.get(&address)
     }
@@ -263,7 +259,12 @@ pub(super) fn padding(length: usize) -> usize {
     SWIM_SIZE_MAX.get().saturating_sub(length + COUNT_SIZE) % UPDATE_SIZE
 }
 
-/// Postcard with padded headers.
+/// Postcard with padded headers, so that the rest of a packet holds a whole number of updates. The padding is
+/// not sent.
+///
+/// Foca fills a packet to its last byte. While any byte is free, it searches all pending updates for one that
+/// fits. When a cluster is created there are updates about every member, and these searches would take more
+/// time than everything else. Without a partly filled space they are not needed.
 #[derive(Debug)]
 pub(super) struct PaddedCodec;
 

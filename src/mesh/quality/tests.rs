@@ -181,26 +181,26 @@ fn small_rtt_changes_are_not_advertised_and_lasting_ones_are() {
 #[test]
 fn slow_replies_of_busy_machines_do_not_change_the_link_cost() {
     let mut quality = proved();
-    let mut said = 0;
+    let mut advertised = 0;
     for step in 1..3_600u64 {
         // For one answer in four both machines are idle. The others wait for a processor.
         let rtt = if step % 4 == 0 { 2 } else { 15 + step * 7_919 % 90 };
         quality.pinged(1, at(step * 1_000));
-        said += u32::from(is_news(&mut quality, 1, at(step * 1_000 + rtt)));
+        advertised += u32::from(is_news(&mut quality, 1, at(step * 1_000 + rtt)));
     }
-    assert!(said <= 2, "said {said} times in an hour");
+    assert!(advertised <= 2, "said {advertised} times in an hour");
 }
 
 #[test]
 fn link_that_keeps_changing_advertises_its_cost_less_often() {
     let mut quality = proved();
-    let mut said = 0;
+    let mut advertised = 0;
     for second in 1..3_600u64 {
         let rtt = if second / 100 % 2 == 0 { 10 } else { 300 };
         quality.pinged(1, at(second * 1_000));
-        said += u32::from(is_news(&mut quality, 1, at(second * 1_000 + rtt)));
+        advertised += u32::from(is_news(&mut quality, 1, at(second * 1_000 + rtt)));
     }
-    assert!((10..37).contains(&said), "said {said} times in an hour");
+    assert!((10..37).contains(&advertised), "said {advertised} times in an hour");
 }
 
 #[test]

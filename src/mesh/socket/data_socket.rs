@@ -31,7 +31,6 @@ pub(super) struct DataSocketCounters {
 }
 
 impl DataSocketCounters {
-    /// The current counts.
     pub(super) fn counters(&self) -> SocketCounters {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         SocketCounters {
@@ -49,7 +48,7 @@ pub struct DataSocket {
     io: UdpSocket,
     sending: DatagramSender,
     family: Family,
-    tally: Arc<DataSocketCounters>,
+    data_counters: Arc<DataSocketCounters>,
 }
 
 impl AsFd for DataSocket {
@@ -62,21 +61,18 @@ impl DataSocket {
     pub(super) fn new(
         io: UdpSocket,
         family: Family,
-        tally: Arc<DataSocketCounters>,
+        data_counters: Arc<DataSocketCounters>,
     ) -> io::Result<Self> {
         let sending = DatagramSender::new(&io)?;
         // Only root can exceed the kernel's limit. Others get what it grants.
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&io, KERNEL_BUFFER_BYTES);
         let _ = rustix::net::sockopt::set_socket_send_buffer_size_force(&io, KERNEL_BUFFER_BYTES);
-        Ok(Self { io, sending, family, tally })
+        Ok(Self { io, sending, family, data_counters })
     }
 
     /// Another handle of the same socket, for another thread.
-    ///
-    /// # Errors
-    /// An error of the operating system.
     pub fn try_clone(&self) -> io::Result<Self> {
-        Self::new(self.io.try_clone()?, self.family, Arc::clone(&self.tally))
+        Self::new(self.io.try_clone()?, self.family, Arc::clone(&self.data_counters))
     }
 
     /// Receives batches of datagrams into `buffers` of 64 KiB each. Does not block.
@@ -91,7 +87,7 @@ impl DataSocket {
         let filled = self.sending.state.recv((&self.io).into(), buffers, metas)?;
         let datagrams = |meta: &RecvMeta| meta.len.div_ceil(meta.stride.max(1));
         let count: usize = metas.iter().take(filled).map(datagrams).sum();
-        self.tally.received.fetch_add(count as u64, Ordering::Relaxed);
+        self.data_counters.received.fetch_add(count as u64, Ordering::Relaxed);
         Ok(filled)
     }
 
@@ -121,7 +117,8 @@ impl DataSocket {
     }
 
     fn count(&self, outcome: &io::Result<()>, datagrams: usize) {
-        let count = if outcome.is_ok() { &self.tally.sent } else { &self.tally.refused };
+        let count =
+            if outcome.is_ok() { &self.data_counters.sent } else { &self.data_counters.refused };
         count.fetch_add(datagrams as u64, Ordering::Relaxed);
     }
 

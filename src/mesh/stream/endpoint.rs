@@ -1,4 +1,4 @@
-//! Opens and accepts QUIC connections between machines.
+//! Opens and accepts QUIC connections between machines, keeps them by peer, and configures QUIC for the mesh.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,7 +37,6 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 /// TLS requires a server name. Machines are identified by their keys, so the name is not sent.
 const SERVER_NAME: &str = "raptor";
 
-/// Timeouts of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
     /// Longest time for a handshake, on either side.
@@ -100,7 +99,7 @@ impl StreamEndpoint {
     }
 
     /// An endpoint on `channel` with these settings.
-    pub fn with_settings(
+    pub(crate) fn with_settings(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
         channel: PacketChannel,
@@ -139,9 +138,6 @@ impl StreamEndpoint {
 
     /// Returns the existing connection to `node`, or opens one and checks the key of `node`. Concurrent calls
     /// share one attempt.
-    ///
-    /// # Errors
-    /// [`StreamError`] with the machine and the reason.
     pub async fn connect(&self, node: NodeId) -> Result<Connection, StreamError> {
         if node == self.inner.local {
             return Err(StreamError::Itself(node));
@@ -225,7 +221,6 @@ async fn watch_dial(
     connections.prune(node);
 }
 
-/// Accepts incoming connections.
 #[derive(Clone)]
 struct Acceptor {
     trust: Arc<dyn TrustPolicy>,
@@ -243,7 +238,9 @@ impl Acceptor {
                 continue;
             };
             match Arc::clone(&handshakes).try_acquire_owned() {
-                Ok(permit) => drop(tokio::spawn(self.clone().take_in(node, incoming, permit))),
+                Ok(permit) => {
+                    drop(tokio::spawn(self.clone().complete_handshake(node, incoming, permit)))
+                }
                 Err(_) => incoming.ignore(),
             }
         }
@@ -259,7 +256,12 @@ impl Acceptor {
     }
 
     /// Completes the handshake and tracks the connection until it closes.
-    async fn take_in(self, node: NodeId, incoming: Incoming, permit: OwnedSemaphorePermit) {
+    async fn complete_handshake(
+        self,
+        node: NodeId,
+        incoming: Incoming,
+        permit: OwnedSemaphorePermit,
+    ) {
         let Ok(connecting) = incoming.accept() else {
             return;
         };
@@ -322,7 +324,6 @@ fn start_error(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> S
 
 #[cfg(test)]
 impl StreamEndpoint {
-    /// Number of machines with a connection or an attempt.
     pub(super) fn peers(&self) -> usize {
         self.inner.connections.peers()
     }
@@ -338,7 +339,6 @@ pub(super) type ConnectionAttempt = Shared<BoxFuture<'static, Result<Connection,
 /// The error code with which a connection is closed.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum CloseCode {
-    /// The agent stops.
     Shutdown = 0,
     /// The peer is not a member.
     Untrusted = 1,
@@ -355,7 +355,6 @@ pub(super) fn close(connection: &Connection, closing: CloseCode) {
     connection.close(VarInt::from_u32(closing as u32), reason);
 }
 
-/// The open connections.
 #[derive(Debug, Default)]
 pub(super) struct PeerConnections {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
@@ -464,14 +463,12 @@ impl PeerConnections {
         }
     }
 
-    /// Closes all connections with `node`.
     pub(super) fn close_peer(&self, node: NodeId) {
         if let Some(peer) = self.lock().remove(&node) {
             peer.close(CloseCode::Dropped);
         }
     }
 
-    /// Closes all connections with machines that are not members.
     pub(super) fn drop_untrusted(&self, trust: &dyn TrustPolicy) {
         self.lock().retain(|node, peer| {
             let is_trusted = trust.is_trusted(*node);
@@ -482,7 +479,6 @@ impl PeerConnections {
         });
     }
 
-    /// Number of machines with a connection or an attempt.
     #[cfg(test)]
     pub(super) fn peers(&self) -> usize {
         self.lock().len()
@@ -547,7 +543,6 @@ const RTT_ASSUMED: Duration = Duration::from_millis(100);
 /// so attackers cannot use the answers for amplification.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The side of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     /// Connects, and opens the streams.
@@ -586,7 +581,7 @@ pub(super) fn transport(
 /// The endpoint settings of the machine with `key`.
 ///
 /// The key for stateless resets (RFC 9000, section 10.3) is derived from the machine's key. So a restarted
-/// agent can tell its peers at once that their connections are gone.
+/// agent can notify its peers at once that their connections are gone.
 pub(super) fn endpoint_config(key: &SecretKey) -> EndpointConfig {
     let seed = key.to_seed();
     let derived = hmac::sign(

@@ -13,30 +13,18 @@ const ALERT_ACCESS_DENIED: u8 = 49;
 /// Why there is no connection. It is cloned for all callers that waited for the same attempt.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StreamError {
-    /// TLS does not accept this machine's own key.
     #[error("the key of this machine cannot be used for TLS")]
     Key(#[source] rustls::Error),
-    /// The endpoint could not start.
     #[error("cannot start the QUIC endpoint")]
     Start(#[source] Arc<io::Error>),
-    /// The endpoint is closed.
     #[error("the QUIC endpoint of this agent is closed")]
     Closed,
-    /// A machine cannot connect to itself.
     #[error("machine {0} is this machine: it cannot connect to itself")]
     Itself(NodeId),
-    /// The document does not name the machine.
     #[error("machine {0} is not a member")]
     Untrusted(NodeId),
-    /// The machine did not answer in time.
     #[error("machine {node} did not answer within {} ms", limit.as_millis())]
-    Timeout {
-        /// The machine.
-        node: NodeId,
-        /// The timeout.
-        limit: Duration,
-    },
-    /// The machine does not know this one as a member.
+    Timeout { node: NodeId, limit: Duration },
     #[error("machine {0} refused the connection: it does not know this machine as a member")]
     Refused(NodeId),
     /// The machine that answered has another key.
@@ -45,18 +33,14 @@ pub enum StreamError {
     /// The attempt could not begin.
     #[error("cannot connect to machine {node}")]
     Dial {
-        /// The machine.
         node: NodeId,
-        /// The cause.
         #[source]
         source: ConnectError,
     },
     /// The handshake failed for another reason.
     #[error("the connection to machine {node} failed")]
     Connection {
-        /// The machine.
         node: NodeId,
-        /// The cause.
         #[source]
         source: ConnectionError,
     },

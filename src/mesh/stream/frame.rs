@@ -9,35 +9,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// nothing.
 const STEP_BYTES: usize = 64 * 1024;
 
-/// Length of the length field.
 const HEADER_BYTES: usize = 4;
 
-/// Why a message could not be sent or received.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The message is longer than the reader allows, or than the length field can express.
     #[error("a message of {length} bytes exceeds the limit of {limit}")]
-    TooLong {
-        /// The message's length in bytes.
-        length: usize,
-        /// The limit in bytes.
-        limit: usize,
-    },
+    TooLong { length: usize, limit: usize },
     /// The stream ended within a message.
     #[error("the stream ended {missing} bytes before the end of a message")]
-    Cut {
-        /// Number of missing bytes.
-        missing: usize,
-    },
-    /// The stream failed.
+    Cut { missing: usize },
     #[error("the stream failed")]
     Stream(#[source] io::Error),
 }
 
 /// Writes one message. Does not flush.
-///
-/// # Errors
-/// [`FrameError::TooLong`] beyond 4 GiB, [`FrameError::Stream`].
 pub async fn write_frame<W>(writer: &mut W, message: &[u8]) -> Result<(), FrameError>
 where
     W: AsyncWrite + Unpin + ?Sized,

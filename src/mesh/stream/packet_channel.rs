@@ -1,4 +1,5 @@
-//! The two bounded packet queues between a machine's QUIC endpoint and its mesh task.
+//! The mesh as a UDP socket for QUIC: two bounded packet queues between a machine's QUIC endpoint and its
+//! mesh task.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -76,7 +77,6 @@ impl PacketChannelDriver {
         }
     }
 
-    /// Number of dropped incoming packets.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
@@ -97,7 +97,6 @@ pub(super) fn overlay_address(address: Ipv6Addr) -> SocketAddr {
     SocketAddr::V6(SocketAddrV6::new(address, OVERLAY_PORT, 0, 0))
 }
 
-/// A socket on a [`PacketChannel`].
 #[derive(Debug)]
 pub(super) struct OverlaySocket {
     channel: PacketChannel,
@@ -213,15 +212,13 @@ impl UdpPoller for WritablePoller {
     }
 }
 
-/// Why an item was not added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PushError {
-    /// The queue is full.
     Full,
-    /// The consumer is gone.
     Closed,
 }
 
+/// A bounded queue with many producers and one consumer.
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     state: Mutex<State<T>>,

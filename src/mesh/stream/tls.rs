@@ -34,6 +34,17 @@ const SECRET_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
+/// The members of the cluster. Every new connection asks again, so a change applies at once. To close
+/// existing connections use
+/// [`drop_untrusted`](crate::stream::endpoint::StreamEndpoint::drop_untrusted).
+///
+/// The endpoint calls this while it holds locks. Implementations must not call the endpoint or wait for it.
+pub trait TrustPolicy: Send + Sync {
+    fn is_trusted(&self, node: NodeId) -> bool;
+
+    fn node_at(&self, address: Ipv6Addr) -> Option<NodeId>;
+}
+
 /// The node whose key the peer of `connection` has proved.
 pub(super) fn peer_of(connection: &Connection) -> Option<NodeId> {
     let identity = connection.peer_identity()?;
@@ -59,8 +70,6 @@ pub(super) struct TlsIdentity {
 }
 
 impl TlsIdentity {
-    /// # Errors
-    /// If TLS does not accept the key.
     pub(super) fn new(key: &SecretKey) -> Result<Self, Error> {
         let mut pkcs8 = Zeroizing::new([0u8; SECRET_KEY_PREFIX.len() + 32]);
         let (prefix, seed) = pkcs8.split_at_mut(SECRET_KEY_PREFIX.len());
@@ -76,9 +85,6 @@ impl TlsIdentity {
 
     /// Accepts the clients that `trust` accepts. Sessions are never resumed, so every connection checks both
     /// keys.
-    ///
-    /// # Errors
-    /// If the crypto provider does not support TLS 1.3.
     pub(super) fn server_config(&self, trust: Arc<dyn TrustPolicy>) -> Result<ServerConfig, Error> {
         let verifier = ClientKeyVerifier { trust, provider: Arc::clone(&self.provider) };
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -95,9 +101,6 @@ impl TlsIdentity {
     }
 
     /// Accepts only `node` as the server.
-    ///
-    /// # Errors
-    /// If the crypto provider does not support TLS 1.3.
     pub(super) fn client_config(&self, node: NodeId) -> Result<ClientConfig, Error> {
         let verifier = ServerKeyVerifier { node, provider: Arc::clone(&self.provider) };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -215,19 +218,6 @@ impl ClientCertVerifier for ClientKeyVerifier {
     }
 
     raw_public_keys_only!();
-}
-
-/// The members of the cluster. Every new connection asks again, so a change applies at once. To close
-/// existing connections use
-/// [`drop_untrusted`](crate::stream::endpoint::StreamEndpoint::drop_untrusted).
-///
-/// The endpoint calls this while it holds locks. Implementations must not call the endpoint or wait for it.
-pub trait TrustPolicy: Send + Sync {
-    /// Whether `node` is a member.
-    fn is_trusted(&self, node: NodeId) -> bool;
-
-    /// The member with this mesh address.
-    fn node_at(&self, address: Ipv6Addr) -> Option<NodeId>;
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ fn lie(liar: usize, links: &[(usize, Metric)]) -> Advertisement {
 }
 
 /// Sends an advertisement from `from` to its neighbour `to`.
-fn say(sim: &mut NetworkSimulation, from: usize, to: usize, bytes: &[u8]) {
+fn send_advertisement(sim: &mut NetworkSimulation, from: usize, to: usize, bytes: &[u8]) {
     let peer = sim.machines[to].id.address();
     assert!(sim.with(from, |mesh| mesh.transmit(peer, &Frame::LinkStateUpdate(vec![bytes]))));
 }
@@ -38,8 +38,8 @@ fn falsely_advertised_links_attract_no_traffic() {
     // exist.
     let mut sim = NetworkSimulation::joined(4, 140, &[(0, 1), (1, 2), (0, 3)]);
     sim.run(seconds(5));
-    let said = lie(3, &[(0, free()), (1, free()), (2, free()), (77, free())]);
-    say(&mut sim, 3, 0, &said.bytes);
+    let advertisement = lie(3, &[(0, free()), (1, free()), (2, free()), (77, free())]);
+    send_advertisement(&mut sim, 3, 0, &advertisement.bytes);
     sim.run(seconds(2));
     assert_eq!(sequence(&sim, 1, 3), SEQUENCE_MAX, "the lie is heard");
     assert_eq!((sim.route(0, 1), sim.route(0, 2)), (Some((1, 1)), Some((1, 2))));
@@ -59,8 +59,8 @@ fn link_cost_cannot_be_lowered_by_only_one_end() {
         ways.iter().map(|way| (way.path.iter().map(place).collect(), way.route.cost_ms)).collect()
     };
     let before = costs(&sim);
-    let said = lie(3, &[(0, free()), (2, free())]);
-    say(&mut sim, 3, 0, &said.bytes);
+    let advertisement = lie(3, &[(0, free()), (2, free())]);
+    send_advertisement(&mut sim, 3, 0, &advertisement.bytes);
     sim.run(seconds(2));
     assert_eq!(sequence(&sim, 1, 3), SEQUENCE_MAX);
     for ((path, cost_ms), (path_before, cost_before_ms)) in costs(&sim).iter().zip(&before) {
@@ -74,8 +74,8 @@ fn advertising_huge_costs_diverts_only_the_traffic_of_the_advertiser() {
     let mut sim = NetworkSimulation::joined(4, 142, &[(0, 1), (1, 2), (0, 3), (2, 3)]);
     sim.run(seconds(5));
     let dear = Metric::from_bits(u32::MAX);
-    let said = lie(3, &[(0, dear), (2, dear)]);
-    say(&mut sim, 3, 0, &said.bytes);
+    let advertisement = lie(3, &[(0, dear), (2, dear)]);
+    send_advertisement(&mut sim, 3, 0, &advertisement.bytes);
     sim.run(seconds(2));
     assert_eq!((sim.route(0, 2), sim.route(2, 0)), (Some((1, 2)), Some((1, 2))));
     assert_eq!(sim.route(0, 1), Some((1, 1)));
@@ -89,11 +89,11 @@ fn highest_sequence_number_affects_only_the_member_that_uses_it() {
     let before = sequence(&sim, 0, 2);
     let links = BTreeMap::from([(sim.machines[0].id.address(), free())]);
     let beyond = Advertisement::sign(&key(2), cluster(0), u64::MAX, &links);
-    say(&mut sim, 2, 0, &beyond.bytes);
+    send_advertisement(&mut sim, 2, 0, &beyond.bytes);
     sim.run(seconds(2));
     assert_eq!(sequence(&sim, 0, 2), before);
-    let said = lie(2, &[]);
-    say(&mut sim, 2, 0, &said.bytes);
+    let advertisement = lie(2, &[]);
+    send_advertisement(&mut sim, 2, 0, &advertisement.bytes);
     sim.run(seconds(2));
     let sent = sim.sent_count;
     sim.run(seconds(60));
@@ -112,7 +112,7 @@ fn flood_of_advertisements_is_forwarded_at_a_bounded_rate() {
         let metric = Metric::new(u32::try_from(number % 500).unwrap() * 1_000, 0);
         let links = BTreeMap::from([(sim.machines[0].id.address(), metric)]);
         let news = Advertisement::sign(&key(3), cluster(0), first + number, &links);
-        say(&mut sim, 3, 0, &news.bytes);
+        send_advertisement(&mut sim, 3, 0, &news.bytes);
         sim.run(Duration::from_millis(5));
     }
     // 32 at once and 4 a second for 10 s, to two neighbours.
@@ -135,7 +135,7 @@ fn forged_advertisements_are_ignored_and_not_forwarded() {
             Advertisement::sign(&key(3), cluster(0), before + 1 + number, &BTreeMap::new());
         let mut bytes = forged.bytes;
         bytes[1..17].copy_from_slice(&sim.machines[1].id.address().octets());
-        say(&mut sim, 3, 0, &bytes);
+        send_advertisement(&mut sim, 3, 0, &bytes);
     }
     sim.run(seconds(1));
     assert_eq!(sequence(&sim, 0, 1), before);
@@ -159,7 +159,7 @@ fn replayed_advertisements_do_not_restore_old_links() {
     assert_eq!(sim.route(1, 2), Some((0, 2)));
     let (before, passed_on) = (sequence(&sim, 0, 1), sim.mesh(0).report().flood.sent);
     for bytes in recorded.iter().cycle().take(100) {
-        say(&mut sim, 3, 0, bytes);
+        send_advertisement(&mut sim, 3, 0, bytes);
     }
     sim.run(seconds(3));
     assert_eq!(sequence(&sim, 0, 1), before);

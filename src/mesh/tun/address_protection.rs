@@ -2,6 +2,8 @@
 //! is in the kernel, so it stays when the agent stops. Each member's address is unreachable unless raptor's
 //! interface has a route to it. These routes have priority over the rules of other networks. The packet
 //! filter allows the addresses only on raptor's interface.
+//!
+//! The opposite is checked here too: that the machine's own firewall lets members in.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,13 +19,13 @@ use crate::tun::packet::{
     pseudo_header_sum, put_u16,
 };
 
-/// Most routes that are checked in one turn.
-const TURN: usize = 64;
+/// Most routes that are checked in one renewal.
+const RENEW_BATCH: usize = 64;
 /// Most members in the packet filter. Beyond that only the routes protect.
 const FILTERED_MAX: usize = 5_000;
 
-/// Turns between two attempts if the kernel has no packet filter.
-const RETRY_TURNS: u32 = 6;
+/// Renewals between two attempts if the kernel has no packet filter.
+const RETRY_RENEWALS: u32 = 6;
 /// More than [`AddressProtection::lead`] creates.
 const RULES_MAX: usize = 16;
 
@@ -35,20 +37,16 @@ pub struct AddressProtection {
     routes: Netlink,
     /// All members since the start. Connections to an evicted member may still be open.
     members: BTreeSet<Ipv6Addr>,
-    /// The first address to check in the next turn.
+    /// The first address to check in the next renewal.
     next: Ipv6Addr,
     /// Whether the packet filter was set already.
     is_set: bool,
-    /// Number of turns.
-    turns: u32,
+    renewals: u32,
     problem: Option<String>,
 }
 
 impl AddressProtection {
     /// The protection for the member at `own`, whose interface is `interface`.
-    ///
-    /// # Errors
-    /// If the kernel's network configuration is not accessible.
     pub fn new(own: Ipv6Addr, interface: &str) -> io::Result<Self> {
         let (interface, members) = (interface.to_owned(), BTreeSet::new());
         let routes = Netlink::open()?;
@@ -59,15 +57,12 @@ impl AddressProtection {
             members,
             next: own,
             is_set: false,
-            turns: 0,
+            renewals: 0,
             problem: None,
         })
     }
 
     /// Also protects `members`. Call this before a route leads to them.
-    ///
-    /// # Errors
-    /// If the kernel refuses a route or a rule.
     pub fn keep(&mut self, members: impl Iterator<Item = Ipv6Addr>) -> io::Result<()> {
         let new: Vec<_> = members.filter(|member| !self.members.contains(member)).collect();
         if new.is_empty() && self.is_set {
@@ -83,18 +78,15 @@ impl AddressProtection {
     }
 
     /// Restores what others have removed: some of the routes each time, and everything else at once.
-    ///
-    /// # Errors
-    /// If the kernel refuses a route or a rule.
     pub fn renew(&mut self) -> io::Result<()> {
         let part = self.members.range(self.next..).chain(self.members.range(..self.next));
-        let part: Vec<_> = part.copied().take(TURN + 1).collect();
-        self.next = part.get(TURN).copied().unwrap_or(self.next);
-        self.set_unreachable(part.get(..TURN).unwrap_or(&part))?;
+        let part: Vec<_> = part.copied().take(RENEW_BATCH + 1).collect();
+        self.next = part.get(RENEW_BATCH).copied().unwrap_or(self.next);
+        self.set_unreachable(part.get(..RENEW_BATCH).unwrap_or(&part))?;
         self.set_rule()?;
-        self.turns = self.turns.wrapping_add(1);
+        self.renewals = self.renewals.wrapping_add(1);
         // Each attempt can make the kernel search for a module.
-        let is_due = self.problem.is_none() || self.turns.is_multiple_of(RETRY_TURNS);
+        let is_due = self.problem.is_none() || self.renewals.is_multiple_of(RETRY_RENEWALS);
         if is_due && !is_filtered(self.own) {
             self.set_filter();
         }
@@ -103,9 +95,6 @@ impl AddressProtection {
 
     /// Moves this rule before newer rules of other networks. Returns whether packets to `member` then go to
     /// the interface `index`.
-    ///
-    /// # Errors
-    /// If the kernel refuses the rule.
     pub fn lead(&mut self, member: Ipv6Addr, index: u32) -> io::Result<bool> {
         remove_rules(&mut self.routes);
         self.routes.ask(netlink::add_rule(None))?;
@@ -119,7 +108,7 @@ impl AddressProtection {
 
     /// Whether packets to `member` go to the interface `index`.
     pub fn leads(&mut self, member: Ipv6Addr, index: u32) -> bool {
-        let answers = self.routes.exchange(&[netlink::way_to(member)]).unwrap_or_default();
+        let answers = self.routes.exchange(&[netlink::get_route(member)]).unwrap_or_default();
         answers.iter().find_map(netlink::interface_of) == Some(index)
     }
 
@@ -159,9 +148,6 @@ impl AddressProtection {
 
 /// Removes the protection of the member at `own`, whose cluster had `members`. Everything that several
 /// members share is removed with the last one.
-///
-/// # Errors
-/// If the kernel refuses.
 pub fn release(own: Ipv6Addr, members: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
     let mut has_others = false;
     // A kernel without nftables has no table to remove.
@@ -183,7 +169,7 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
 
 /// Whether the packet filter protects the member at `own`.
 pub fn is_filtered(own: Ipv6Addr) -> bool {
-    let ask = |mut filter: Netlink| filter.ask(netfilter::look_for(own));
+    let ask = |mut filter: Netlink| filter.ask(netfilter::get_table(own));
     Netlink::open_filter().and_then(ask).is_ok()
 }
 
@@ -196,9 +182,6 @@ fn remove_rules(routes: &mut Netlink) {
 }
 
 /// The addresses that are unreachable without the interface.
-///
-/// # Errors
-/// An error of the kernel.
 pub fn protected() -> io::Result<Vec<Ipv6Addr>> {
     unreachable(&mut Netlink::open()?)
 }
@@ -209,11 +192,13 @@ fn unreachable(routes: &mut Netlink) -> io::Result<Vec<Ipv6Addr>> {
 }
 
 /// The datagram's content, for people who see it in a log.
-const CONTENT: &[u8] = b"raptor: does this machine's firewall let members in?";
+const PROBE_CONTENT: &[u8] = b"raptor: does this machine's firewall let members in?";
 /// After this many lost datagrams in a row, the firewall is reported.
 const LOST_MIN: u32 = 2;
 
-/// The repeated check.
+/// Checks whether this machine's firewall accepts packets from members. Gives the kernel a datagram that
+/// seems to come from a member, for a socket of this process. It passes the firewall like any other, and
+/// nothing is sent over the network.
 #[derive(Debug)]
 pub struct FirewallCheck {
     own: Ipv6Addr,
@@ -223,7 +208,6 @@ pub struct FirewallCheck {
 }
 
 impl FirewallCheck {
-    /// The check for the machine with the mesh address `own`.
     pub fn new(own: Ipv6Addr) -> Self {
         Self { own, socket: None, lost: 0 }
     }
@@ -232,7 +216,7 @@ impl FirewallCheck {
     /// Returns whether the firewall drops them.
     pub fn probe(&mut self, device: &DeviceFile, member: Ipv6Addr) -> bool {
         if let Some(socket) = self.socket.take() {
-            let has_arrived = socket.recv(&mut [0; CONTENT.len()]).is_ok();
+            let has_arrived = socket.recv(&mut [0; PROBE_CONTENT.len()]).is_ok();
             self.lost = if has_arrived { 0 } else { self.lost.saturating_add(1) };
         }
         // Without a socket or a device there is no result, and the next call tries again.
@@ -251,9 +235,9 @@ impl FirewallCheck {
     }
 }
 
-/// [`CONTENT`] from `port` of `source` to the same port of `destination`.
+/// [`PROBE_CONTENT`] from `port` of `source` to the same port of `destination`.
 fn datagram(source: Ipv6Addr, destination: Ipv6Addr, port: u16) -> Vec<u8> {
-    const LENGTH: usize = UDP_HEADER + CONTENT.len();
+    const LENGTH: usize = UDP_HEADER + PROBE_CONTENT.len();
     const HOP_LIMIT: u8 = 64;
     let length = u16::try_from(LENGTH).unwrap_or_default().to_be_bytes();
     let mut packet = vec![0x60, 0, 0, 0, length[0], length[1], UDP, HOP_LIMIT];
@@ -262,7 +246,7 @@ fn datagram(source: Ipv6Addr, destination: Ipv6Addr, port: u16) -> Vec<u8> {
     for field in [port.to_be_bytes(), port.to_be_bytes(), length, [0; 2]] {
         packet.extend_from_slice(&field);
     }
-    packet.extend_from_slice(CONTENT);
+    packet.extend_from_slice(PROBE_CONTENT);
     let sum = partial_checksum(pseudo_header_sum(&packet, UDP), LENGTH);
     put_u16(&mut packet, IPV6_HEADER + UDP_CHECKSUM_OFFSET, sum);
     complete_checksum(&mut packet, IPV6_HEADER, UDP_CHECKSUM_OFFSET);

@@ -21,7 +21,6 @@ const TUN_FILE: &str = "/dev/net/tun";
 /// never overflows it.
 const QUEUE_LENGTH: u32 = 500;
 
-/// Why the device could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// This system does not support TUN devices (a container without `/dev/net/tun`).
@@ -35,20 +34,12 @@ pub enum DeviceError {
     /// The agent is neither root nor has `CAP_NET_ADMIN`.
     #[error("this user cannot create network interfaces (CAP_NET_ADMIN is missing)")]
     Forbidden,
-    /// Another interface has that name.
     #[error("a network interface {name} already exists")]
-    NameTaken {
-        /// The configured name.
-        name: String,
-    },
-    /// The kernel refused a step.
+    NameTaken { name: String },
     #[error("network interface {name}: cannot {step}")]
     Refused {
-        /// The configured name.
         name: String,
-        /// The step.
         step: &'static str,
-        /// The operating system's error.
         #[source]
         source: io::Error,
     },
@@ -68,7 +59,6 @@ impl AsFd for DeviceFile {
 }
 
 impl DeviceFile {
-    /// Uses `file` as a device, for tests.
     #[cfg(test)]
     pub(super) fn of(file: OwnedFd) -> Self {
         Self { file: Arc::new(file) }
@@ -83,25 +73,18 @@ impl DeviceFile {
     }
 
     /// Writes one virtio header and packet.
-    ///
-    /// # Errors
-    /// An error of the kernel: it refused this packet.
     pub fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<()> {
         rustix::io::retry_on_intr(|| rustix::io::writev(&self.file, slices))?;
         Ok(())
     }
 
     /// Writes one whole packet.
-    ///
-    /// # Errors
-    /// The kernel's refusal of this packet.
     pub fn write_packet(&self, packet: &[u8]) -> io::Result<()> {
         let header = VirtioHeader::WHOLE.bytes();
         self.write(&[IoSlice::new(&header), IoSlice::new(packet)])
     }
 }
 
-/// The device and its configuration.
 #[derive(Debug)]
 pub struct Device {
     file: DeviceFile,
@@ -117,10 +100,7 @@ pub struct Device {
 
 impl Device {
     /// Creates the device `name` with the machine's address, for packets of up to `mtu` bytes and pieces of
-    /// up to `segments` packets.
-    ///
-    /// # Errors
-    /// [`DeviceError`]. Nothing remains after an error.
+    /// up to `segments` packets. Nothing remains after an error.
     pub fn create(
         name: &str,
         address: Ipv6Addr,
@@ -156,17 +136,14 @@ impl Device {
         Ok(Self { file, name, index, address, netlink, routes, mtu, segments })
     }
 
-    /// The handle for reading and writing.
     pub fn file(&self) -> DeviceFile {
         self.file.clone()
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its index in the kernel.
     pub fn index(&self) -> u32 {
         self.index
     }
@@ -192,29 +169,24 @@ impl Device {
         // The route may already be gone.
         let _ = self.netlink.ask_each(&gone, Errno::SRCH);
         self.routes.retain(|known, _| wanted.contains_key(known));
-        let new = wanted.iter().filter(|(member, mtu)| self.routes.get(member) != Some(mtu));
-        let add = |(member, mtu): (&Ipv6Addr, &Option<usize>)| {
-            netlink::add_route(self.index, *member, self.address, mtu.map(as_u32))
-        };
-        let new: Vec<_> = new.map(add).collect();
+        let mut new = Vec::new();
+        for (member, mtu) in &wanted {
+            if self.routes.get(member) != Some(mtu) {
+                new.push(netlink::add_route(self.index, *member, self.address, mtu.map(as_u32)));
+            }
+        }
         self.netlink.ask_each(&new, Errno::EXIST)?;
         self.routes = wanted;
         Ok(())
     }
 
     /// Sets all routes again, because other programs may have removed some.
-    ///
-    /// # Errors
-    /// The same as [`Device::set_members`].
     pub fn renew_routes(&mut self, members: &BTreeMap<Ipv6Addr, usize>) -> io::Result<()> {
         self.routes.clear();
         self.set_members(members)
     }
 
     /// Changes the MTU and the number of packets in one piece.
-    ///
-    /// # Errors
-    /// An error of the kernel.
     pub fn resize(&mut self, mtu: usize, segments: usize) -> io::Result<()> {
         if (mtu, segments) == (self.mtu, self.segments) {
             return Ok(());

@@ -24,7 +24,6 @@ const PRIORITY: i32 = -100;
 /// `IPPROTO_UDP` and `IPPROTO_TCP`.
 const PROTOCOLS: [u8; 2] = [17, 6];
 
-/// The port for DNS queries.
 const DNS: u16 = 53;
 
 /// The header that `payload` reads from: `NFT_PAYLOAD_NETWORK_HEADER`, `NFT_PAYLOAD_TRANSPORT_HEADER`.
@@ -38,17 +37,11 @@ const PROTOCOL: u32 = 16;
 const PORT_GIVEN: u32 = 2;
 
 /// Redirects this machine's queries from port 53 of `address` to `port` of 127.0.0.1.
-///
-/// # Errors
-/// If the kernel has no address translation, or this process lacks permission.
 pub fn lead(address: Ipv4Addr, port: u16) -> io::Result<()> {
     Netlink::open_filter()?.exchange(&replace(address, port)).map(drop)
 }
 
 /// Removes the redirection.
-///
-/// # Errors
-/// The same as [`lead`].
 pub fn release() -> io::Result<()> {
     Netlink::open_filter()?.exchange(&remove()).map(drop)
 }

@@ -92,11 +92,10 @@ pub fn table_name(own: Ipv6Addr) -> String {
 }
 
 /// Asks whether the table of `own` exists.
-pub fn look_for(own: Ipv6Addr) -> NetlinkRequest {
+pub fn get_table(own: Ipv6Addr) -> NetlinkRequest {
     NetlinkRequest::new(GET_TABLE, 0, &IPV6).with(1, &table(own))
 }
 
-/// Asks for all tables.
 pub fn all_tables() -> NetlinkRequest {
     NetlinkRequest::new(GET_TABLE, ALL, &IPV6)
 }

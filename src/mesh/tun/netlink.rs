@@ -1,6 +1,6 @@
-//! Configures the kernel's network without other programs (`netlink(7)`). Functions without side effects
-//! build the messages, here and in [`crate::tun::netlink`] and [`crate::tun::netfilter`]. One
-//! socket sends many at once.
+//! Configures the kernel's network without other programs: a netlink socket that sends many requests at once
+//! (`netlink(7)`), and the messages for addresses, routes and the device's properties (`rtnetlink(7)`;
+//! constants from the kernel's `include/uapi/linux`).
 
 use std::io;
 use std::net::Ipv6Addr;
@@ -91,7 +91,6 @@ pub(super) fn nest(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | NESTED, &parts.concat())
 }
 
-/// One message from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetlinkResponse {
     kind: u16,
@@ -99,7 +98,6 @@ pub struct NetlinkResponse {
 }
 
 impl NetlinkResponse {
-    /// The content after its header.
     pub(super) fn body(&self) -> &[u8] {
         &self.body
     }
@@ -111,7 +109,6 @@ impl NetlinkResponse {
         is_refusal.then(|| io::Error::from_raw_os_error(code.wrapping_neg()))
     }
 
-    /// Its type.
     pub(super) fn kind(&self) -> u16 {
         self.kind
     }
@@ -131,7 +128,6 @@ impl NetlinkResponse {
     }
 }
 
-/// A connection to the network configuration of this network namespace.
 #[derive(Debug)]
 pub struct Netlink {
     socket: OwnedFd,
@@ -140,9 +136,6 @@ pub struct Netlink {
 
 impl Netlink {
     /// Opens a connection for addresses and routes.
-    ///
-    /// # Errors
-    /// An error of the operating system.
     pub fn open() -> io::Result<Self> {
         // NETLINK_ROUTE has the number 0.
         Self::connect(None)
@@ -168,9 +161,6 @@ impl Netlink {
     }
 
     /// Sends one request.
-    ///
-    /// # Errors
-    /// An error of the kernel.
     pub fn ask(&mut self, message: NetlinkRequest) -> io::Result<()> {
         self.exchange(&[message]).map(drop)
     }
@@ -191,9 +181,6 @@ impl Netlink {
     }
 
     /// Sends requests that belong together and returns the kernel's answers.
-    ///
-    /// # Errors
-    /// The kernel's first error.
     pub fn exchange(&mut self, messages: &[NetlinkRequest]) -> io::Result<Vec<NetlinkResponse>> {
         let answers = self.send(messages)?;
         answers.iter().find_map(NetlinkResponse::refusal).map_or(Ok(answers), Err)
@@ -336,12 +323,10 @@ pub fn resize_link(index: u32, mtu: u32, segments: u32) -> NetlinkRequest {
         .with(LINK_GSO_SEGMENTS_MAX, &segments.to_ne_bytes())
 }
 
-/// Brings the device up.
 pub fn raise_link(index: u32) -> NetlinkRequest {
     link(index, UP)
 }
 
-/// Adds the device's address.
 pub fn add_address(index: u32, address: Ipv6Addr) -> NetlinkRequest {
     let mut fixed = vec![INET6, 128, 0, 0];
     fixed.extend_from_slice(&index.to_ne_bytes());
@@ -403,7 +388,7 @@ pub fn all_routes() -> NetlinkRequest {
 }
 
 /// Asks for the route of a packet to `destination`.
-pub fn way_to(destination: Ipv6Addr) -> NetlinkRequest {
+pub fn get_route(destination: Ipv6Addr) -> NetlinkRequest {
     let fixed = [INET6, 128, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     NetlinkRequest::new(GET_ROUTE, 0, &fixed).with(ROUTE_DESTINATION, &destination.octets())
 }
@@ -434,7 +419,6 @@ pub fn remove_rule() -> NetlinkRequest {
     rule(DELETE_RULE, 0)
 }
 
-/// The interface of a route.
 pub fn interface_of(route: &NetlinkResponse) -> Option<u32> {
     let value = route.attribute(ROUTE_HEADER, ROUTE_OUT_INTERFACE)?;
     (route.kind() == NEW_ROUTE).then_some(u32::from_ne_bytes(*value.first_chunk::<4>()?))
@@ -500,7 +484,7 @@ mod tests {
             remove_route(7, other),
             add_unreachable(other),
             add_rule(Some(RULE_PREFERENCE)),
-            way_to(other),
+            get_route(other),
         ] {
             let bytes = message.bytes();
             assert_eq!(u32::from_ne_bytes(bytes[..4].try_into().unwrap()) as usize, bytes.len());

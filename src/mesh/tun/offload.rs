@@ -1,5 +1,9 @@
-//! The header of every packet on the device. It describes the segmentation and checksums that the kernel and
-//! this program leave to each other (`struct virtio_net_hdr` of virtio 1.2, 5.1.6, without `num_buffers`).
+//! Segmentation and checksums that the kernel and this program leave to each other. No I/O.
+//!
+//! Large packets from the kernel are split into packets that fit the path (GSO: RFC 9293 and the kernel's
+//! `Documentation/networking/segmentation-offloads`), and consecutive packets of one flow are joined for it
+//! (GRO). Checksums are not computed: the packets are authenticated anyway, and the receiver's kernel accepts
+//! them unchecked.
 
 use std::io::IoSlice;
 
@@ -23,7 +27,6 @@ const GSO_ECN: u8 = 0x80;
 /// How a packet is split, or was joined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Segmentation {
-    /// One packet.
     Whole,
     /// TCP segments over IPv6 with this many payload bytes each. The last can have fewer.
     Tcp(u16),
@@ -31,7 +34,8 @@ pub enum Segmentation {
     Udp(u16),
 }
 
-/// The decoded header.
+/// The header of every packet on the device: `struct virtio_net_hdr` of virtio 1.2, 5.1.6, without
+/// `num_buffers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VirtioHeader {
     /// How to split the packet.
@@ -43,7 +47,6 @@ pub struct VirtioHeader {
 }
 
 impl VirtioHeader {
-    /// A complete packet.
     pub const WHOLE: Self = Self { segmentation: Segmentation::Whole, checksum: None, headers: 0 };
 
     /// Decodes the header and returns the packet after it. Returns None for anything that this program does
@@ -64,7 +67,6 @@ impl VirtioHeader {
         Some((Self { segmentation, checksum, headers: u16::from_ne_bytes([h0, h1]) }, packet))
     }
 
-    /// The header's bytes.
     pub fn bytes(&self) -> [u8; HEADER_LENGTH] {
         let (kind, size) = match self.segmentation {
             Segmentation::Whole => (GSO_NONE, 0),
@@ -165,7 +167,6 @@ impl<'a> Segmenter<'a> {
         self.packet.len().min(self.headers + self.segment)
     }
 
-    /// Length of packet `index`.
     pub fn length(&self, index: usize) -> usize {
         let start = (self.headers + index * self.segment).min(self.packet.len());
         self.headers + self.segment.min(self.packet.len() - start)
@@ -226,7 +227,11 @@ const PIECES_MAX: usize = 64;
 /// The highest value of an IPv6 packet's length field.
 const LENGTH_MAX: usize = 65_535;
 
-/// Consecutive packets that can be joined.
+/// Consecutive packets of one flow. The payloads stay in place; only the first packet's headers are
+/// rewritten.
+///
+/// Packets can be joined if the kernel would split the result into the same packets again. Their headers may
+/// differ only in lengths, TCP sequence number, PSH, FIN and checksums.
 #[derive(Default)]
 pub struct CoalescedPackets<'a> {
     first: Option<FirstPacket<'a>>,
@@ -245,7 +250,6 @@ struct FirstPacket<'a> {
     shape: Option<PacketLayout>,
 }
 
-/// The layout of a packet that can be joined.
 #[derive(Clone, Copy)]
 struct PacketLayout {
     transport: Transport,
@@ -289,7 +293,7 @@ fn alike(first: &[u8], next: &[u8], shape: PacketLayout) -> bool {
 }
 
 impl<'a> CoalescedPackets<'a> {
-    /// Whether it contains no packet.
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.first.is_none()
     }

@@ -1,74 +1,62 @@
 //! Parses IPv6 packets as far as the device needs: addresses, lengths, and the headers of TCP and UDP
 //! directly after the IPv6 header (RFC 8200, 9293, 768).
+//!
+//! Also builds the errors of `ICMPv6` (RFC 4443) for programs on this machine.
 
 use std::net::Ipv6Addr;
 
-/// Length of an IPv6 header.
-pub const IPV6_HEADER: usize = 40;
-/// Length of a UDP header.
-pub const UDP_HEADER: usize = 8;
-/// Length of a TCP header without options.
-pub const TCP_HEADER: usize = 20;
+// Lengths of headers without options.
+pub(crate) const IPV6_HEADER: usize = 40;
+pub(crate) const UDP_HEADER: usize = 8;
+pub(crate) const TCP_HEADER: usize = 20;
 
-/// Protocol number of TCP.
+// Protocol numbers.
 pub const TCP: u8 = 6;
-/// Protocol number of UDP.
 pub const UDP: u8 = 17;
-/// Protocol number of `ICMPv6`.
-pub const ICMPV6: u8 = 58;
+pub(crate) const ICMPV6: u8 = 58;
 
 /// Offset of the payload length, in a packet without extension headers.
-pub const PAYLOAD_LENGTH_AT: usize = 4;
+pub(crate) const PAYLOAD_LENGTH_AT: usize = 4;
 /// Offset of the transport protocol's number.
-pub const NEXT_HEADER_AT: usize = 6;
+pub(crate) const NEXT_HEADER_AT: usize = 6;
 /// Offset of TCP's sequence number.
-pub const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
+pub(crate) const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
 /// Offset of TCP's header length, in the upper half of the byte.
-pub const TCP_OFFSET_AT: usize = IPV6_HEADER + 12;
+pub(crate) const TCP_OFFSET_AT: usize = IPV6_HEADER + 12;
 /// Offset of TCP's flags.
-pub const TCP_FLAGS_AT: usize = IPV6_HEADER + 13;
+pub(crate) const TCP_FLAGS_AT: usize = IPV6_HEADER + 13;
 /// Offset of UDP's length.
-pub const UDP_LENGTH_AT: usize = IPV6_HEADER + 4;
+pub(crate) const UDP_LENGTH_AT: usize = IPV6_HEADER + 4;
 
 /// Offset of the checksum in the TCP header.
-pub const TCP_CHECKSUM_OFFSET: usize = 16;
+pub(crate) const TCP_CHECKSUM_OFFSET: usize = 16;
 /// Offset of the checksum in the UDP header.
-pub const UDP_CHECKSUM_OFFSET: usize = 6;
+pub(crate) const UDP_CHECKSUM_OFFSET: usize = 6;
 
-/// TCP flag: finish.
-pub const FIN: u8 = 0x01;
-/// TCP flag: synchronise.
-pub const SYN: u8 = 0x02;
-/// TCP flag: reset.
-pub const RST: u8 = 0x04;
-/// TCP flag: push.
-pub const PSH: u8 = 0x08;
-/// TCP flag: acknowledgement.
-pub const ACK: u8 = 0x10;
-/// TCP flag: urgent.
-pub const URG: u8 = 0x20;
-/// TCP flag: congestion window reduced.
-pub const CWR: u8 = 0x80;
+// TCP flags.
+pub(crate) const FIN: u8 = 0x01;
+#[cfg(test)]
+pub(crate) const SYN: u8 = 0x02;
+pub(crate) const PSH: u8 = 0x08;
+pub(crate) const ACK: u8 = 0x10;
+pub(crate) const CWR: u8 = 0x80;
 
 /// The transport header of a packet without extension headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
 impl Transport {
     /// Offset of its checksum in the transport header.
-    pub fn checksum_offset(self) -> usize {
+    pub(crate) fn checksum_offset(self) -> usize {
         match self {
             Self::Tcp => TCP_CHECKSUM_OFFSET,
             Self::Udp => UDP_CHECKSUM_OFFSET,
         }
     }
 
-    /// Its protocol number.
     pub fn number(self) -> u8 {
         match self {
             Self::Tcp => TCP,
@@ -128,26 +116,25 @@ fn fold64(mut total: u64) -> u16 {
     u16::try_from(total).unwrap_or(u16::MAX)
 }
 
-/// Folds a sum to 16 bits.
 pub fn fold(total: u32) -> u16 {
     fold64(u64::from(total))
 }
 
 /// Sum of the addresses and the protocol: the pseudo-header of RFC 8200, 8.1, without its length.
-pub fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
+pub(crate) fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
     sum(u32::from(protocol), packet.get(8..IPV6_HEADER).unwrap_or_default())
 }
 
 /// The value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
 /// transport length.
-pub fn partial_checksum(pseudo_header: u32, length: usize) -> [u8; 2] {
+pub(crate) fn partial_checksum(pseudo_header: u32, length: usize) -> [u8; 2] {
     let length = u32::try_from(length).unwrap_or(u32::MAX);
     fold64(u64::from(pseudo_header) + u64::from(length)).to_be_bytes()
 }
 
 /// Completes a checksum that covers everything from `start`. The field at `start + offset` must contain the
 /// sum of the pseudo-header. Returns `false` if the field is outside the packet.
-pub fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) -> bool {
+pub(crate) fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) -> bool {
     let Some(covered) = packet.get(start..) else { return false };
     let value = !fold(sum(0, covered));
     // For UDP zero means "no checksum". All ones are the same number.
@@ -160,7 +147,7 @@ pub fn complete_checksum(packet: &mut [u8], start: usize, offset: usize) -> bool
 }
 
 /// Overwrites the 16-bit field at `at` if the packet is long enough.
-pub fn put_u16(packet: &mut [u8], at: usize, value: [u8; 2]) {
+pub(crate) fn put_u16(packet: &mut [u8], at: usize, value: [u8; 2]) {
     if let Some(field) = packet.get_mut(at..at + 2) {
         field.copy_from_slice(&value);
     }
@@ -178,7 +165,7 @@ const FIRST_INFORMATIONAL: u8 = 128;
 const HOP_LIMIT: u8 = 64;
 
 /// The error for `packet`, which is longer than the `mtu` of its path.
-pub fn packet_too_big(packet: &[u8], mtu: usize) -> Option<Vec<u8>> {
+pub(crate) fn packet_too_big(packet: &[u8], mtu: usize) -> Option<Vec<u8>> {
     error_about(packet, PACKET_TOO_BIG, u32::try_from(mtu.max(MTU_MIN)).ok()?)
 }
 

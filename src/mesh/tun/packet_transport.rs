@@ -10,7 +10,6 @@ use crate::endpoint::Endpoint;
 
 /// Encrypts, decrypts and routes payloads. See [`DataPlane`].
 pub trait PacketTransport: Send + Sync + 'static {
-    /// Encrypts for one destination.
     type Seal: Seal;
 
     /// See [`DataPlane::sender`].
@@ -35,7 +34,6 @@ pub trait Seal {
     /// Free bytes behind it.
     const TAILROOM: usize;
 
-    /// The next hop's address.
     fn endpoint(&self) -> Endpoint;
     /// Longest payload for the path.
     fn payload_max(&self) -> usize;

@@ -20,7 +20,6 @@ const BUFFERS: usize = 16;
 /// A batch is at most one IP packet long.
 const BUFFER_BYTES: usize = 65_536;
 
-/// Where to send datagrams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Destination {
     /// To the agent.
@@ -37,7 +36,6 @@ struct ForwardedPacket {
     end: usize,
 }
 
-/// The state of the receiving side.
 pub(super) struct RxPath<C: PacketTransport> {
     shared: WorkerContext<C>,
     socket: DataSocket,
@@ -51,9 +49,6 @@ impl<C: PacketTransport> RxPath<C> {
     }
 
     /// Handles what has arrived, up to a limit.
-    ///
-    /// # Errors
-    /// An error of the operating system: the socket is unusable.
     pub(super) fn turn(&mut self) -> io::Result<PollResult> {
         let mut bytes = std::mem::take(&mut self.bytes);
         let outcome = self.take(&mut bytes);

@@ -82,7 +82,6 @@ impl Batch {
     }
 }
 
-/// The state of the sending side.
 pub(super) struct TxPath<C: PacketTransport> {
     shared: WorkerContext<C>,
     socket: DataSocket,
@@ -96,9 +95,6 @@ impl<C: PacketTransport> TxPath<C> {
     }
 
     /// Reads and sends what is there, up to a limit.
-    ///
-    /// # Errors
-    /// An error of the operating system: the device is unusable.
     pub(super) fn turn(&mut self) -> io::Result<PollResult> {
         let mut buffer = std::mem::take(&mut self.buffer);
         let mut reads = 0;

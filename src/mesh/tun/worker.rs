@@ -1,4 +1,9 @@
 //! The two threads between the device and the socket, and their channel to the agent's loop.
+//!
+//! While there is little traffic, the first thread does everything: it waits for both the device and the
+//! socket, so that it can answer a packet without waking another thread, which would cost more than all other
+//! work on the packet. Under load the second thread takes over sending, until there was nothing to send for a
+//! while.
 
 use std::io::{self, ErrorKind};
 use std::net::Ipv6Addr;
@@ -31,30 +36,14 @@ pub enum ControlEvent {
     Datagram {
         /// Its source, and the local address that it was sent to.
         source: Endpoint,
-        /// The datagram.
         datagram: Vec<u8>,
     },
     /// A payload that is not for the device.
-    Payload {
-        /// The member that sent it.
-        source: Ipv6Addr,
-        /// Its type.
-        protocol: PayloadType,
-        /// The payload.
-        payload: Vec<u8>,
-    },
+    Payload { source: Ipv6Addr, protocol: PayloadType, payload: Vec<u8> },
     /// A packet without a session or a route.
-    Unsent {
-        /// Its destination.
-        destination: Ipv6Addr,
-        /// Its type.
-        protocol: PayloadType,
-        /// The packet.
-        payload: Vec<u8>,
-    },
+    Unsent { destination: Ipv6Addr, protocol: PayloadType, payload: Vec<u8> },
 }
 
-/// Counts of the packets through the device.
 #[derive(Debug, Default)]
 pub struct Counters {
     packets_sent: AtomicU64,
@@ -74,7 +63,6 @@ pub struct DeviceCounts {
     pub bytes_sent: u64,
     /// Packets for this machine's programs.
     pub packets_received: u64,
-    /// Their bytes.
     pub bytes_received: u64,
     /// Packets that are too long for their path, or whose sender is not allowed to send them.
     pub refused: u64,
@@ -110,7 +98,6 @@ impl Counters {
     }
 }
 
-/// The state shared by both threads.
 pub(super) struct WorkerContext<C: PacketTransport> {
     pub(super) transport: Arc<C>,
     pub(super) device: DeviceFile,
@@ -166,9 +153,6 @@ pub struct TunWorker {
 
 impl TunWorker {
     /// Starts both threads. From then on only they read from `socket`.
-    ///
-    /// # Errors
-    /// If the operating system refuses a thread or a descriptor.
     pub fn start<C: PacketTransport>(
         transport: Arc<C>,
         device: DeviceFile,
@@ -225,12 +209,10 @@ impl TunWorker {
         }
     }
 
-    /// The next message, if there is one.
     pub fn try_next(&mut self) -> Option<ControlEvent> {
         self.arrivals.try_recv().ok()
     }
 
-    /// The current counts.
     pub fn counts(&self) -> DeviceCounts {
         self.counters.counts()
     }
@@ -256,16 +238,14 @@ const QUIET: Duration = Duration::from_millis(5);
 
 /// How long the thread polls for an answer before it sleeps: longer than a neighbour in the same building
 /// needs, and short enough to cost little.
-const WATCH: Duration = Duration::from_micros(100);
-/// After this many useless polls, only one in [`WATCH_RARELY`] is made.
-const VAIN_MAX: u32 = 4;
-/// See [`VAIN_MAX`].
-const WATCH_RARELY: u32 = 32;
+const SPIN_TIME: Duration = Duration::from_micros(100);
+/// After this many useless polls, only one in [`SPIN_RARELY`] is made.
+const MISSES_MAX: u32 = 4;
+/// See [`MISSES_MAX`].
+const SPIN_RARELY: u32 = 32;
 
-/// The result of one turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PollResult {
-    /// There was nothing to do.
     Idle,
     /// Something was done, but nothing was sent.
     Worked,
@@ -279,29 +259,28 @@ const IDLE: [PollResult; 2] = [PollResult::Idle; 2];
 /// Decides whether to poll for an answer.
 #[derive(Debug, Default)]
 struct SpinPolicy {
-    in_vain: u32,
+    misses: u32,
     skipped: u32,
 }
 
 impl SpinPolicy {
     /// Whether to poll this time.
     fn watches(&mut self) -> bool {
-        if self.in_vain < VAIN_MAX {
+        if self.misses < MISSES_MAX {
             return true;
         }
         self.skipped += 1;
-        let is_turn = self.skipped >= WATCH_RARELY;
+        let is_turn = self.skipped >= SPIN_RARELY;
         self.skipped = if is_turn { 0 } else { self.skipped };
         is_turn
     }
 
     /// Records whether an answer came during the poll.
     fn ended(&mut self, came: bool) {
-        self.in_vain = if came { 0 } else { self.in_vain.saturating_add(1) };
+        self.misses = if came { 0 } else { self.misses.saturating_add(1) };
     }
 }
 
-/// The state shared by both threads.
 pub(super) struct Workers<C: PacketTransport> {
     tx: Mutex<TxPath<C>>,
     device: DeviceFile,
@@ -331,12 +310,9 @@ impl<C: PacketTransport> Workers<C> {
     }
 
     /// Runs the first thread until it is stopped.
-    ///
-    /// # Errors
-    /// An error of the operating system: the device or the socket is unusable.
     pub(super) fn run_primary(&self, mut rx: RxPath<C>, socket: &DataSocket) -> io::Result<()> {
         // With only one processor, polling would block the program that has to answer.
-        let may_watch =
+        let may_spin =
             thread::available_parallelism().is_ok_and(|count| count > NonZero::<usize>::MIN);
         let mut spin = SpinPolicy::default();
         // The turns with sent packets since the last pause, and whether polling for an answer is allowed:
@@ -354,11 +330,11 @@ impl<C: PacketTransport> Workers<C> {
                 }
                 continue;
             }
-            let watches = may_watch && !is_shared && is_fresh && has_sent;
+            let watches = may_spin && !is_shared && is_fresh && has_sent;
             has_sent = false;
             if watches && spin.watches() {
                 is_fresh = false;
-                let came = self.watch(&mut rx)?;
+                let came = self.spin_for_answer(&mut rx)?;
                 spin.ended(came);
                 if came {
                     continue;
@@ -395,8 +371,8 @@ impl<C: PacketTransport> Workers<C> {
     }
 
     /// Polls for an answer for a short time and yields the processor to others. Returns whether one came.
-    fn watch(&self, rx: &mut RxPath<C>) -> io::Result<bool> {
-        let end = Instant::now() + WATCH;
+    fn spin_for_answer(&self, rx: &mut RxPath<C>) -> io::Result<bool> {
+        let end = Instant::now() + SPIN_TIME;
         while Instant::now() < end {
             if self.turn(rx, false)? != IDLE {
                 return Ok(true);
@@ -407,9 +383,6 @@ impl<C: PacketTransport> Workers<C> {
     }
 
     /// Runs the second thread until it is stopped.
-    ///
-    /// # Errors
-    /// An error of the operating system: the device is unusable.
     pub(super) fn run_secondary(&self) -> io::Result<()> {
         while !self.stop.is_set() {
             let [called, _] = wait([self.call.as_fd(), self.stop.as_fd()], None)?;
@@ -446,37 +419,27 @@ impl AsFd for EventFd {
 }
 
 impl EventFd {
-    /// An event that is not set.
-    ///
-    /// # Errors
-    /// An error of the operating system.
     pub(super) fn new() -> io::Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         Ok(Self(Arc::new(Inner { file: eventfd(0, flags)?, is_set: AtomicBool::new(false) })))
     }
 
-    /// Sets the event.
     pub(super) fn notify(&self) {
         self.0.is_set.store(true, Ordering::Release);
         let _ = rustix::io::write(&self.0.file, &1u64.to_ne_bytes());
     }
 
-    /// Clears the event.
     pub(super) fn clear(&self) {
         let _ = rustix::io::read(&self.0.file, &mut [0u8; 8]);
         self.0.is_set.store(false, Ordering::Release);
     }
 
-    /// Whether the event is set.
     pub(super) fn is_set(&self) -> bool {
         self.0.is_set.load(Ordering::Acquire)
     }
 }
 
 /// Waits until one of `files` is readable, for at most `time`. Returns which of them are.
-///
-/// # Errors
-/// An error of the operating system: one of the files is unusable.
 pub(super) fn wait<const N: usize>(
     files: [BorrowedFd<'_>; N],
     time: Option<Duration>,

@@ -1,3 +1,5 @@
+//! An app: its services, volumes and networks, and the name of its revision.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -21,7 +23,6 @@ const REVISION_DIGITS: usize = 12;
 pub struct AppSpec {
     /// The app's name. Services, volumes and networks of other apps may have the same names as its own.
     pub name: String,
-    /// Its services by name.
     pub services: BTreeMap<String, ServiceSpec>,
     /// Its volumes by the name that mounts use.
     #[serde(skip_serializing_if = "is_default")]
@@ -56,7 +57,7 @@ pub struct VolumeSpec {
     /// How many other members keep a copy.
     #[serde(skip_serializing_if = "is_default")]
     pub copies: u32,
-    /// How often the copies are brought up to date.
+    /// How often the copies are updated.
     #[serde(skip_serializing_if = "is_default")]
     pub copy_interval_ms: Option<u64>,
 }
@@ -64,9 +65,7 @@ pub struct VolumeSpec {
 /// The owner and permissions of a folder. Its files have the same owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FolderOwner {
-    /// The user's number.
     pub uid: u32,
-    /// The group's number.
     pub gid: u32,
     /// The permissions of the folder itself.
     pub mode: u32,

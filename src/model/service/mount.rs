@@ -1,13 +1,13 @@
+//! What a task has in its file system: volumes, folders, files and secrets.
+
 use serde::{Deserialize, Serialize};
 
 use crate::service::is_default;
 
-/// Something in the file system of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     /// Where. For a process, a relative path is below its working folder.
     pub target: String,
-    /// What.
     pub source: MountSource,
     /// Whether the task may not write to it.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -17,7 +17,6 @@ pub struct Mount {
     pub options: Vec<String>,
 }
 
-/// What is mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum MountSource {
@@ -44,7 +43,6 @@ pub enum MountSource {
         /// All files in it.
         files: Vec<CarriedFile>,
     },
-    /// Memory.
     Tmpfs {
         /// Its size; 0: the engine's default.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -63,9 +61,7 @@ pub struct CarriedFile {
     pub path: String,
     /// SHA-256 of its bytes, in hexadecimal.
     pub sha256: String,
-    /// Its size.
     pub size_bytes: u64,
-    /// Its permissions.
     pub mode: u32,
 }
 
@@ -82,7 +78,6 @@ pub struct SecretMount {
     /// Its group; none: that of this user.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gid: Option<u32>,
-    /// Its permissions.
     pub mode: u32,
 }
 

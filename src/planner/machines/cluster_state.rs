@@ -1,4 +1,4 @@
-//! What is known when a plan is made.
+//! What is known when a plan is made, and which machine or member a user named.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,18 +11,21 @@ use raptor_model::{
 /// Compute type of machines that were taken over.
 pub const ADOPTED: &str = "adopted";
 
-/// A member of the document.
+/// Shortest prefix of an id that identifies a member.
+const ID_PREFIX_LENGTH_MIN: usize = 4;
+/// Most similar names that an error lists.
+const SUGGESTIONS: usize = 3;
+/// Least similarity (Jaro-Winkler, 0 to 1) of a suggested name.
+const LIKENESS_MIN: f64 = 0.7;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownMember {
-    /// Its name.
     pub name: Name,
-    /// Its status.
     pub status: Status,
     /// Time since its status changed; none when that is unknown and long enough ago.
     pub status_for: Option<Duration>,
     /// Time since it stopped for a restart, if it announced one.
     pub restarting_for: Option<Duration>,
-    /// Result of checking it without the other members.
     pub checked: Checked,
 }
 
@@ -48,11 +51,8 @@ impl KnownMember {
 /// The machines and members of the document, and the status of the members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterState {
-    /// Whether the cluster exists.
     pub is_founded: bool,
-    /// The machine records.
     pub machines: MachineRecords,
-    /// The members.
     pub members: BTreeMap<NodeId, KnownMember>,
     /// The member that executes plans. It is removed last, if at all.
     pub executor: Option<NodeId>,
@@ -61,11 +61,8 @@ pub struct ClusterState {
 /// A machine, its member, or both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineRef {
-    /// Its name.
     pub name: Name,
-    /// Id of its machine request, if the document has one.
     pub request_id: Option<RequestId>,
-    /// The member on it, if any.
     pub node: Option<NodeId>,
 }
 
@@ -100,7 +97,6 @@ impl ClusterState {
         subjects
     }
 
-    /// The names in use.
     pub(super) fn names(&self) -> BTreeSet<Name> {
         let machines = self.machines.values().map(|record| record.name.clone());
         machines.chain(self.members.values().map(|member| member.name.clone())).collect()
@@ -112,15 +108,20 @@ impl ClusterState {
         let is_there = |node: &NodeId| {
             self.members.get(node).is_some_and(|member| member.status != Status::Left)
         };
-        let machines = self.machines.values().filter(|record| {
-            record.compute_type != ADOPTED || record.node.as_ref().is_none_or(is_there)
-        });
-        let members = self.members.iter().filter(|(node, _)| is_there(node));
-        let names = members.map(|(_, member)| member.name.clone());
-        machines.map(|record| record.name.clone()).chain(names).collect()
+        let mut names = BTreeSet::new();
+        for record in self.machines.values() {
+            if record.compute_type != ADOPTED || record.node.as_ref().is_none_or(is_there) {
+                names.insert(record.name.clone());
+            }
+        }
+        for member in self.members.values() {
+            if member.status != Status::Left {
+                names.insert(member.name.clone());
+            }
+        }
+        names
     }
 
-    /// The record of a subject.
     pub(super) fn record(&self, subject: &MachineRef) -> Option<(RequestId, &MachineRecord)> {
         let request_id = subject.request_id?;
         self.machines.get(&request_id).map(|record| (request_id, record))
@@ -161,62 +162,9 @@ impl ClusterState {
             }
         }
     }
-}
 
-/// Shortest prefix of an id that identifies a member.
-const ID_PREFIX_LENGTH_MIN: usize = 4;
-/// Most similar names that an error lists.
-const SUGGESTIONS: usize = 3;
-/// Least similarity (Jaro-Winkler, 0 to 1) of a suggested name.
-const LIKENESS_MIN: f64 = 0.7;
-
-/// Why a text does not identify one machine or member.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ResolveError {
-    /// No machine or member has that name or id.
-    #[error("no machine or member is called {text:?}{}", Suggestions(nearest))]
-    Unknown {
-        /// The user's text.
-        text: String,
-        /// The most similar names, best first.
-        nearest: Vec<Name>,
-    },
-    /// Several match.
-    #[error("{text:?} matches {}; give the full id", CandidateList(candidates))]
-    Ambiguous {
-        /// The user's text.
-        text: String,
-        /// Name and id of each match.
-        candidates: Vec<String>,
-    },
-}
-
-struct Suggestions<'a>(&'a [Name]);
-
-impl fmt::Display for Suggestions<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() {
-            return Ok(());
-        }
-        let names: Vec<String> = self.0.iter().map(Name::to_string).collect();
-        write!(formatter, "; similar: {}", names.join(", "))
-    }
-}
-
-struct CandidateList<'a>(&'a [String]);
-
-impl fmt::Display for CandidateList<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0.join(" or "))
-    }
-}
-
-impl ClusterState {
     /// The machine or member that `text` names: by its name, by its node id or at least four characters of
     /// its beginning, or by its machine request id.
-    ///
-    /// # Errors
-    /// [`ResolveError`] when nothing or more than one matches.
     pub fn resolve(&self, text: &str) -> Result<MachineRef, ResolveError> {
         let subjects = self.subjects();
         let named = subjects.iter().filter(|subject| self.has_name(subject, text));
@@ -246,6 +194,42 @@ impl ClusterState {
         let is_node = text.len() >= ID_PREFIX_LENGTH_MIN
             && subject.node.is_some_and(|node| node.to_string().starts_with(text));
         is_node || self.records(subject).any(|(request_id, _)| request_id.to_string() == text)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ResolveError {
+    #[error("no machine or member is called {text:?}{}", Suggestions(nearest))]
+    Unknown {
+        text: String,
+        /// The most similar names, best first.
+        nearest: Vec<Name>,
+    },
+    #[error("{text:?} matches {}; give the full id", CandidateList(candidates))]
+    Ambiguous {
+        text: String,
+        /// Name and id of each match.
+        candidates: Vec<String>,
+    },
+}
+
+struct Suggestions<'a>(&'a [Name]);
+
+impl fmt::Display for Suggestions<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<String> = self.0.iter().map(Name::to_string).collect();
+        write!(formatter, "; similar: {}", names.join(", "))
+    }
+}
+
+struct CandidateList<'a>(&'a [String]);
+
+impl fmt::Display for CandidateList<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0.join(" or "))
     }
 }
 

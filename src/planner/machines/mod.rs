@@ -1,5 +1,5 @@
-//! Plans that turn the current state into the desired state. Pure: one file for each request, each a
-//! function of the request and of the [`crate::machines::cluster_state::ClusterState`] as it is known.
+//! Plans for machines. What a person requests (`spawn`, `slave`, `remove`) is a function of the request and
+//! of the [`ClusterState`] as it is known; what the members do by themselves is in [`fleet`].
 
 pub mod cluster_state;
 pub mod fleet;

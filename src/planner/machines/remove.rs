@@ -1,4 +1,5 @@
-//! `evict`: take members out of the cluster; their machines stay.
+//! Takes machines away. `evict` takes members out of the cluster, and their machines stay. `destroy` also
+//! destroys their machines. `prune` does that for members that have been dead for long enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,26 +13,19 @@ use crate::machines::cluster_state::{
     Checked, ClusterState, KnownMember, MachineRef, ResolveError,
 };
 
-/// Why members cannot be evicted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EvictError {
-    /// A name is unknown or ambiguous.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// No member runs on the machine.
     #[error(
         "{0} is a machine but not a member, so it cannot be evicted; `raptor destroy` destroys it"
     )]
     NotAMember(Name),
-    /// No member would be left to write the document.
     #[error("that would leave no member; `raptor destroy --all` ends the cluster")]
     NobodyLeft,
 }
 
-/// Plans to take the named members out of the cluster.
-///
-/// # Errors
-/// [`EvictError`]; then nobody is evicted.
+/// Plans to take the named members out of the cluster. After an error nobody is evicted.
 pub fn plan_evict(names: &[String], cluster: &ClusterState) -> Result<Plan, EvictError> {
     let mut plan = Plan::default();
     let mut chosen = Vec::new();
@@ -52,12 +46,9 @@ pub fn plan_evict(names: &[String], cluster: &ClusterState) -> Result<Plan, Evic
     Ok(plan)
 }
 
-/// Which machines to destroy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DestroyRequest {
-    /// The machines with these names or ids.
     Named(Vec<String>),
-    /// All machines.
     All,
 }
 
@@ -88,7 +79,6 @@ pub fn plan_destroy(
     Ok(plan)
 }
 
-/// What to prune.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PruneRequest {
     /// Names or ids of the machines to prune; empty for all that are dead.
@@ -106,19 +96,15 @@ pub struct PruneRequest {
 /// The plan, and what stays although it does not answer.
 #[derive(Debug, Default)]
 pub struct PrunePlan {
-    /// The steps.
     pub plan: Plan,
     /// Members that may return, with the reason, as sentences.
     pub kept: Vec<String>,
 }
 
-/// Why nothing is pruned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PruneError {
-    /// A name is unknown or ambiguous.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// The user named a member that answers.
     #[error("{0} is alive; `raptor destroy {0}` removes it")]
     Alive(Name),
     /// The executor misses half of the members or more.
@@ -131,17 +117,13 @@ pub enum PruneError {
         executor: String,
         /// The members that it misses.
         missed: Vec<Name>,
-        /// Number of all members.
         members: usize,
     },
 }
 
 /// Plans the removal of members that failed, left or never answered, and of machines that should have a
 /// member and have none. Running and suspected members stay, as do the executor and machines that were never
-/// meant to join.
-///
-/// # Errors
-/// [`PruneError`]; then nothing is removed.
+/// meant to join. After an error nothing is removed.
 pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<PrunePlan, PruneError> {
     let mut named = Vec::new();
     for text in &request.names {
@@ -163,7 +145,9 @@ pub fn plan_prune(request: &PruneRequest, cluster: &ClusterState) -> Result<Prun
             continue;
         }
         let is_meant = is_named || request.force;
-        if let Some(why) = member.filter(|_| !is_meant).and_then(|it| return_reason(request, it)) {
+        if let Some(why) =
+            member.filter(|_| !is_meant).and_then(|member| return_reason(request, member))
+        {
             let name = &subject.name;
             pruned.kept.push(format!("{name} stays: {why}; `raptor prune {name}` removes it now"));
             continue;

@@ -10,56 +10,40 @@ use raptor_model::{
 use crate::machines::cluster_state::ClusterState;
 use crate::machines::spawn::found;
 
-/// Default port of OpenSSH.
 const SSH_PORT: u16 = 22;
 
 /// One machine to take over: an argument, or an entry of an inventory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlaveTarget {
-    /// Its address.
     pub destination: SshDestination,
-    /// The jump host to reach it.
     pub via: Option<JumpHosts>,
     /// Its name; none keeps its host name.
     pub name: Option<Name>,
     /// Its server type; none for the request's.
     pub server_type: Option<String>,
-    /// Its labels.
     pub labels: Labels,
 }
 
 /// Which machines to take over, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlaveRequest {
-    /// The machines.
     pub targets: Vec<SlaveTarget>,
     /// Server type for machines without one.
     pub server_type: String,
-    /// Whether to provision them.
     pub provision: bool,
-    /// Whether they join the cluster.
     pub join: bool,
     /// Name of the cluster to create if there is none.
     pub cluster: Name,
 }
 
-/// Why machines cannot be taken over.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SlavePlanError {
-    /// No machine was named.
     #[error("no machine was named; give at least one [USER@]HOST[:PORT], or an inventory")]
     NoMachines,
-    /// One machine was named twice with different settings.
     #[error("{0} is named twice with different settings")]
     Contradiction(SshDestination),
-    /// Another machine or member has that name.
     #[error("the name {name} for {destination} is taken")]
-    NameTaken {
-        /// The name.
-        name: Name,
-        /// The machine that should get it.
-        destination: SshDestination,
-    },
+    NameTaken { name: Name, destination: SshDestination },
     /// The caller passed too few ids.
     #[error("a machine request id for {0} is missing")]
     RequestIdMissing(SshDestination),

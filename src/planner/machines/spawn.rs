@@ -7,46 +7,30 @@ use raptor_model::{Labels, Name, Plan, PlanAction, RequestId};
 
 use crate::machines::cluster_state::ClusterState;
 
-/// Which machines to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpawnRequest {
-    /// The compute type.
     pub compute_type: String,
-    /// Their server type.
     pub server_type: String,
-    /// How many.
     pub count: usize,
     /// Most machines in one request.
     pub count_max: usize,
     /// The machine's name, or the stem of several names.
     pub name: Option<Name>,
-    /// Their labels.
     pub labels: Labels,
     /// Lifetime in milliseconds; none keeps them until somebody destroys them.
     pub ttl_ms: Option<u64>,
-    /// Whether to provision them.
     pub provision: bool,
-    /// Whether they join the cluster.
     pub join: bool,
     /// Name of the cluster to create if there is none.
     pub cluster: Name,
 }
 
-/// Why machines cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpawnError {
-    /// No machine was requested.
     #[error("0 machines requested; request at least 1")]
     NoMachines,
-    /// Too many machines were requested.
     #[error("{count} machines requested; the limit is {count_max} at once")]
-    TooMany {
-        /// The requested number.
-        count: usize,
-        /// The limit.
-        count_max: usize,
-    },
-    /// Another machine or member has that name.
+    TooMany { count: usize, count_max: usize },
     #[error("the name {0} is taken; choose another, or leave it out")]
     NameTaken(Name),
     /// The caller passed too few ids.

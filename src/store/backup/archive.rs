@@ -29,18 +29,14 @@ pub type AncestorClusters = BTreeMap<ClusterId, Timestamp>;
 /// The unencrypted part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHeader {
-    /// The cluster's name.
     pub cluster: Name,
-    /// Its id.
     pub cluster_id: ClusterId,
-    /// When the backup was created.
     pub created_at: Timestamp,
     /// Version of raptor that created it.
     pub build: String,
     /// The clusters from whose backups this one was restored.
     #[serde(default, skip_serializing_if = "AncestorClusters::is_empty")]
     pub ancestors: AncestorClusters,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -48,7 +44,6 @@ pub struct ArchiveHeader {
 /// The encrypted part.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ArchiveContent {
-    /// The origin of the cluster.
     pub genesis: Genesis,
     /// The document; its secrets are encrypted once more.
     pub document: Value,
@@ -58,17 +53,13 @@ pub struct ArchiveContent {
     pub modules: BTreeMap<String, String>,
     /// The member that created the backup.
     pub written_by: NodeId,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// A decrypted archive.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Archive {
-    /// The unencrypted part.
     pub head: ArchiveHeader,
-    /// The encrypted part.
     pub content: ArchiveContent,
 }
 

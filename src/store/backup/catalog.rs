@@ -1,4 +1,7 @@
 //! Writes, verifies, reads and deletes backups.
+//!
+//! `raptor.index.json` lists the archives of a backup target, the latest first, since some targets cannot
+//! list files. It contains only names; archives protect themselves. A lost or damaged index is rebuilt.
 
 use std::collections::BTreeSet;
 
@@ -16,12 +19,23 @@ pub const ARCHIVE_SIZE_MAX: u64 = 1024 * 1024 * 1024;
 /// Most other archives to name, of each kind.
 const OLDER_MAX: usize = 5;
 
+const INDEX: &str = "raptor.index.json";
+const INDEX_VERSION: u32 = 1;
+
+/// Most archives to read when rebuilding an index: the latest.
+const REBUILT_MAX: usize = 64;
+
+/// Archives to read at the same time for that.
+const CONCURRENT: usize = 4;
+
+/// Longest valid name of an archive.
+const NAME_LENGTH_MAX: usize = 200;
+
 /// Result of writing a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackupReceipt {
     /// The archive's name at the target.
     pub name: String,
-    /// Its size in bytes.
     pub bytes: usize,
     /// Older ones that were deleted.
     pub removed: Vec<String>,
@@ -34,7 +48,6 @@ pub struct BackupReceipt {
 pub struct FoundArchive {
     /// Its name at the target.
     pub name: String,
-    /// The archive.
     pub bytes: Vec<u8>,
     /// Older ones at the same target, the latest first.
     pub older: Vec<String>,
@@ -70,7 +83,7 @@ pub async fn write(
         let _ = target.store.delete(&name).await;
         return Err(error);
     }
-    let (removed, stay, left) = take_away(target, surplus).await;
+    let (removed, stay, left) = delete_archives(target, surplus).await;
     if !stay.is_empty() {
         index.restore(stay);
         index.write(target).await?;
@@ -90,7 +103,7 @@ async fn put(target: &BackupLocation, name: &str, archive: &[u8]) -> Result<(), 
 }
 
 /// Deletes archives. Returns the names of the deleted ones, those that remain, and why.
-async fn take_away(
+async fn delete_archives(
     target: &BackupLocation,
     mut surplus: Vec<ArchiveEntry>,
 ) -> (Vec<String>, Vec<ArchiveEntry>, Option<BackupStoreError>) {
@@ -146,19 +159,6 @@ pub async fn read(
     }
 }
 
-const INDEX: &str = "raptor.index.json";
-const INDEX_VERSION: u32 = 1;
-
-/// Most archives to read when rebuilding an index: the latest.
-const REBUILT_MAX: usize = 64;
-
-/// Archives to read at the same time for that.
-const CONCURRENT: usize = 4;
-
-/// Longest valid name of an archive.
-const NAME_LENGTH_MAX: usize = 200;
-
-/// The archives of a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ArchiveIndex {
     version: u32,
@@ -166,16 +166,11 @@ pub(super) struct ArchiveIndex {
     pub(super) archives: Vec<ArchiveEntry>,
 }
 
-/// One archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveEntry {
-    /// Its file name.
     pub name: String,
-    /// The cluster's name.
     pub cluster: Name,
-    /// The cluster's id.
     pub cluster_id: ClusterId,
-    /// When it was created.
     pub created_at: Timestamp,
     /// The clusters from whose backups this one was restored.
     #[serde(default, skip_serializing_if = "AncestorClusters::is_empty")]
@@ -293,22 +288,22 @@ pub(super) fn choose<'e>(
     let mut seen = BTreeSet::new();
     let latest: Vec<&ArchiveEntry> =
         found.iter().copied().filter(|entry| seen.insert(entry.cluster_id)).collect();
-    let is_last = |entry: &&&ArchiveEntry| {
-        let precedes = |other: &&ArchiveEntry| other.ancestors.contains_key(&entry.cluster_id);
-        !latest.iter().any(precedes)
+    let mut successors = latest.clone();
+    successors.retain(|entry| {
+        !latest.iter().any(|other| other.ancestors.contains_key(&entry.cluster_id))
+    });
+    let [successor] = successors.as_slice() else { return Err(latest) };
+
+    let (mut chosen, others): (Vec<&ArchiveEntry>, Vec<&ArchiveEntry>) =
+        found.into_iter().partition(|entry| entry.cluster_id == successor.cluster_id);
+    let is_before_restore = |entry: &ArchiveEntry| {
+        successor.ancestors.get(&entry.cluster_id).is_some_and(|at| entry.created_at <= *at)
     };
-    let last: Vec<&ArchiveEntry> = latest.iter().filter(is_last).copied().collect();
-    let [last] = last.as_slice() else { return Err(latest) };
-    let is_own = |entry: &ArchiveEntry| entry.cluster_id == last.cluster_id;
-    let was_before = |entry: &ArchiveEntry| {
-        last.ancestors.get(&entry.cluster_id).is_some_and(|at| entry.created_at <= *at)
-    };
-    let own = found.iter().filter(|entry| is_own(entry));
-    let before = found.iter().filter(|entry| !is_own(entry) && was_before(entry));
-    Ok(RestoreCandidates {
-        archives: own.chain(before).copied().collect(),
-        passed_over: latest.into_iter().filter(|it| !is_own(it) && !was_before(it)).collect(),
-    })
+    chosen.extend(others.into_iter().filter(|entry| is_before_restore(entry)));
+    let mut passed_over = latest;
+    passed_over
+        .retain(|entry| entry.cluster_id != successor.cluster_id && !is_before_restore(entry));
+    Ok(RestoreCandidates { archives: chosen, passed_over })
 }
 
 /// Finds archives (of `cluster`) by name, in the target's list of files and in the rest of the `damaged`
@@ -332,7 +327,7 @@ async fn find(
     });
     futures_util::stream::iter(entries)
         .buffered(CONCURRENT)
-        .filter_map(|it| async { it })
+        .filter_map(std::future::ready)
         .collect()
         .await
 }
@@ -354,8 +349,12 @@ fn time_in(name: &str) -> &str {
 
 /// `default-20261121T180000.123Z.raptor`
 pub(super) fn name_of(head: &ArchiveHeader) -> String {
-    let time: String =
-        head.created_at.to_string().chars().filter(|letter| !"-:".contains(*letter)).collect();
+    let time: String = head
+        .created_at
+        .to_string()
+        .chars()
+        .filter(|character| !"-:".contains(*character))
+        .collect();
     format!("{}-{time}{ENDING}", head.cluster)
 }
 

@@ -1,7 +1,9 @@
-//! HTTP client for backup targets: with limits, without redirects, and with credentials only over TLS.
+//! Backup targets that speak HTTP: plain HTTP (`PUT`, `GET`, `DELETE`), `WebDAV` and `CouchDB`. Their client,
+//! which S3 shares, has limits, follows no redirects, and sends credentials only over TLS.
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use raptor_model::root_cause::innermost;
 use raptor_sys::http;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
@@ -9,13 +11,13 @@ use serde_json::{Value, json};
 
 use crate::backup::BackupStoreError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::store::{BackupStore, Credentials, StoreFuture, with_scheme};
+use crate::backup::store::{BackupStore, Credentials, with_scheme};
 
 /// Time without any data after which a connection counts as broken.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Longest part of a server's error message to show.
-const SAID_MAX: usize = 200;
+const MESSAGE_LENGTH_MAX: usize = 200;
 
 /// A backup target with HTTP.
 pub(super) struct HttpStore {
@@ -24,7 +26,6 @@ pub(super) struct HttpStore {
     credentials: Option<Credentials>,
 }
 
-/// The status and body of an answer.
 pub(super) struct HttpAnswer {
     pub(super) status: StatusCode,
     pub(super) body: Vec<u8>,
@@ -40,13 +41,13 @@ impl HttpStore {
             base.set_path(&format!("{}/", base.path()));
         }
         let refuse = |why: String| BackupStoreError::new(base.as_str(), "use this address", why);
-        let is_here = http::is_loopback(&base);
-        if credentials.is_some() && base.scheme() != "https" && !is_here {
+        let is_local = http::is_loopback(&base);
+        if credentials.is_some() && base.scheme() != "https" && !is_local {
             return Err(refuse(
                 "credentials are only sent over TLS: use an https:// address".to_owned(),
             ));
         }
-        let http = client(is_here).map_err(refuse)?;
+        let http = client(is_local).map_err(refuse)?;
         Ok(Self { http, base, credentials })
     }
 
@@ -103,20 +104,34 @@ impl HttpStore {
         }
     }
 
+    /// The body of a successful answer.
+    pub(super) fn accepted(
+        &self,
+        step: &str,
+        answer: HttpAnswer,
+    ) -> Result<Vec<u8>, BackupStoreError> {
+        if answer.status.is_success() { Ok(answer.body) } else { Err(self.refused(step, &answer)) }
+    }
+
     /// An error with the server's own message.
     pub(super) fn refused(&self, step: &str, answer: &HttpAnswer) -> BackupStoreError {
-        let said = String::from_utf8_lossy(&answer.body);
-        let said: String = said.chars().filter(|it| !it.is_control()).take(SAID_MAX).collect();
-        let said = if said.trim().is_empty() { String::new() } else { format!(": {said}") };
-        self.fail(step, format!("the server answered {}{said}", answer.status))
+        let body = String::from_utf8_lossy(&answer.body);
+        let message: String = body
+            .chars()
+            .filter(|character| !character.is_control())
+            .take(MESSAGE_LENGTH_MAX)
+            .collect();
+        let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
+        self.fail(step, format!("the server answered {}{detail}", answer.status))
     }
 }
 
-fn client(stays_here: bool) -> Result<Client, String> {
-    let builder = http::client(stays_here).map_err(|error| error.to_string())?;
+fn client(is_local: bool) -> Result<Client, String> {
+    let builder = http::client(is_local).map_err(|error| error.to_string())?;
     builder.read_timeout(SILENCE_TIMEOUT).build().map_err(|error| error.to_string())
 }
 
+/// Plain HTTP, or `WebDAV`, which needs folders to be created first (RFC 4918).
 pub(super) struct WebDav {
     web: HttpStore,
     makes_folders: bool,
@@ -157,76 +172,62 @@ impl WebDav {
     }
 }
 
+#[async_trait]
 impl BackupStore for WebDav {
-    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
-        Box::pin(async move {
-            let step = format!("read {name}");
-            let request = self.web.request(Method::GET, self.web.url(name)?);
-            let answer = self.web.send(&step, request).await?;
-            match answer.status {
-                status if status.is_success() => Ok(Some(answer.body)),
-                StatusCode::NOT_FOUND | StatusCode::GONE => Ok(None),
-                _ => Err(self.web.refused(&step, &answer)),
-            }
-        })
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+        let step = format!("read {name}");
+        let request = self.web.request(Method::GET, self.web.url(name)?);
+        let answer = self.web.send(&step, request).await?;
+        match answer.status {
+            status if status.is_success() => Ok(Some(answer.body)),
+            StatusCode::NOT_FOUND | StatusCode::GONE => Ok(None),
+            _ => Err(self.web.refused(&step, &answer)),
+        }
     }
 
-    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("write {name}");
-            let url = self.web.url(name)?;
-            let put = || self.web.request(Method::PUT, url.clone()).body(bytes.to_vec());
-            let mut answer = self.web.send(&step, put()).await?;
-            let lacks_folder =
-                [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&answer.status);
-            if lacks_folder && self.makes_folders {
-                self.make_folders(&step).await?;
-                answer = self.web.send(&step, put()).await?;
-            }
-            let is_done = answer.status.is_success();
-            if is_done { Ok(()) } else { Err(self.web.refused(&step, &answer)) }
-        })
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+        let step = format!("write {name}");
+        let url = self.web.url(name)?;
+        let put = || self.web.request(Method::PUT, url.clone()).body(bytes.to_vec());
+        let mut answer = self.web.send(&step, put()).await?;
+        let lacks_folder = [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&answer.status);
+        if lacks_folder && self.makes_folders {
+            self.make_folders(&step).await?;
+            answer = self.web.send(&step, put()).await?;
+        }
+        self.web.accepted(&step, answer).map(drop)
     }
 
     /// A plain server may answer with a page of links.
-    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
-        Box::pin(async move {
-            let step = "list the backups";
-            let method = if self.makes_folders { &b"PROPFIND"[..] } else { b"GET" };
-            let method = Method::from_bytes(method)
-                .map_err(|error| self.web.fail(step, error.to_string()))?;
-            let request = self.web.request(method, self.web.url("./")?).header("depth", "1");
-            let answer = self.web.send(step, request).await?;
-            let is_done = answer.status.is_success();
-            if is_done { Ok(answer.body) } else { Err(self.web.refused(step, &answer)) }
-        })
+    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+        let step = "list the backups";
+        let method = if self.makes_folders { &b"PROPFIND"[..] } else { b"GET" };
+        let method =
+            Method::from_bytes(method).map_err(|error| self.web.fail(step, error.to_string()))?;
+        let request = self.web.request(method, self.web.url("./")?).header("depth", "1");
+        let answer = self.web.send(step, request).await?;
+        self.web.accepted(step, answer)
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("remove {name}");
-            let request = self.web.request(Method::DELETE, self.web.url(name)?);
-            let answer = self.web.send(&step, request).await?;
-            match answer.status {
-                status if status.is_success() => Ok(()),
-                StatusCode::NOT_FOUND | StatusCode::GONE => Ok(()),
-                _ => Err(self.web.refused(&step, &answer)),
-            }
-        })
+    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+        let step = format!("remove {name}");
+        let request = self.web.request(Method::DELETE, self.web.url(name)?);
+        let answer = self.web.send(&step, request).await?;
+        match answer.status {
+            status if status.is_success() => Ok(()),
+            StatusCode::NOT_FOUND | StatusCode::GONE => Ok(()),
+            _ => Err(self.web.refused(&step, &answer)),
+        }
     }
 }
 
-/// The attachment's name.
 const ATTACHMENT: &str = "archive";
 
-/// A database.
+/// A `CouchDB` database: one document for each backup, with the archive as attachment.
 pub struct CouchDb(HttpStore);
 
 impl CouchDb {
     /// `couchdb://HOST:PORT/DATABASE`, and `couchdbs://` over TLS.
-    ///
-    /// # Errors
-    /// The address is invalid.
     pub fn open(url: &Url, credentials: Option<Credentials>) -> Result<Self, BackupStoreError> {
         HttpStore::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
     }
@@ -247,56 +248,47 @@ impl CouchDb {
     }
 }
 
+#[async_trait]
 impl BackupStore for CouchDb {
-    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
-        Box::pin(async move {
-            let step = format!("read {name}");
-            let url = self.0.url(&format!("{name}/{ATTACHMENT}"))?;
-            let answer = self.0.send(&step, self.0.request(Method::GET, url)).await?;
-            match answer.status {
-                status if status.is_success() => Ok(Some(answer.body)),
-                StatusCode::NOT_FOUND => Ok(None),
-                _ => Err(self.0.refused(&step, &answer)),
-            }
-        })
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+        let step = format!("read {name}");
+        let url = self.0.url(&format!("{name}/{ATTACHMENT}"))?;
+        let answer = self.0.send(&step, self.0.request(Method::GET, url)).await?;
+        match answer.status {
+            status if status.is_success() => Ok(Some(answer.body)),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(self.0.refused(&step, &answer)),
+        }
     }
 
-    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("write {name}");
-            let mut document = json!({ "_attachments": { ATTACHMENT: {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+        let step = format!("write {name}");
+        let mut document = json!({ "_attachments": { ATTACHMENT: {
                 "content_type": "application/octet-stream",
                 "data": data_encoding::BASE64.encode(bytes),
             } } });
-            if let Some(revision) = self.revision(&step, name).await? {
-                document["_rev"] = revision.into();
-            }
-            let request = self.0.request(Method::PUT, self.0.url(name)?).json(&document);
-            let answer = self.0.send(&step, request).await?;
-            let is_done = answer.status.is_success();
-            if is_done { Ok(()) } else { Err(self.0.refused(&step, &answer)) }
-        })
+        if let Some(revision) = self.revision(&step, name).await? {
+            document["_rev"] = revision.into();
+        }
+        let request = self.0.request(Method::PUT, self.0.url(name)?).json(&document);
+        let answer = self.0.send(&step, request).await?;
+        self.0.accepted(&step, answer).map(drop)
     }
 
-    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
-        Box::pin(async move {
-            let step = "list the backups";
-            let answer = self.0.send(step, self.0.request(Method::GET, self.0.url("_all_docs")?));
-            let answer = answer.await?;
-            let is_done = answer.status.is_success();
-            if is_done { Ok(answer.body) } else { Err(self.0.refused(step, &answer)) }
-        })
+    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+        let step = "list the backups";
+        let answer = self.0.send(step, self.0.request(Method::GET, self.0.url("_all_docs")?));
+        let answer = answer.await?;
+        self.0.accepted(step, answer)
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("remove {name}");
-            let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
-            let mut url = self.0.url(name)?;
-            url.query_pairs_mut().append_pair("rev", &revision);
-            let answer = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
-            let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
-            if is_gone { Ok(()) } else { Err(self.0.refused(&step, &answer)) }
-        })
+    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+        let step = format!("remove {name}");
+        let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
+        let mut url = self.0.url(name)?;
+        url.query_pairs_mut().append_pair("rev", &revision);
+        let answer = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
+        let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
+        if is_gone { Ok(()) } else { Err(self.0.refused(&step, &answer)) }
     }
 }

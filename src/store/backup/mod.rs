@@ -1,9 +1,9 @@
 //! Backups of a cluster's configuration, and the targets where they are stored.
 
-pub mod archive;
+mod archive;
 pub mod catalog;
-pub mod http_store;
-pub mod s3;
+mod http_store;
+mod s3;
 mod sftp;
 pub mod store;
 
@@ -13,30 +13,22 @@ pub use archive::{AncestorClusters, Archive, ArchiveContent, ArchiveHeader};
 pub use catalog::{BackupReceipt, FoundArchive};
 pub use store::{BackupLocation, Credentials, StoreAccess};
 
-/// What is wrong with an archive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
-    /// The file is not an archive.
     #[error("it is not a raptor backup, or its beginning was changed")]
     NotAnArchive,
-    /// An unknown format version.
     #[error("it has format version {0}; this build reads versions 1 and 2")]
     Version(u32),
-    /// The key does not decrypt it.
     #[error("this recovery key does not decrypt it: it was encrypted for another key, or changed")]
     WrongKey,
-    /// Some bytes were changed.
     #[error("it was changed or is incomplete")]
     Altered,
-    /// It cannot be encrypted.
     #[error("cannot encrypt it")]
     Seal(#[source] SealError),
-    /// Its content has an unknown format.
     #[error("cannot read its content: {0}")]
     Content(String),
 }
 
-/// An operation of a backup target failed.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, thiserror::Error)]
 #[error("{place}: cannot {step}: {why}")]
 pub struct BackupStoreError {
@@ -44,7 +36,6 @@ pub struct BackupStoreError {
     pub place: String,
     /// The operation: `read x`, `write x`, ...
     pub step: String,
-    /// Why it failed.
     pub why: String,
 }
 

@@ -1,6 +1,7 @@
 //! Backups in an S3 bucket, at Amazon or a compatible service. Requests are signed (`SigV4`).
 //! <https://docs.aws.amazon.com/AmazonS3/latest/API/Welcome.html>
 
+use async_trait::async_trait;
 use raptor_sys::http;
 use raptor_sys::secret_string::SecretString;
 use raptor_sys::sigv4::{self, SignableRequest};
@@ -8,11 +9,10 @@ use reqwest::{Method, StatusCode, Url};
 
 use crate::backup::BackupStoreError;
 use crate::backup::http_store::{HttpAnswer, HttpStore};
-use crate::backup::store::{BackupStore, Credentials, StoreFuture};
+use crate::backup::store::{BackupStore, Credentials};
 
 const REGION_DEFAULT: &str = "us-east-1";
 
-/// A bucket, and a folder in it.
 pub struct S3 {
     web: HttpStore,
     /// The whole bucket.
@@ -25,9 +25,6 @@ pub struct S3 {
 
 impl S3 {
     /// `s3://BUCKET/FOLDER?region=R&endpoint=https://HOST`; the default endpoint is Amazon's.
-    ///
-    /// # Errors
-    /// The address is invalid, or there are no credentials.
     pub fn open(url: &Url, credentials: Option<&Credentials>) -> Result<Self, BackupStoreError> {
         let refuse = |why: &str| BackupStoreError::new(url.as_str(), "use this address", why);
         let bucket = url.host_str().filter(|bucket| !bucket.is_empty());
@@ -114,48 +111,39 @@ impl S3 {
     }
 }
 
+#[async_trait]
 impl BackupStore for S3 {
-    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
-        Box::pin(async move {
-            let step = format!("read {name}");
-            let answer = self.send(&step, Method::GET, name, &[]).await?;
-            match answer.status {
-                status if status.is_success() => Ok(Some(answer.body)),
-                StatusCode::NOT_FOUND => Ok(None),
-                _ => Err(self.web.refused(&step, &answer)),
-            }
-        })
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+        let step = format!("read {name}");
+        let answer = self.send(&step, Method::GET, name, &[]).await?;
+        match answer.status {
+            status if status.is_success() => Ok(Some(answer.body)),
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => Err(self.web.refused(&step, &answer)),
+        }
     }
 
-    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("write {name}");
-            let answer = self.send(&step, Method::PUT, name, bytes).await?;
-            let is_done = answer.status.is_success();
-            if is_done { Ok(()) } else { Err(self.web.refused(&step, &answer)) }
-        })
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+        let step = format!("write {name}");
+        let answer = self.send(&step, Method::PUT, name, bytes).await?;
+        self.web.accepted(&step, answer).map(drop)
     }
 
     /// The first thousand files of a folder, sorted by name.
-    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
-        Box::pin(async move {
-            let step = "list the backups";
-            let mut url = self.bucket.clone();
-            // As in the signature: sorted, and everything encoded except letters, digits and `-._~`.
-            let prefix = self.prefix.replace('/', "%2F");
-            url.set_query(Some(&format!("delimiter=%2F&list-type=2&prefix={prefix}")));
-            let answer = self.send_to(step, Method::GET, url, &[]).await?;
-            let is_done = answer.status.is_success();
-            if is_done { Ok(answer.body) } else { Err(self.web.refused(step, &answer)) }
-        })
+    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+        let step = "list the backups";
+        let mut url = self.bucket.clone();
+        // As in the signature: sorted, and everything encoded except letters, digits and `-._~`.
+        let prefix = self.prefix.replace('/', "%2F");
+        url.set_query(Some(&format!("delimiter=%2F&list-type=2&prefix={prefix}")));
+        let answer = self.send_to(step, Method::GET, url, &[]).await?;
+        self.web.accepted(step, answer)
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("remove {name}");
-            let answer = self.send(&step, Method::DELETE, name, &[]).await?;
-            let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
-            if is_gone { Ok(()) } else { Err(self.web.refused(&step, &answer)) }
-        })
+    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+        let step = format!("remove {name}");
+        let answer = self.send(&step, Method::DELETE, name, &[]).await?;
+        let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;
+        if is_gone { Ok(()) } else { Err(self.web.refused(&step, &answer)) }
     }
 }

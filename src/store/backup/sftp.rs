@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use raptor_sys::files;
 use reqwest::Url;
 use tokio::io::AsyncWriteExt;
@@ -11,15 +12,14 @@ use tokio::process::Command;
 
 use crate::backup::BackupStoreError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::store::{BackupStore, StoreAccess, StoreFuture};
+use crate::backup::store::{BackupStore, StoreAccess};
 
-/// Time limit of one transfer.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 const CONNECT_TIMEOUT_S: u32 = 15;
 
 /// Longest message of `sftp` to show.
-const SAID_MAX: usize = 300;
+const MESSAGE_LENGTH_MAX: usize = 300;
 
 pub(super) struct Sftp {
     place: String,
@@ -98,10 +98,10 @@ impl Sftp {
         if output.status.success() {
             return Ok(output.stdout);
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let said = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>();
-        let said: String = said.join("; ").chars().take(SAID_MAX).collect();
-        Err(self.fail(step, said))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let lines: Vec<&str> =
+            stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        Err(self.fail(step, lines.join("; ").chars().take(MESSAGE_LENGTH_MAX).collect::<String>()))
     }
 
     /// Creates a private folder for one transfer.
@@ -139,63 +139,56 @@ fn quoted(path: &Path) -> String {
     format!("\"{}\"", path.display().to_string().replace('\\', "\\\\").replace('"', "\\\""))
 }
 
+#[async_trait]
 impl BackupStore for Sftp {
-    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
-        Box::pin(async move {
-            let step = format!("read {name}");
-            let scratch = self.scratch(&step)?;
-            let file = scratch.file();
-            let batch = format!("get {} {}\n", self.path(name), quoted(&file));
-            match self.batch(&step, &batch).await {
-                Err(error) if error.why.contains("not found") || error.why.contains("No such") => {
-                    Ok(None)
-                }
-                Err(error) => Err(error),
-                Ok(_) => {
-                    let read = files::read_bounded(&file, ARCHIVE_SIZE_MAX);
-                    read.map(Some).map_err(|error| self.fail(&step, error.to_string()))
-                }
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
+        let step = format!("read {name}");
+        let scratch = self.scratch(&step)?;
+        let file = scratch.file();
+        let batch = format!("get {} {}\n", self.path(name), quoted(&file));
+        match self.batch(&step, &batch).await {
+            Err(error) if error.why.contains("not found") || error.why.contains("No such") => {
+                Ok(None)
             }
-        })
-    }
-
-    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("write {name}");
-            let scratch = self.scratch(&step)?;
-            let file = scratch.file();
-            let written = files::write_atomic(&file, bytes);
-            written.map_err(|error| self.fail(&step, error.to_string()))?;
-            let path = self.path(name);
-            let mut batch = String::new();
-            let mut above = String::new();
-            for part in self.folder.split_inclusive('/').filter(|_| !self.folder.is_empty()) {
-                above.push_str(part);
-                let made = above.trim_end_matches('/');
-                if !made.is_empty() {
-                    batch.extend(["-mkdir ", made, "\n"]);
-                }
+            Err(error) => Err(error),
+            Ok(_) => {
+                let read = files::read_bounded(&file, ARCHIVE_SIZE_MAX);
+                read.map(Some).map_err(|error| self.fail(&step, error.to_string()))
             }
-            // Upload under another name, then rename, so that a file is always complete. A plain rename does
-            // not replace.
-            let file = quoted(&file);
-            let put = ["put ", &file, " ", &path, ".new\n-rm ", &path, "\n"];
-            batch.extend(put.into_iter().chain(["rename ", &path, ".new ", &path, "\n"]));
-            self.batch(&step, &batch).await.map(drop)
-        })
+        }
     }
 
-    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
-        Box::pin(async move {
-            let folder = if self.folder.is_empty() { "." } else { &self.folder };
-            self.batch("list the backups", &format!("ls -1 {folder}\n")).await
-        })
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
+        let step = format!("write {name}");
+        let scratch = self.scratch(&step)?;
+        let file = scratch.file();
+        let written = files::write_atomic(&file, bytes);
+        written.map_err(|error| self.fail(&step, error.to_string()))?;
+        let path = self.path(name);
+        let mut batch = String::new();
+        let mut above = String::new();
+        for part in self.folder.split_inclusive('/').filter(|_| !self.folder.is_empty()) {
+            above.push_str(part);
+            let made = above.trim_end_matches('/');
+            if !made.is_empty() {
+                batch.extend(["-mkdir ", made, "\n"]);
+            }
+        }
+        // Upload under another name, then rename, so that a file is always complete. A plain rename does
+        // not replace.
+        let file = quoted(&file);
+        let put = ["put ", &file, " ", &path, ".new\n-rm ", &path, "\n"];
+        batch.extend(put.into_iter().chain(["rename ", &path, ".new ", &path, "\n"]));
+        self.batch(&step, &batch).await.map(drop)
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let step = format!("remove {name}");
-            self.batch(&step, &format!("-rm {}\n", self.path(name))).await.map(drop)
-        })
+    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+        let folder = if self.folder.is_empty() { "." } else { &self.folder };
+        self.batch("list the backups", &format!("ls -1 {folder}\n")).await
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+        let step = format!("remove {name}");
+        self.batch(&step, &format!("-rm {}\n", self.path(name))).await.map(drop)
     }
 }

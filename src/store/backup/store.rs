@@ -1,9 +1,10 @@
-//! The interface of backup targets: they store files by name.
+//! The interface of backup targets, which store files by name; their addresses and credentials; and the
+//! simplest one, a folder of this computer.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use raptor_model::text_decoding::is_invisible;
 use raptor_sys::files;
 use reqwest::Url;
@@ -19,29 +20,25 @@ use crate::backup::sftp::Sftp;
 pub const ENDING: &str = ".raptor";
 
 /// The supported URL schemes; a path means a folder or file on this computer.
-pub const SCHEMES: [&str; 8] =
+pub(crate) const SCHEMES: [&str; 8] =
     ["http", "https", "webdav", "webdavs", "s3", "sftp", "couchdb", "couchdbs"];
 
-/// The future result of a store.
-pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, BackupStoreError>>;
-
-/// Stores files by name.
+#[async_trait]
 pub trait BackupStore: Send + Sync {
     /// Reads a file; none if it does not exist.
-    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>>;
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError>;
     /// Writes a file; replaces one of the same name.
-    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()>;
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError>;
     /// Deletes a file. A missing file is not an error.
-    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()>;
+    async fn delete(&self, name: &str) -> Result<(), BackupStoreError>;
     /// A text in any format that contains the names of the files; empty if the target cannot list them.
-    fn listing(&self) -> StoreFuture<'_, Vec<u8>>;
+    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError>;
 }
 
 /// A backup target, and possibly one file in it.
 pub struct BackupLocation {
     /// The address, for people.
     pub title: String,
-    /// The target.
     pub store: Box<dyn BackupStore>,
     /// The archive in the address; none if the address is only a folder.
     pub file: Option<String>,
@@ -50,7 +47,6 @@ pub struct BackupLocation {
 /// What opening a target needs besides its address.
 #[derive(Debug, Clone, Default)]
 pub struct StoreAccess {
-    /// The credentials, if there are any.
     pub credentials: Option<Credentials>,
     /// raptor's own file of known SSH host keys.
     pub known_hosts: PathBuf,
@@ -131,7 +127,6 @@ impl Credentials {
         self.0.split_once(':')
     }
 
-    /// The whole text.
     pub(super) fn reveal(&self) -> &str {
         &self.0
     }
@@ -156,59 +151,52 @@ impl FolderStore {
     }
 }
 
+#[async_trait]
 impl BackupStore for FolderStore {
-    fn get<'a>(&'a self, name: &'a str) -> StoreFuture<'a, Option<Vec<u8>>> {
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
         let (path, fail) = (self.0.join(name), self.fail(format!("read {name}")));
-        Box::pin(async move {
-            let work = move || files::read_bounded(&path, ARCHIVE_SIZE_MAX);
-            match tokio::task::spawn_blocking(work).await {
-                Ok(Ok(bytes)) => Ok(Some(bytes)),
-                Ok(Err(error)) if error.source.kind() == ErrorKind::NotFound => Ok(None),
-                Ok(Err(error)) => Err(fail(error.source.to_string())),
-                Err(error) => Err(fail(error.to_string())),
-            }
-        })
+        let work = move || files::read_bounded(&path, ARCHIVE_SIZE_MAX);
+        match tokio::task::spawn_blocking(work).await {
+            Ok(Ok(bytes)) => Ok(Some(bytes)),
+            Ok(Err(error)) if error.source.kind() == ErrorKind::NotFound => Ok(None),
+            Ok(Err(error)) => Err(fail(error.source.to_string())),
+            Err(error) => Err(fail(error.to_string())),
+        }
     }
 
-    fn put<'a>(&'a self, name: &'a str, bytes: &'a [u8]) -> StoreFuture<'a, ()> {
+    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
         let (folder, path, bytes) = (self.0.clone(), self.0.join(name), bytes.to_vec());
         let fail = self.fail(format!("write {name}"));
-        Box::pin(async move {
-            let work = move || {
-                files::create_folder(&folder)?;
-                files::write_atomic(&path, &bytes)
-            };
-            match tokio::task::spawn_blocking(work).await {
-                Ok(Ok(())) => Ok(()),
-                Ok(Err(error)) => Err(fail(error.source.to_string())),
-                Err(error) => Err(fail(error.to_string())),
-            }
-        })
+        let work = move || {
+            files::create_folder(&folder)?;
+            files::write_atomic(&path, &bytes)
+        };
+        match tokio::task::spawn_blocking(work).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(fail(error.source.to_string())),
+            Err(error) => Err(fail(error.to_string())),
+        }
     }
 
-    fn listing(&self) -> StoreFuture<'_, Vec<u8>> {
-        Box::pin(async move {
-            let fail =
-                |error: std::io::Error| self.fail("list the backups".to_owned())(error.to_string());
-            let mut entries = tokio::fs::read_dir(&self.0).await.map_err(fail)?;
-            let mut names = Vec::new();
-            while let Some(entry) = entries.next_entry().await.map_err(fail)? {
-                names.extend_from_slice(entry.file_name().as_encoded_bytes());
-                names.push(b'\n');
-            }
-            Ok(names)
-        })
+    async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
+        let fail =
+            |error: std::io::Error| self.fail("list the backups".to_owned())(error.to_string());
+        let mut entries = tokio::fs::read_dir(&self.0).await.map_err(fail)?;
+        let mut names = Vec::new();
+        while let Some(entry) = entries.next_entry().await.map_err(fail)? {
+            names.extend_from_slice(entry.file_name().as_encoded_bytes());
+            names.push(b'\n');
+        }
+        Ok(names)
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            match tokio::fs::remove_file(self.0.join(name)).await {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    Err(self.fail(format!("remove {name}"))(error.to_string()))
-                }
-                _ => Ok(()),
+    async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
+        match tokio::fs::remove_file(self.0.join(name)).await {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(self.fail(format!("remove {name}"))(error.to_string()))
             }
-        })
+            _ => Ok(()),
+        }
     }
 }
 

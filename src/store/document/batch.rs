@@ -4,6 +4,9 @@
 //! Layout: `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates |
 //! changes`. The signature covers the version, the cluster's id, and everything after it. See
 //! `docs/document.md`.
+//!
+//! The certificates in a batch admit authors: they are the permission to write, signed by somebody who has
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +25,7 @@ use crate::document::{Document, DocumentError};
 pub const BATCH_SIZE_MAX: usize = 1024 * 1024;
 
 /// Version of the layout.
-pub const BATCH_VERSION: u8 = 2;
+pub(crate) const BATCH_VERSION: u8 = 2;
 
 /// Most changes in one batch.
 pub const CHANGES_MAX: usize = 65_536;
@@ -59,19 +62,14 @@ impl fmt::Debug for BatchId {
     }
 }
 
-/// Why bytes are not a valid batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// Larger than [`BATCH_SIZE_MAX`].
     #[error("the update has {0} bytes; the limit is 1 MiB")]
     TooLarge(usize),
-    /// More than [`CHANGES_MAX`] changes.
     #[error("the update has {0} changes; the limit is 65536")]
     TooMany(usize),
-    /// Written by a newer version.
     #[error("the update has format version {0}; this build reads version 2")]
     Version(u8),
-    /// It breaks a rule of the format.
     #[error("the update is malformed: {0}")]
     Malformed(&'static str),
 }
@@ -88,7 +86,6 @@ pub(super) struct UnsignedBatch {
     pub(super) changes: Vec<(Vec<String>, UnsignedChange)>,
 }
 
-/// One change of an [`UnsignedBatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UnsignedChange {
     /// A leaf; none deletes.
@@ -180,7 +177,6 @@ impl Batch {
             && self.certificates().all(|certificate| certificate.is_signed(cluster))
     }
 
-    /// The id.
     pub fn id(&self) -> BatchId {
         self.id
     }
@@ -190,7 +186,6 @@ impl Batch {
         &self.bytes
     }
 
-    /// The public key of the author.
     pub fn author(&self) -> &[u8; 32] {
         const NOBODY: &[u8; 32] = &[0; 32];
         self.bytes.get(SIGNED_START..).and_then(<[u8]>::first_chunk).unwrap_or(NOBODY)
@@ -302,7 +297,7 @@ fn read_changes<'b>(
     mut reader: Reader<'b>,
     mut visit: impl FnMut(&[&'b str], u32, ChangeBody<'b>) -> Result<(), BatchError>,
 ) -> Result<(), BatchError> {
-    // The shortest change has two counts, a key without letters, and its flags.
+    // The shortest change has two counts, an empty key, and its flags.
     let count = reader.count(4).ok_or(TRUNCATED)?;
     if count > CHANGES_MAX {
         return Err(BatchError::TooMany(count));
@@ -362,7 +357,7 @@ fn check(bytes: &[u8]) -> Result<(), BatchError> {
     })
 }
 
-/// Says that `issuer` admits `subject`. It has no time: it stays valid when the batch that brought it is
+/// Says that `issuer` admits `subject`. It has no time: it stays valid when the batch that carried it is
 /// replaced because its author's clock was wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AdmissionProof([u8; Self::LENGTH]);
@@ -461,8 +456,8 @@ impl Document {
 /// Fewer signatures than this are checked on the caller's thread: some 60 microseconds each.
 const SHARE_MIN: usize = 64;
 
-/// Separates the batches that their authors signed from the errors of the others. `known` are keys that were
-/// checked before.
+/// Separates the batches that their authors signed from the errors of the others, on all cores: a newcomer
+/// has thousands to check. `known` are keys that were checked before.
 pub(super) fn verify(
     batches: Vec<Batch>,
     known: &BTreeMap<[u8; 32], NodeId>,

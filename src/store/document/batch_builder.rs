@@ -116,7 +116,7 @@ fn is_empty(json: &Json) -> bool {
 /// The changes of one batch while they are worked out.
 pub(super) struct BatchBuilder {
     time: Hlc,
-    sketch: WorkingCopy,
+    working_copy: WorkingCopy,
     changes: BTreeMap<Vec<String>, UnsignedChange>,
 }
 
@@ -127,19 +127,19 @@ impl BatchBuilder {
         changes: &[FieldChange],
         time: Hlc,
     ) -> Result<Self, FieldChangeError> {
-        let mut sketch = WorkingCopy::default();
+        let mut working_copy = WorkingCopy::default();
         for change in changes {
             change.check()?;
             let keys = change.path().keys();
-            sketch.take(merged, keys.get(..extent(keys)).unwrap_or(keys));
+            working_copy.take(merged, keys.get(..extent(keys)).unwrap_or(keys));
         }
-        let mut plan = Self { time, sketch, changes: BTreeMap::new() };
+        let mut plan = Self { time, working_copy, changes: BTreeMap::new() };
         for change in changes {
             let keys = change.path().keys();
             let birth = plan.birth_for(keys);
             match change.json() {
                 Some(json) => {
-                    plan.open_way(keys, birth)?;
+                    plan.prepare_parents(keys, birth)?;
                     plan.put(keys.to_vec(), &json, birth);
                 }
                 None if plan.shown(keys) != VisibleValue::Nothing => {
@@ -153,18 +153,22 @@ impl BatchBuilder {
 
     /// A change inside a record has the record's birth; all others have that of the batch.
     fn birth_for(&self, keys: &[String]) -> Hlc {
-        let record = typed_records::record_depth(keys).and_then(|depth| keys.get(..depth));
-        let record = record.and_then(|record| self.sketch.find(record));
-        let record = record.filter(|record| record.shown() != VisibleValue::Nothing);
-        record.map_or(self.time, WorkingCopy::youngest)
+        let Some(path) = typed_records::record_depth(keys).and_then(|depth| keys.get(..depth))
+        else {
+            return self.time;
+        };
+        match self.working_copy.find(path) {
+            Some(record) if record.shown() != VisibleValue::Nothing => record.youngest(),
+            _ => self.time,
+        }
     }
 
     fn shown(&self, path: &[String]) -> VisibleValue {
-        self.sketch.find(path).map_or(VisibleValue::Nothing, WorkingCopy::shown)
+        self.working_copy.find(path).map_or(VisibleValue::Nothing, WorkingCopy::shown)
     }
 
     /// Makes sure that only objects are above `path`. Null gives way.
-    fn open_way(&mut self, path: &[String], birth: Hlc) -> Result<(), FieldChangeError> {
+    fn prepare_parents(&mut self, path: &[String], birth: Hlc) -> Result<(), FieldChangeError> {
         for depth in 1..path.len() {
             let above = &path[..depth];
             match self.shown(above) {
@@ -198,7 +202,7 @@ impl BatchBuilder {
                 self.emit(path.clone(), Some(Json::from_checked(EMPTY_OBJECT)), birth);
             }
             VisibleValue::Object => {
-                let known = self.sketch.find(&path).map(|here| &here.below);
+                let known = self.working_copy.find(&path).map(|here| &here.below);
                 let surplus = known.into_iter().flatten().filter(|(key, below)| {
                     !members.contains_key(*key) && below.shown() != VisibleValue::Nothing
                 });
@@ -216,7 +220,7 @@ impl BatchBuilder {
 
     /// Adds a change. It replaces earlier ones at or below its path.
     fn emit(&mut self, path: Vec<String>, value: Option<Json>, birth: Hlc) {
-        let mut here = &mut self.sketch;
+        let mut here = &mut self.working_copy;
         for key in &path {
             here = here.below.entry(key.clone()).or_default();
         }
@@ -238,7 +242,7 @@ impl BatchBuilder {
         let keys =
             self.changes.keys().filter(|path| path.first().is_some_and(|key| key == MEMBERS));
         let touched: BTreeSet<Option<&String>> = keys.map(|path| path.get(1)).collect();
-        let members = self.sketch.below.get(MEMBERS).map(|members| &members.below);
+        let members = self.working_copy.below.get(MEMBERS).map(|members| &members.below);
         members
             .into_iter()
             .flatten()

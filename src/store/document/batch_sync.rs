@@ -42,10 +42,8 @@ const SHORT_ID_LENGTH: usize = 6;
 /// Why an exchange ends early. Nothing is applied then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
-    /// A message cannot be read.
     #[error("the other member's document cannot be read: its message is malformed")]
     Malformed,
-    /// More batches than any document has.
     #[error("the other member sends over 128 MiB of updates")]
     TooLarge,
     /// A batch cannot be read. A newer version may have written it; skipping it would make members differ.
@@ -56,13 +54,11 @@ pub enum SyncError {
 /// The client's request, and what it learned from the summary.
 #[derive(Debug)]
 pub struct SyncRequest {
-    /// The message.
     pub message: Vec<u8>,
     /// Batches that the other member does not take yet, because they are too far ahead of its clock.
     pub ahead: usize,
 }
 
-/// The server's answer.
 #[derive(Debug)]
 pub struct SyncResponse {
     /// The message that lists what the server lacks.
@@ -174,12 +170,15 @@ impl Document {
     /// The batches that the server wanted; send them as [`frames`].
     pub fn wanted(&self, wanted: &[u8]) -> Result<Vec<Batch>, SyncError> {
         let (salt, ranges) = read_ranges(wanted)?;
-        let find = |range: &SyncRange| {
-            let batches = self.batches_between(range.from, range.to).into_iter();
-            let wanted = batches.filter(|batch| range.ids.contains(&short_id(salt, batch)));
-            wanted.cloned().collect::<Vec<Batch>>()
-        };
-        Ok(ranges.iter().flat_map(find).collect())
+        let mut batches = Vec::new();
+        for range in &ranges {
+            for batch in self.batches_between(range.from, range.to) {
+                if range.ids.contains(&short_id(salt, batch)) {
+                    batches.push(batch.clone());
+                }
+            }
+        }
+        Ok(batches)
     }
 
     fn fingerprint(&self, salt: u64, from: Hlc, to: Hlc) -> [u8; FINGERPRINT_LENGTH] {
@@ -192,6 +191,21 @@ impl Document {
         let mut fingerprint = [0; FINGERPRINT_LENGTH];
         fingerprint.copy_from_slice(&digest[..FINGERPRINT_LENGTH]);
         fingerprint
+    }
+
+    /// Whether an author of `batches` wrote others before them that are not known here. Then compare the
+    /// documents instead of applying them: the earlier ones may be lost, and belong to the same work.
+    pub fn lacks_earlier(&self, batches: &[Batch]) -> bool {
+        let mut batches: Vec<&Batch> = batches.iter().collect();
+        batches.sort_by_key(|batch| batch.time());
+        let mut newest = BTreeMap::new();
+        batches.into_iter().any(|batch| {
+            let author = batch.author();
+            let known = newest.entry(*author).or_insert_with(|| self.authors.newest(author));
+            let is_gap = batch.previous() > *known;
+            *known = batch.time().max(*known);
+            is_gap
+        })
     }
 }
 
@@ -288,10 +302,7 @@ pub struct BatchReceiver {
 }
 
 impl BatchReceiver {
-    /// Adds a frame. True when more follow.
-    ///
-    /// # Errors
-    /// [`SyncError`]; then the exchange has failed as a whole.
+    /// Adds a frame. True when more follow. After an error the exchange has failed as a whole.
     pub fn add(&mut self, frame: &[u8]) -> Result<bool, SyncError> {
         self.size = self.size.saturating_add(frame.len());
         if self.size > EXCHANGE_SIZE_MAX {
@@ -324,7 +335,8 @@ pub(super) struct LatestBatchTimes {
     pub(super) previous: Hlc,
 }
 
-/// [`LatestBatchTimes`] by public key.
+/// The newest batch of each author, by public key. It shows when an author's state went back in time: a disk
+/// image or a reverted snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct VersionVector(pub(super) BTreeMap<[u8; 32], LatestBatchTimes>);
 
@@ -351,23 +363,6 @@ impl VersionVector {
 
     pub(super) fn newest(&self, author: &[u8; 32]) -> Hlc {
         self.0.get(author).map_or(Hlc::default(), |latest| latest.time)
-    }
-}
-
-impl Document {
-    /// Whether an author of `batches` wrote others before them that are not known here. Then compare the
-    /// documents instead of applying them: the earlier ones may be lost, and belong to the same work.
-    pub fn lacks_earlier(&self, batches: &[Batch]) -> bool {
-        let mut batches: Vec<&Batch> = batches.iter().collect();
-        batches.sort_by_key(|batch| batch.time());
-        let mut newest = BTreeMap::new();
-        batches.into_iter().any(|batch| {
-            let author = batch.author();
-            let known = newest.entry(*author).or_insert_with(|| self.authors.newest(author));
-            let is_gap = batch.previous() > *known;
-            *known = batch.time().max(*known);
-            is_gap
-        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! The hybrid logical clock (HLC) that dates all writes.
+//! The hybrid logical clock (HLC) that dates all writes, and the repair of what a member wrote while its
+//! clock was ahead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +35,7 @@ impl Hlc {
     }
 
     /// The latest time that is accepted at `now`.
-    pub fn horizon(now: Timestamp) -> Self {
+    pub(crate) fn horizon(now: Timestamp) -> Self {
         Self::at(now.after(LEAD_MAX))
     }
 
@@ -58,17 +59,14 @@ pub fn agreed(own: Timestamp, neighbours: Vec<Timestamp>) -> Timestamp {
 
 impl Document {
     /// Number of batches that are too far in the future for other members.
-    pub fn ahead_count(&self, now: Timestamp) -> usize {
+    pub(crate) fn ahead_count(&self, now: Timestamp) -> usize {
         self.merged.batches(Hlc(Hlc::horizon(now).0.saturating_add(1)), Hlc(u64::MAX)).count()
     }
 
     /// Replaces the batches from the future by new ones, dated back by the error of the clock. Call it when
     /// the clock is right again: `now` must agree with the neighbours' clocks. Members with a right clock
     /// have not taken the old ones. Write [`Document::snapshot`] to disk before anything else; returns
-    /// whether there is a need.
-    ///
-    /// # Errors
-    /// [`DocumentError`]; then nothing is changed.
+    /// whether there is a need. An error changes nothing.
     pub fn redate(&mut self, key: &SecretKey, now: Timestamp) -> Result<bool, DocumentError> {
         let author = key.node_id();
         if self.is_staged() || self.ahead_count(now) == 0 {

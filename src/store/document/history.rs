@@ -15,19 +15,15 @@ const VALUE_LENGTH_MAX: usize = 4 * 1024;
 /// Most recorded changes of one write.
 const CHANGES_MAX: usize = 1_000;
 
-/// An author is told about lost writes that are younger than this.
+/// An author is notified of lost writes that are younger than this.
 const LOSS_AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// One write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// Identifies the write on all members: 32 hexadecimal characters.
     pub id: String,
-    /// The author.
     pub author: NodeId,
-    /// When, by the author's clock.
     pub time: Timestamp,
-    /// The author's reason.
     pub note: String,
     /// What it changed, at most 1,000 paths.
     pub changes: Vec<RecordedChange>,
@@ -36,11 +32,8 @@ pub struct HistoryEntry {
 /// What one write changed at one path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedChange {
-    /// The path.
     pub path: String,
-    /// The value before.
     pub before: RecordedValue,
-    /// The value after.
     pub after: RecordedValue,
 }
 
@@ -48,70 +41,55 @@ pub struct RecordedChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordedValue {
-    /// There was none.
     Nothing,
-    /// Its JSON text.
     Json(String),
     /// It has this many bytes, too many for the history.
     TooLong(usize),
 }
 
-/// Why a write cannot be reverted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RevertError {
     /// The history does not have the old value.
     #[error(
         "the old value of {path} is not in the history: it has {bytes} bytes, the limit is 4096"
     )]
-    TooLong {
-        /// Its path.
-        path: String,
-        /// Its length.
-        bytes: usize,
-    },
+    TooLong { path: String, bytes: usize },
     /// The history was changed by hand, or by a newer version.
     #[error("the history of {path} cannot be read")]
-    Unreadable {
-        /// The path.
-        path: String,
-    },
+    Unreadable { path: String },
 }
 
 impl HistoryEntry {
     /// The changes that restore the values that this write replaced.
     pub fn revert(&self) -> Result<Vec<FieldChange>, RevertError> {
-        let revert = |change: &RecordedChange| {
+        let mut changes = Vec::new();
+        for change in &self.changes {
             let unreadable = || RevertError::Unreadable { path: change.path.clone() };
             let path: FieldPath = change.path.parse().map_err(|_| unreadable())?;
-            match &change.before {
-                RecordedValue::Nothing => Ok(FieldChange::Unset { path }),
-                RecordedValue::Json(text) => {
-                    let value = Json::parse(text).map_err(|_| unreadable())?;
-                    Ok(FieldChange::SetExact { path, value })
-                }
+            changes.push(match &change.before {
+                RecordedValue::Nothing => FieldChange::Unset { path },
+                RecordedValue::Json(text) => FieldChange::SetExact {
+                    path,
+                    value: Json::parse(text).map_err(|_| unreadable())?,
+                },
                 RecordedValue::TooLong(bytes) => {
-                    Err(RevertError::TooLong { path: change.path.clone(), bytes: *bytes })
+                    return Err(RevertError::TooLong { path: change.path.clone(), bytes: *bytes });
                 }
-            }
-        };
-        self.changes.iter().map(revert).collect()
+            });
+        }
+        Ok(changes)
     }
 }
 
 /// A write of this member that somebody replaced without knowing it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostUpdate {
-    /// The path of the lost write.
     pub path: FieldPath,
     /// The lost value; none when a removal was undone.
     pub value: Option<Json>,
-    /// When it was written.
     pub written_at: Timestamp,
-    /// Who replaced it.
     pub by: NodeId,
-    /// When.
     pub replaced_at: Timestamp,
-    /// The reason given there.
     pub note: String,
 }
 
@@ -212,12 +190,12 @@ fn walk(
     merged: &MergedTree,
     keys: &mut Vec<String>,
     node: TreeNode,
-    look: &mut impl FnMut(&[String], TreeNode),
+    visit: &mut impl FnMut(&[String], TreeNode),
 ) {
-    look(keys, node);
+    visit(keys, node);
     for (key, child) in merged.children(node) {
         keys.push(key.to_owned());
-        walk(merged, keys, child, look);
+        walk(merged, keys, child, visit);
         keys.pop();
     }
 }

@@ -294,7 +294,8 @@ impl MergedTree {
     }
 }
 
-/// Numbers for texts. A number is free again when nothing uses it.
+/// The keys of the document, each stored once: ten thousand machines have the same ten fields. A number is
+/// free again when nothing uses it.
 #[derive(Debug, Default)]
 pub(super) struct StringInterner {
     numbers: BTreeMap<Arc<str>, u32>,

@@ -51,9 +51,8 @@ pub use typed_records::{
 };
 
 /// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.
-pub const DOCUMENT_SIZE_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const DOCUMENT_SIZE_MAX: usize = 64 * 1024 * 1024;
 
-/// The replicated document of one cluster.
 pub struct Document {
     genesis: Genesis,
     cluster: ClusterId,
@@ -62,7 +61,7 @@ pub struct Document {
     staging: UnsavedBatches,
     /// Every key that was ever admitted.
     admitted: BTreeMap<[u8; 32], NodeId>,
-    strangers: UnadmittedBatches,
+    unadmitted: UnadmittedBatches,
     authors: VersionVector,
     /// The newest time that was written or seen.
     newest: Hlc,
@@ -77,7 +76,7 @@ pub struct ReceiveResult {
     pub batches: Vec<Batch>,
     /// Why others were refused.
     pub refused: Vec<DocumentError>,
-    /// How many were refused because they are too far in the future. Their author keeps them; tell the
+    /// How many were refused because they are too far in the future. Their author keeps them; notify the
     /// sender.
     pub ahead: usize,
     /// Members that wrote without knowing an earlier write of their own: their state went back in time, or
@@ -107,7 +106,7 @@ impl Document {
             merged: MergedTree::default(),
             staging: UnsavedBatches::default(),
             admitted,
-            strangers: UnadmittedBatches::default(),
+            unadmitted: UnadmittedBatches::default(),
             authors: VersionVector::default(),
             newest: Hlc::default(),
             digest: OnceLock::new(),
@@ -115,13 +114,12 @@ impl Document {
         }
     }
 
-    /// The origin of the cluster.
     pub fn genesis(&self) -> &Genesis {
         &self.genesis
     }
 
     /// Whether `node` was ever allowed to write.
-    pub fn is_admitted(&self, node: NodeId) -> bool {
+    pub(crate) fn is_admitted(&self, node: NodeId) -> bool {
         self.admitted.contains_key(node.as_bytes())
     }
 
@@ -149,12 +147,10 @@ impl Document {
         counts
     }
 
-    /// Number of batches in the document.
     pub fn len(&self) -> usize {
         self.merged.len()
     }
 
-    /// Whether nothing was ever written.
     pub fn is_empty(&self) -> bool {
         self.merged.len() == 0
     }
@@ -165,8 +161,9 @@ impl Document {
     }
 
     /// Number of batches that wait for the admission of their authors.
-    pub fn waiting_count(&self) -> usize {
-        self.strangers.len()
+    #[cfg(test)]
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.unadmitted.len()
     }
 
     /// Whether batches wait for the disk.
@@ -201,9 +198,7 @@ impl Document {
 
     /// Signs `changes` as one batch. Store it, then call [`Document::commit`]. None when the changes make no
     /// difference; while [`Document::is_staged`], that is only true once everything before is on disk.
-    ///
-    /// # Errors
-    /// [`DocumentError`]; then nothing is changed.
+    /// An error changes nothing.
     pub fn write(
         &mut self,
         key: &SecretKey,
@@ -279,7 +274,7 @@ impl Document {
         received.ahead = count - new.len();
         let (mut new, forged) = batch::verify(new, &self.admitted, self.cluster);
         received.refused = forged;
-        new.extend(self.strangers.take());
+        new.extend(self.unadmitted.take());
         new.sort_by_key(|batch| (batch.time(), batch.id()));
         // Who may write follows from all batches, in whatever order they came.
         loop {
@@ -296,7 +291,7 @@ impl Document {
             }
         }
         for batch in new {
-            if !self.strangers.insert(batch) {
+            if !self.unadmitted.insert(batch) {
                 received.refused.push(DocumentError::StrangersFull);
             }
         }
@@ -383,56 +378,7 @@ impl Document {
             hash.finalize().into()
         })
     }
-}
 
-impl fmt::Debug for Document {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_struct("Document")
-            .field("cluster", &self.cluster)
-            .field("batches", &self.len())
-            .field("is_staged", &self.is_staged())
-            .finish_non_exhaustive()
-    }
-}
-
-/// Why a write or a batch is refused.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DocumentError {
-    /// The change does not fit the document.
-    #[error(transparent)]
-    Change(#[from] FieldChangeError),
-    /// The batch would break the format.
-    #[error(transparent)]
-    Batch(#[from] BatchError),
-    /// Signed by somebody else, or for another cluster.
-    #[error("an update that names {author} as its author is not signed by it for this cluster")]
-    Forged {
-        /// The author that it names, shortened.
-        author: String,
-    },
-    /// This machine is not a member, so nobody would accept what it writes.
-    #[error("{author:?} is not admitted to the cluster and cannot write its document")]
-    NotAdmitted {
-        /// This machine's key.
-        author: NodeId,
-    },
-    /// Too many batches wait for the admission of their authors.
-    #[error("too many updates of unknown authors wait; dropped one")]
-    StrangersFull,
-    /// The document has reached its limit. Removing or replacing values still works.
-    #[error("the document has {0} bytes; the limit is 64 MiB")]
-    Full(usize),
-}
-
-/// What the store needs to write the document anew.
-#[derive(Debug, Clone)]
-pub struct Snapshot {
-    authors: VersionVector,
-    batches: Vec<Batch>,
-}
-
-impl Document {
     /// Takes over what the store read. All of it was checked before it was stored.
     fn load(&mut self, snapshot: Snapshot) {
         for (author, latest) in snapshot.authors.0 {
@@ -448,6 +394,43 @@ impl Document {
         let batches = self.merged.batches(Hlc::default(), Hlc(u64::MAX)).cloned().collect();
         Snapshot { authors: self.authors.clone(), batches }
     }
+}
+
+impl fmt::Debug for Document {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Document")
+            .field("cluster", &self.cluster)
+            .field("batches", &self.len())
+            .field("is_staged", &self.is_staged())
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DocumentError {
+    #[error(transparent)]
+    Change(#[from] FieldChangeError),
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    /// Signed by somebody else, or for another cluster.
+    #[error("an update that names {author} as its author is not signed by it for this cluster")]
+    Forged { author: String },
+    /// This machine is not a member, so nobody would accept what it writes.
+    #[error("{author:?} is not admitted to the cluster and cannot write its document")]
+    NotAdmitted { author: NodeId },
+    /// Too many batches wait for the admission of their authors.
+    #[error("too many updates of unknown authors wait; dropped one")]
+    StrangersFull,
+    /// The document has reached its limit. Removing or replacing values still works.
+    #[error("the document has {0} bytes; the limit is 64 MiB")]
+    Full(usize),
+}
+
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    authors: VersionVector,
+    batches: Vec<Batch>,
 }
 
 #[cfg(test)]

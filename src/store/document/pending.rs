@@ -1,18 +1,16 @@
-//! Batches of authors that nobody has admitted yet, in limited memory. Keys cost nothing, so somebody may
-//! create many.
+//! Batches that wait: for the admission of their author, or for the disk.
 
 use std::collections::BTreeMap;
 
 use crate::document::CommitResult;
 use crate::document::batch::{Batch, BatchId};
 
-/// Most waiting bytes.
 const BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Most waiting batches.
 const COUNT_MAX: usize = 1024;
 
-/// Signed batches whose author's admission has not arrived.
+/// Signed batches whose author's admission has not arrived, in limited memory. Keys cost nothing, so somebody
+/// may create many.
 #[derive(Debug, Default)]
 pub(super) struct UnadmittedBatches {
     batches: Vec<Batch>,
@@ -33,18 +31,20 @@ impl UnadmittedBatches {
         true
     }
 
-    /// Takes out everything, to look at it again.
+    /// Takes out everything, to check it again.
     pub(super) fn take(&mut self) -> Vec<Batch> {
         self.bytes = 0;
         std::mem::take(&mut self.batches)
     }
 
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.batches.len()
     }
 }
 
-/// The batches that wait for the disk, in order.
+/// Batches that have an effect here but are not on disk yet, in order. Nobody else gets them, and they are
+/// undone if the disk refuses them.
 #[derive(Debug, Default)]
 pub(super) struct UnsavedBatches {
     numbers: BTreeMap<BatchId, u64>,

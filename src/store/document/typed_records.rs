@@ -41,6 +41,15 @@ pub const ANCESTORS: &str = "ancestors";
 /// Top-level key of the configuration's last layer.
 pub const CONFIG: &str = "config";
 
+/// Top-level key of the apps, by name.
+pub const APPS: &str = "apps";
+
+/// Top-level key of the members whose tasks must go to others, by id. Each value says since when.
+pub const DRAINED: &str = "drained";
+
+/// Top-level key of the orders of certificates, by host.
+pub const CERTIFICATES: &str = "certificates";
+
 /// For a path inside a record that is created once under a random id: how many keys lead to the record.
 ///
 /// Changes inside such a record are dated by its birth first, so they cannot bring it back after its removal.
@@ -62,23 +71,18 @@ pub(super) fn full_member(key: &str, record: &str) -> Option<NodeId> {
     key.parse().ok().filter(|_| may_write)
 }
 
-/// `members.<node id>`: a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// Its name.
     pub name: Name,
-    /// What it may do.
     #[serde(default)]
     pub role: Role,
     /// UDP addresses at which it was first reached.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
-    /// When it joined.
     pub added_at: Timestamp,
     /// Whether it was evicted. The record stays, so that its writes can still be attributed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub evicted: bool,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -88,25 +92,18 @@ pub struct MemberRecord {
 pub struct TicketRecord {
     /// The ticket's public key. Only holders of its secret key may send a join request.
     pub key: NodeId,
-    /// When it expires.
     pub expires_at: Timestamp,
     /// How often it may still be used.
     pub uses_left: u32,
-    /// The member that created it.
     pub created_by: NodeId,
-    /// When it was created.
     pub created_at: Timestamp,
-    /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// A skipped record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MalformedRecord {
-    /// Its path.
     pub path: String,
-    /// Why it cannot be read.
     pub why: String,
 }
 
@@ -128,7 +125,6 @@ impl Document {
         self.records::<RequestId, MachineRecord>(MACHINES, &mut Vec::new())
     }
 
-    /// The tombstones of destroyed machines.
     pub fn retired(&self) -> Tombstones {
         self.records::<RequestId, Tombstone>(RETIRED, &mut Vec::new())
     }
@@ -143,7 +139,6 @@ impl Document {
         self.records(HOST_KEYS, &mut Vec::new())
     }
 
-    /// The secrets, encrypted.
     pub fn secrets(&self) -> SecretRecords {
         self.records::<Name, SecretRecord>(SECRETS, &mut Vec::new())
     }
@@ -210,22 +205,11 @@ impl Document {
         }
         records
     }
-}
 
-/// Top-level key of the apps, by name.
-pub const APPS: &str = "apps";
-
-/// Top-level key of the members whose tasks must go to others, by id. Each value says since when.
-pub const DRAINED: &str = "drained";
-
-/// Top-level key of the orders of certificates, by host.
-pub const CERTIFICATES: &str = "certificates";
-
-impl Document {
     /// The members whose tasks must go to others.
     pub fn drained(&self) -> BTreeSet<NodeId> {
         let drained = self.get(&FieldPath::root().join(DRAINED));
-        let nodes = drained.as_ref().and_then(|it| it.as_object()).into_iter().flatten();
+        let nodes = drained.as_ref().and_then(Value::as_object).into_iter().flatten();
         nodes.filter_map(|(node, _)| node.parse().ok()).collect()
     }
 

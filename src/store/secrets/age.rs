@@ -2,6 +2,9 @@
 //!
 //! A header does not name recipients: each has a stanza with the file's key, which only that recipient can
 //! decrypt. Stanzas of other types are ignored, as the format requires.
+//!
+//! The payload is in chunks of 64 KiB. The nonce of each contains its number and whether it is the last
+//! (STREAM).
 
 use data_encoding::BASE64_NOPAD;
 use ring::{aead, hkdf, hmac};
@@ -22,9 +25,6 @@ const LINE: usize = 64;
 const HEADER_SIZE_MAX: usize = 2 * 1024 * 1024;
 
 /// Encrypts `text` for `recipients`. Use a new `seed` for each call.
-///
-/// # Errors
-/// [`SealError::NoRecipient`]; [`SealError::WeakKey`] for an invalid recipient.
 pub fn seal(
     text: &[u8],
     recipients: &[AgeRecipient],
@@ -60,9 +60,6 @@ pub fn seal(
 }
 
 /// Decrypts a file for one of `identities`.
-///
-/// # Errors
-/// [`SealError`]: not an age file, not for these keys, or changed.
 pub fn open(file: &[u8], identities: &[AgeIdentity]) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let header = Header::read(file).ok_or(SealError::NotSealed)?;
     let file_key = header.file_key(identities)?;
@@ -122,7 +119,8 @@ impl<'a> Header<'a> {
             for stanza in &self.stanzas {
                 let shared = identity.agree(&stanza.share)?;
                 let key = wrapping_key(&shared, &stanza.share, &recipient);
-                let opened = Cipher::new(&key).and_then(|it| it.open([0; 12], &stanza.body));
+                let opened =
+                    Cipher::new(&key).and_then(|cipher| cipher.open([0; 12], &stanza.body));
                 if let Some(opened) = opened {
                     let mut file_key = Zeroizing::new([0; 16]);
                     file_key.copy_from_slice(&opened);
@@ -182,7 +180,7 @@ fn payload_cipher(file_key: &[u8; 16], nonce: &[u8]) -> Option<Cipher> {
     Cipher::new(&hkdf(file_key, nonce, b"payload"))
 }
 
-const PIECE: usize = 64 * 1024;
+const CHUNK_SIZE: usize = 64 * 1024;
 const TAG: usize = 16;
 
 /// ChaCha20-Poly1305 with one key.
@@ -222,13 +220,13 @@ fn nonce(number: u64, is_last: bool) -> [u8; 12] {
 }
 
 pub(super) fn seal_payload(cipher: &Cipher, text: &[u8]) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len() + (text.len() / PIECE + 1) * TAG);
-    let pieces: Vec<&[u8]> =
-        if text.is_empty() { vec![text] } else { text.chunks(PIECE).collect() };
-    let last = pieces.len() - 1;
-    for (index, piece) in pieces.into_iter().enumerate() {
+    let mut out = Vec::with_capacity(text.len() + (text.len() / CHUNK_SIZE + 1) * TAG);
+    let all_chunks: Vec<&[u8]> =
+        if text.is_empty() { vec![text] } else { text.chunks(CHUNK_SIZE).collect() };
+    let last = all_chunks.len() - 1;
+    for (index, chunk) in all_chunks.into_iter().enumerate() {
         let number = u64::try_from(index).ok()?;
-        out.extend_from_slice(&cipher.seal(nonce(number, index == last), piece)?);
+        out.extend_from_slice(&cipher.seal(nonce(number, index == last), chunk)?);
     }
     Some(out)
 }
@@ -238,11 +236,11 @@ pub(super) fn open_payload(
     sealed: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let mut out = Zeroizing::new(Vec::with_capacity(sealed.len()));
-    let count = sealed.len().div_ceil(PIECE + TAG);
-    for (index, piece) in sealed.chunks(PIECE + TAG).enumerate() {
+    let count = sealed.len().div_ceil(CHUNK_SIZE + TAG);
+    for (index, chunk) in sealed.chunks(CHUNK_SIZE + TAG).enumerate() {
         let is_last = index + 1 == count;
         let number = u64::try_from(index).map_err(|_| SealError::Altered)?;
-        let text = cipher.open(nonce(number, is_last), piece).ok_or(SealError::Altered)?;
+        let text = cipher.open(nonce(number, is_last), chunk).ok_or(SealError::Altered)?;
         // Only an empty file has an empty chunk.
         if text.is_empty() && index > 0 {
             return Err(SealError::Altered);
@@ -252,7 +250,8 @@ pub(super) fn open_payload(
     if count == 0 { Err(SealError::Altered) } else { Ok(out) }
 }
 
-/// A generator of random bytes. Only someone with the seed can predict them.
+/// Derives many random bytes from one seed: HKDF-SHA-256 with a counter as info. Only someone with the seed
+/// can predict them.
 pub(super) struct SeededBytes {
     key: hkdf::Prk,
     counter: u64,

@@ -20,12 +20,10 @@ pub const PROOF_SIZE: usize = 32;
 pub struct BackupMacKey(Zeroizing<[u8; 32]>);
 
 impl BackupMacKey {
-    /// Derives it from a recovery key.
     pub fn of(recovery: &AgeIdentity) -> Self {
         Self(hkdf(recovery.secret(), b"raptor/1", b"backup proof"))
     }
 
-    /// The text to store as a secret.
     pub fn to_text(&self) -> Zeroizing<String> {
         Zeroizing::new(BASE64.encode(self.0.as_slice()))
     }

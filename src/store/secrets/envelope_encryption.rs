@@ -16,14 +16,11 @@ pub const VALUE_SIZE_MAX: usize = 64 * 1024;
 /// A key that may be able to decrypt a value.
 #[derive(Debug, Clone)]
 pub enum Decryptor {
-    /// A member's own key.
     Member(NodeId, AgeIdentity),
-    /// A recovery key.
     Recovery(AgeIdentity),
 }
 
 impl Decryptor {
-    /// The member with `key`.
     pub fn member(key: &SecretKey) -> Self {
         Self::Member(key.node_id(), AgeIdentity::of(key))
     }
@@ -43,7 +40,6 @@ impl Decryptor {
         AgeIdentity::from_file(&text)
     }
 
-    /// Decrypts `value`.
     pub fn open(&self, value: &EncryptedValue) -> Result<Zeroizing<String>, SealError> {
         open_text(&value.sealed, &self.value_key(value)?)
     }

@@ -64,7 +64,6 @@ impl AgeIdentity {
         Self(SeededBytes::new(seed).next())
     }
 
-    /// Its public key.
     pub fn recipient(&self) -> AgeRecipient {
         AgeRecipient(MontgomeryPoint::mul_base_clamped(*self.0).to_bytes())
     }

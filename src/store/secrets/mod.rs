@@ -5,9 +5,9 @@
 //! Pure: callers provide the randomness.
 
 pub mod age;
-pub mod backup_mac;
+mod backup_mac;
 pub mod envelope_encryption;
-pub mod key;
+mod key;
 
 pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
 pub use envelope_encryption::{Decryptor, VALUE_SIZE_MAX};
@@ -16,25 +16,19 @@ pub use key::{AgeIdentity, AgeRecipient};
 /// Why encryption or decryption failed. Contains nothing of the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// The text is not a key of the expected type.
     #[error("not a key: expected {0}")]
     NotAKey(&'static str),
     /// A weak key, which would give everybody or nobody access.
     #[error("the key cannot be used for encryption")]
     WeakKey,
-    /// There are no recipients.
     #[error("there is no recipient to encrypt it for")]
     NoRecipient,
-    /// The bytes are not an age file.
     #[error("this is no file that `age` has encrypted (version 1, binary)")]
     NotSealed,
-    /// The file is encrypted for another key.
     #[error("this key does not decrypt it")]
     WrongKey,
-    /// Some bytes were changed.
     #[error("it was changed or is incomplete")]
     Altered,
-    /// The content is not text.
     #[error("its content is not UTF-8 text")]
     NoText,
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::data_plane::header::{
-    BOUND_PLACE, HEADROOM, Header, OVERHEAD, ROUTE_PLACE, SEALED_PLACE,
+    AAD_OFFSET, HEADROOM, Header, OVERHEAD, ROUTE_OFFSET, SEALED_OFFSET,
 };
 
 /// Signs a datagram for the next hop, as the relay can.
@@ -18,7 +18,7 @@ fn packets_altered_between_neighbours_are_dropped() {
     for suite in SUITES {
         let planes = row(suite);
         let datagram = sealed(&planes, b"some payload");
-        let payload_at = SEALED_PLACE..datagram.len() - 16;
+        let payload_at = SEALED_OFFSET..datagram.len() - 16;
         for place in (0..datagram.len()).filter(|place| !payload_at.contains(place)) {
             for bit in 0..8 {
                 let mut bent = datagram.clone();
@@ -40,7 +40,7 @@ fn relay_can_change_only_the_ttl_of_a_packet() {
     let planes = row(Suite::Aes256Gcm);
     let datagram = sealed(&planes, b"some payload");
     let mut counter = 0;
-    for place in BOUND_PLACE..datagram.len() {
+    for place in AAD_OFFSET..datagram.len() {
         let mut bent = datagram.clone();
         bent[place] ^= 0x10;
         sign_as_relay(&mut bent, counter);
@@ -52,7 +52,7 @@ fn relay_can_change_only_the_ttl_of_a_packet() {
         );
     }
     let mut late = datagram.clone();
-    late[ROUTE_PLACE] -= 1;
+    late[ROUTE_OFFSET] -= 1;
     sign_as_relay(&mut late, counter);
     let mut expected = b"some payload".to_vec();
     assert_eq!(planes[2].receive(NOW, endpoint(2), &mut late), delivered(1, &mut expected));

@@ -175,9 +175,9 @@ fn worker_that_polls_in_vain_polls_rarely_until_a_packet_arrives() {
         watches
     });
     let count = u32::try_from(vain.count()).unwrap();
-    assert!((VAIN_MAX..=VAIN_MAX + 1_000 / WATCH_RARELY).contains(&count), "{count}");
+    assert!((MISSES_MAX..=MISSES_MAX + 1_000 / SPIN_RARELY).contains(&count), "{count}");
     spin.ended(true);
-    assert!((0..VAIN_MAX).all(|_| {
+    assert!((0..MISSES_MAX).all(|_| {
         let watches = spin.watches();
         spin.ended(false);
         watches

@@ -26,7 +26,7 @@ fn weight(subject: u64, node: NodeId) -> u64 {
 }
 
 /// Id of a new machine request. It is unique for each member, moment and place in the plan.
-pub fn new_request_id(by: NodeId, rule: &str, now: Timestamp, place: usize) -> RequestId {
+pub(crate) fn new_request_id(by: NodeId, rule: &str, now: Timestamp, place: usize) -> RequestId {
     let place = u64::try_from(place).unwrap_or(u64::MAX).to_le_bytes();
     let millis = now.as_millis().to_le_bytes();
     RequestId::from_bytes(digest(&[
@@ -48,7 +48,8 @@ fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     std::array::from_fn(|index| digest[index])
 }
 
-/// The members that can act, by compute type.
+/// Caches which members can act and which compute types each can use. Thousands of machines ask for the same
+/// answers in one plan.
 pub(super) struct EligibleMembers<'v> {
     view: &'v FleetView,
     actors: Vec<NodeId>,
@@ -70,7 +71,6 @@ impl<'v> EligibleMembers<'v> {
         Self { view, actors, drivers: BTreeMap::new() }
     }
 
-    /// The members that can act.
     pub(super) fn actors(&self) -> &[NodeId] {
         &self.actors
     }

@@ -9,9 +9,7 @@ use serde_json::{Value, json};
 use crate::machines::fleet::plan::{FleetAction, MachineRequest};
 use crate::machines::fleet::view::FleetView;
 
-/// Top-level key of the machine records.
 const MACHINES: &str = "machines";
-/// Top-level key of the tombstones.
 const RETIRED: &str = "retired";
 
 /// Changes that are written together.
@@ -19,11 +17,9 @@ const RETIRED: &str = "retired";
 pub struct ChangeSet {
     /// The reason, for the history.
     pub note: String,
-    /// The changes.
     pub edits: Vec<DocumentEdit>,
 }
 
-/// One change of the document.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DocumentEdit {
     /// The keys from the root down.
@@ -51,7 +47,6 @@ impl DocumentEdit {
         Self::machine(request_id, &[key], Some(json!(retirement)))
     }
 
-    /// The record of a new request.
     pub(super) fn request(request: &MachineRequest, now: Timestamp) -> Self {
         let record = MachineRecord {
             name: request.name.clone(),
@@ -93,9 +88,9 @@ impl ChangeSet {
     }
 
     /// The changes for an action that only writes; none when there is nothing to write.
-    pub(super) fn of(act: &FleetAction, reason: &str, view: &FleetView) -> Option<Self> {
+    pub(super) fn of(action: &FleetAction, reason: &str, view: &FleetView) -> Option<Self> {
         let now = view.now;
-        Some(match act {
+        Some(match action {
             FleetAction::RenewLease { request_id, name } => {
                 let lease = view.machines.get(request_id)?.lifecycle.lease.as_ref()?;
                 lease_edits(
@@ -152,7 +147,6 @@ impl ChangeSet {
         Self::one(format!("{name} answers a direct check"), edit)
     }
 
-    /// Marks a machine for removal.
     pub fn retire(
         request_id: RequestId,
         name: &Name,

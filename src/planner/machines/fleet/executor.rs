@@ -15,80 +15,60 @@ use crate::machines::fleet::plan::{FleetAction, FleetPlan};
 use crate::machines::fleet::view::FleetView;
 
 /// Shortest and longest wait before something that failed is tried again.
-const REST_MIN: Duration = Duration::from_millis(500);
-const REST_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Identifies a step until its outcome is known.
 pub type OperationId = u64;
 
-/// A step to run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Operation {
-    /// Its id.
     pub id: OperationId,
-    /// What to do.
     pub step: FleetStep,
 }
 
-/// What the agent can do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum FleetStep {
     /// Change the document, all or nothing; done once it is on disk.
     Write(ChangeSet),
     /// Create the machine of a request. It may exist already.
     Create {
-        /// Id of the request.
         request_id: RequestId,
-        /// The machine's record.
         record: Box<MachineRecord>,
     },
     /// Provision the machine, install an agent, let it join, and wait until members see it.
     Enter {
-        /// Id of the request.
         request_id: RequestId,
-        /// The machine's record.
         record: Box<MachineRecord>,
     },
-    /// Evict a member.
     Evict {
-        /// The member.
         node: NodeId,
     },
-    /// Destroy a machine. It may be gone already.
     Destroy {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its compute type.
         compute_type: String,
     },
     /// Destroy the machine on which this member runs.
     End {
-        /// Its name.
         name: Name,
     },
-    /// Check a machine directly, without the mesh. If its agent answers, tell it where the members are, and
+    /// Check a machine directly, without the mesh. If its agent answers, send it the members' addresses, and
     /// record the answer.
     Visit {
-        /// Id of its request.
         request_id: RequestId,
-        /// The machine's record.
         record: Box<MachineRecord>,
         /// What to write when it answers.
         answered: ChangeSet,
     },
     /// List the machines of this cluster that a compute type has.
     List {
-        /// The compute type.
         compute_type: String,
     },
 }
 
-/// Outcome of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepOutcome {
-    /// It succeeded.
     Done,
-    /// It failed, with the reason.
     Failed(String),
 }
 
@@ -96,7 +76,7 @@ pub enum StepOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum OperationKey {
     /// The work on one machine.
-    Task(RequestId),
+    Machine(RequestId),
     /// The list of a compute type.
     Listing(String),
     /// Requests for more machines.
@@ -105,7 +85,6 @@ enum OperationKey {
     Note(String),
 }
 
-/// Wait after a failure.
 #[derive(Debug, Clone, Copy, Default)]
 struct Backoff {
     failures: u32,
@@ -116,11 +95,11 @@ struct Backoff {
 #[derive(Debug, Default)]
 pub struct FleetExecutor {
     next: OperationId,
-    tasks: BTreeMap<RequestId, MachineOperation>,
-    under_way: BTreeMap<OperationId, OperationKey>,
-    /// Tasks whose last step is done and whose next one is due.
+    machines_in_progress: BTreeMap<RequestId, MachineOperation>,
+    in_flight: BTreeMap<OperationId, OperationKey>,
+    /// Machines whose last step is done and whose next one is due.
     due: BTreeSet<RequestId>,
-    resting: BTreeMap<OperationKey, Backoff>,
+    backoffs: BTreeMap<OperationKey, Backoff>,
     /// Most machines to create or destroy at the same time.
     concurrent: usize,
 }
@@ -131,23 +110,22 @@ impl FleetExecutor {
         Self { concurrent: concurrent.max(1), ..Self::default() }
     }
 
-    /// The requests in progress.
     pub fn busy(&self) -> BTreeSet<RequestId> {
-        self.tasks.keys().copied().collect()
+        self.machines_in_progress.keys().copied().collect()
     }
 
     /// When something that failed may be tried again.
     #[cfg(test)]
     fn next_retry(&self, now: Moment) -> Option<Moment> {
-        self.resting.values().map(|rest| rest.until).filter(|until| *until > now).min()
+        self.backoffs.values().map(|retry| retry.until).filter(|until| *until > now).min()
     }
 
     /// The steps that are due: the next ones of work in progress, and the first ones of new actions planned
     /// for this member.
     pub fn advance(&mut self, now: Moment, view: &FleetView, plan: &FleetPlan) -> Vec<Operation> {
-        let mut orders = Vec::new();
+        let mut operations = Vec::new();
         for request_id in std::mem::take(&mut self.due) {
-            self.proceed(view, request_id, &mut orders);
+            self.proceed(view, request_id, &mut operations);
         }
         let mut requests = ChangeSet::new("request more machines");
         for planned in plan.actions.iter().filter(|planned| planned.by == view.me) {
@@ -155,46 +133,46 @@ impl FleetExecutor {
                 FleetAction::RequestMachine(request) => {
                     requests.push(DocumentEdit::request(request, view.now));
                 }
-                act => self.begin(now, view, act, &planned.reason, &mut orders),
+                action => self.begin(now, view, action, &planned.reason, &mut operations),
             }
         }
         // One batch at a time: a second one would not know of the first.
         if !requests.is_empty() {
-            self.order_once(
+            self.issue_once(
                 now,
                 OperationKey::Requests,
                 || FleetStep::Write(requests),
-                &mut orders,
+                &mut operations,
             );
         }
-        orders
+        operations
     }
 
-    /// Takes the outcome of step `id`. [`FleetExecutor::advance`] then continues its task.
+    /// Takes the outcome of step `id`. [`FleetExecutor::advance`] then continues the work on its machine.
     pub fn finished(&mut self, now: Moment, id: OperationId, outcome: &StepOutcome) {
-        let Some(aim) = self.under_way.remove(&id) else { return };
-        if let OperationKey::Task(request_id) = aim
-            && let Some(task) = self.tasks.get_mut(&request_id)
+        let Some(key) = self.in_flight.remove(&id) else { return };
+        if let OperationKey::Machine(request_id) = key
+            && let Some(machine) = self.machines_in_progress.get_mut(&request_id)
         {
-            if task.finished(outcome) == NextStep::Step {
+            if machine.finished(outcome) == NextStep::Step {
                 self.due.insert(request_id);
                 return;
             }
-            self.tasks.remove(&request_id);
+            self.machines_in_progress.remove(&request_id);
         }
         if *outcome == StepOutcome::Done {
-            self.resting.remove(&aim);
+            self.backoffs.remove(&key);
         } else {
-            self.rest(now, aim);
+            self.back_off(now, key);
         }
     }
 
-    fn rest(&mut self, now: Moment, aim: OperationKey) {
-        let rest = self.resting.entry(aim).or_default();
-        rest.until = now + backoff(REST_MIN, REST_MAX, rest.failures);
-        rest.failures += 1;
+    fn back_off(&mut self, now: Moment, key: OperationKey) {
+        let retry = self.backoffs.entry(key).or_default();
+        retry.until = now + backoff(BACKOFF_MIN, BACKOFF_MAX, retry.failures);
+        retry.failures += 1;
         // Forget old failures: nobody may want the action any more.
-        self.resting.retain(|_, rest| rest.until + REST_MAX > now);
+        self.backoffs.retain(|_, retry| retry.until + BACKOFF_MAX > now);
     }
 
     /// Starts what is planned and not in progress.
@@ -202,24 +180,30 @@ impl FleetExecutor {
         &mut self,
         now: Moment,
         view: &FleetView,
-        act: &FleetAction,
+        action: &FleetAction,
         reason: &str,
-        orders: &mut Vec<Operation>,
+        operations: &mut Vec<Operation>,
     ) {
-        match act {
+        match action {
             FleetAction::CreateMachine { request_id, .. } => {
                 if let Some(record) = view.machines.get(request_id) {
-                    self.start(now, view, *request_id, MachineOperation::make(record), orders);
+                    self.start(
+                        now,
+                        view,
+                        *request_id,
+                        MachineOperation::create(record),
+                        operations,
+                    );
                 }
             }
             FleetAction::Machine(PlanAction::Destroy { request_id, compute_type, .. }) => {
-                let task = MachineOperation::take_away(view, *request_id, compute_type, reason);
-                self.start(now, view, *request_id, task, orders);
+                let machine = MachineOperation::destroy(view, *request_id, compute_type, reason);
+                self.start(now, view, *request_id, machine, operations);
             }
             FleetAction::ListInstances { compute_type } => {
-                let aim = OperationKey::Listing(compute_type.clone());
+                let key = OperationKey::Listing(compute_type.clone());
                 let step = || FleetStep::List { compute_type: compute_type.clone() };
-                self.order_once(now, aim, step, orders);
+                self.issue_once(now, key, step, operations);
             }
             FleetAction::RequestMachine(_) => {}
             FleetAction::Probe { request_id, name } => {
@@ -227,28 +211,28 @@ impl FleetExecutor {
                     let answered = ChangeSet::answered(*request_id, name, view.now);
                     let (request_id, record) = (*request_id, Box::new(record.clone()));
                     let step = || FleetStep::Visit { request_id, record, answered };
-                    self.order_once(now, OperationKey::Note(act.to_string()), step, orders);
+                    self.issue_once(now, OperationKey::Note(action.to_string()), step, operations);
                 }
             }
             FleetAction::DestroySelf { name, .. } => {
-                let aim = OperationKey::Note(act.to_string());
-                self.order_once(now, aim, || FleetStep::End { name: name.clone() }, orders);
+                let key = OperationKey::Note(action.to_string());
+                self.issue_once(now, key, || FleetStep::End { name: name.clone() }, operations);
             }
             FleetAction::Machine(PlanAction::Evict { node, .. }) => {
-                let aim = OperationKey::Note(act.to_string());
-                self.order_once(now, aim, || FleetStep::Evict { node: *node }, orders);
+                let key = OperationKey::Note(action.to_string());
+                self.issue_once(now, key, || FleetStep::Evict { node: *node }, operations);
             }
             note => {
                 if let Some(edits) = ChangeSet::of(note, reason, view) {
-                    let aim = OperationKey::Note(note.to_string());
-                    self.order_once(now, aim, || FleetStep::Write(edits), orders);
+                    let key = OperationKey::Note(note.to_string());
+                    self.issue_once(now, key, || FleetStep::Write(edits), operations);
                 }
             }
         }
     }
 
-    fn is_resting(&self, now: Moment, aim: &OperationKey) -> bool {
-        self.resting.get(aim).is_some_and(|rest| rest.until > now)
+    fn is_backing_off(&self, now: Moment, key: &OperationKey) -> bool {
+        self.backoffs.get(key).is_some_and(|retry| retry.until > now)
     }
 
     fn start(
@@ -256,72 +240,70 @@ impl FleetExecutor {
         now: Moment,
         view: &FleetView,
         request_id: RequestId,
-        task: MachineOperation,
-        orders: &mut Vec<Operation>,
+        machine: MachineOperation,
+        operations: &mut Vec<Operation>,
     ) {
-        let is_free = self.tasks.len() < self.concurrent && !self.tasks.contains_key(&request_id);
-        if is_free && !self.is_resting(now, &OperationKey::Task(request_id)) {
-            self.tasks.insert(request_id, task);
-            self.proceed(view, request_id, orders);
+        let is_free = self.machines_in_progress.len() < self.concurrent
+            && !self.machines_in_progress.contains_key(&request_id);
+        if is_free && !self.is_backing_off(now, &OperationKey::Machine(request_id)) {
+            self.machines_in_progress.insert(request_id, machine);
+            self.proceed(view, request_id, operations);
         }
     }
 
-    /// Returns the current step of a task.
-    fn proceed(&mut self, view: &FleetView, request_id: RequestId, orders: &mut Vec<Operation>) {
-        let Some(task) = self.tasks.get_mut(&request_id) else { return };
-        match task.next_step(view, request_id) {
-            Some(step) => self.order(OperationKey::Task(request_id), step, orders),
-            None => drop(self.tasks.remove(&request_id)),
+    /// Issues the current step of the work on a machine.
+    fn proceed(
+        &mut self,
+        view: &FleetView,
+        request_id: RequestId,
+        operations: &mut Vec<Operation>,
+    ) {
+        let Some(machine) = self.machines_in_progress.get_mut(&request_id) else { return };
+        match machine.next_step(view, request_id) {
+            Some(step) => self.issue(OperationKey::Machine(request_id), step, operations),
+            None => drop(self.machines_in_progress.remove(&request_id)),
         }
     }
 
-    fn order_once(
+    fn issue_once(
         &mut self,
         now: Moment,
-        aim: OperationKey,
+        key: OperationKey,
         step: impl FnOnce() -> FleetStep,
-        orders: &mut Vec<Operation>,
+        operations: &mut Vec<Operation>,
     ) {
-        let is_under_way = self.under_way.values().any(|other| *other == aim);
-        if !is_under_way && !self.is_resting(now, &aim) {
-            self.order(aim, step(), orders);
+        let is_in_flight = self.in_flight.values().any(|other| *other == key);
+        if !is_in_flight && !self.is_backing_off(now, &key) {
+            self.issue(key, step(), operations);
         }
     }
 
-    fn order(&mut self, aim: OperationKey, step: FleetStep, orders: &mut Vec<Operation>) {
+    fn issue(&mut self, key: OperationKey, step: FleetStep, operations: &mut Vec<Operation>) {
         self.next += 1;
-        self.under_way.insert(self.next, aim);
-        orders.push(Operation { id: self.next, step });
+        self.in_flight.insert(self.next, key);
+        operations.push(Operation { id: self.next, step });
     }
 }
 
-/// Current step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperationStage {
     /// The compute type creates the machine.
     Creating,
     /// The machine joins the cluster.
     Entering,
-    /// The lease of its request is released.
     Releasing,
-    /// Its member is evicted.
     Evicting,
     /// The reason of the eviction is recorded.
     RecordingEviction,
-    /// The machine is destroyed.
     Destroying,
-    /// Its tombstone is written.
     WritingTombstone,
     /// The machine is marked for removal: before its member is evicted, or because it could not be destroyed.
     Marking,
 }
 
-/// What follows a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
-    /// Another step.
     Step,
-    /// The work ends.
     End,
 }
 
@@ -340,7 +322,7 @@ pub(super) struct MachineOperation {
 }
 
 impl MachineOperation {
-    pub(super) fn make(record: &MachineRecord) -> Self {
+    pub(super) fn create(record: &MachineRecord) -> Self {
         Self {
             stage: OperationStage::Creating,
             record: Some(record.clone()),
@@ -351,7 +333,7 @@ impl MachineOperation {
         }
     }
 
-    pub(super) fn take_away(
+    pub(super) fn destroy(
         view: &FleetView,
         request_id: RequestId,
         compute_type: &str,
@@ -394,7 +376,7 @@ impl MachineOperation {
             | (OperationStage::RecordingEviction, StepOutcome::Failed(_)) => return NextStep::End,
             // It was created and joined before, so it may well run: an error of its compute type proves
             // nothing. Ask again.
-            (OperationStage::Creating, StepOutcome::Failed(_)) if self.was_let_in() => {
+            (OperationStage::Creating, StepOutcome::Failed(_)) if self.has_joined() => {
                 return NextStep::End;
             }
             (OperationStage::Creating, StepOutcome::Done) => self.stage = OperationStage::Entering,
@@ -428,11 +410,10 @@ impl MachineOperation {
     }
 
     /// Whether the machine had joined before this work began.
-    fn was_let_in(&self) -> bool {
+    fn has_joined(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.node.is_some())
     }
 
-    /// Whether its creation failed.
     fn has_failed(&self) -> bool {
         !self.is_marked && self.ending.as_ref().is_some_and(|(_, failed)| *failed)
     }

@@ -8,26 +8,26 @@ use std::time::Duration;
 use raptor_model::{MachineRecord, RequestId, Timestamp};
 
 use crate::machines::fleet::plan::{FleetAction, PlanBuilder, PlannedAction};
-use crate::machines::fleet::view::{MachinePhase, MachineState, SeenMember, VISITS_LAST};
+use crate::machines::fleet::view::{MachinePhase, MachineState, PROBE_DURATION, SeenMember};
 
 /// How often a compute type is asked again about machines that it lists as running.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Least time between two questions about suspected members. On a bad network there is always one.
-const ASK_OF_SUSPECTS: Duration = Duration::from_millis(500);
+const SUSPECT_LIST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the record of a member that is alive here may say "stopped" before it counts as wrong. The member
 /// that wrote it may know of a suspicion that has not arrived here yet.
-const NEWS_TAKES: Duration = Duration::from_secs(5);
+const GOSSIP_DELAY: Duration = Duration::from_secs(5);
 
 /// How often a machine that answers a direct check is checked again.
-const VISIT_AGAIN: Duration = Duration::from_secs(20);
+const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Most machines to check directly at the same time; the others follow.
-const VISITS_MAX: usize = 32;
+const PROBES_MAX: usize = 32;
 
 /// Plans the questions about suspected and failed members, and records the answers.
-pub(super) fn gather(builder: &mut PlanBuilder<'_>) {
+pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
     if builder.view.rules.is_empty() {
         return;
     }
@@ -40,13 +40,13 @@ pub(super) fn gather(builder: &mut PlanBuilder<'_>) {
             MachinePhase::Alive
                 if stopped_at.is_some_and(|at| answers_again(builder, &unit, at)) =>
             {
-                let act = FleetAction::RecordPowerState {
+                let action = FleetAction::RecordPowerState {
                     request_id,
                     name: unit.name.clone(),
                     stopped: false,
                 };
                 if let Some(by) = builder.chosen(&request_id.to_string(), None) {
-                    builder.push(by, act, None, "its member answers again");
+                    builder.push(by, action, None, "its member answers again");
                 }
             }
             MachinePhase::Creating if !is_noted && is_overdue(builder, &unit, record) => {
@@ -72,7 +72,7 @@ fn answers_again(
     stopped_at: Timestamp,
 ) -> bool {
     let noted_for = builder.view.since(stopped_at);
-    noted_for >= NEWS_TAKES || unit.member.is_some_and(|member| member.status_for < noted_for)
+    noted_for >= GOSSIP_DELAY || unit.member.is_some_and(|member| member.status_for < noted_for)
 }
 
 /// Whether a created machine has not answered for so long that its member may have died before this member
@@ -110,34 +110,35 @@ fn ask(
         None => scope.is_some() && !is_suspect,
     });
     if is_stopped {
-        let act =
+        let action =
             FleetAction::RecordPowerState { request_id, name: unit.name.clone(), stopped: true };
-        builder.push(by, act, None, format!("its member is {}", member.status));
+        builder.push(by, action, None, format!("its member is {}", member.status));
         return;
     }
-    let runs =
-        listing.and_then(|listing| listing.machines.get(&request_id)).is_some_and(|it| it.running);
-    if runs && !is_suspect && is_visit_due(builder, member, record) {
-        let act = FleetAction::Probe { request_id, name: unit.name.clone() };
+    let runs = listing
+        .and_then(|listing| listing.machines.get(&request_id))
+        .is_some_and(|listed| listed.running);
+    if runs && !is_suspect && is_probe_due(builder, member, record) {
+        let action = FleetAction::Probe { request_id, name: unit.name.clone() };
         let reason =
             format!("its member is {}, but its compute type lists it as running", member.status);
-        builder.push(by, act, None, reason);
+        builder.push(by, action, None, reason);
     }
     let is_too_soon = is_suspect && by == view.me && {
         let last = view.listings.get(compute_type);
-        last.is_some_and(|last| last.age < ASK_OF_SUSPECTS)
+        last.is_some_and(|last| last.age < SUSPECT_LIST_INTERVAL)
     };
-    let is_old = listing.is_none_or(|listing| listing.age >= ASK_AGAIN);
+    let is_old = listing.is_none_or(|listing| listing.age >= LIST_INTERVAL);
     if is_old && !is_too_soon && asked.insert(subject) {
-        let act = FleetAction::ListInstances { compute_type: compute_type.clone() };
-        builder.push(by, act, None, format!("{} is {}", unit.name, member.status));
+        let action = FleetAction::ListInstances { compute_type: compute_type.clone() };
+        builder.push(by, action, None, format!("{} is {}", unit.name, member.status));
     }
 }
 
-fn is_visit_due(builder: &PlanBuilder<'_>, member: &SeenMember, record: &MachineRecord) -> bool {
-    let is_visit = |planned: &&PlannedAction| matches!(planned.action, FleetAction::Probe { .. });
+fn is_probe_due(builder: &PlanBuilder<'_>, member: &SeenMember, record: &MachineRecord) -> bool {
+    let is_probe = |planned: &&PlannedAction| matches!(planned.action, FleetAction::Probe { .. });
     let answered = record.lifecycle.answered_at.map(|at| builder.view.since(at));
-    member.status_for < VISITS_LAST
-        && answered.is_none_or(|ago| ago >= VISIT_AGAIN)
-        && builder.plan().actions.iter().filter(is_visit).count() < VISITS_MAX
+    member.status_for < PROBE_DURATION
+        && answered.is_none_or(|ago| ago >= PROBE_INTERVAL)
+        && builder.plan().actions.iter().filter(is_probe).count() < PROBES_MAX
 }

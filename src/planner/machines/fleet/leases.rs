@@ -1,4 +1,8 @@
 //! Leases of machine requests: who creates a machine, for how long, and who takes over.
+//!
+//! Several members may request a machine for the same shortage. So each request waits until all members know
+//! all requests, and surplus requests are withdrawn. Never more machines are created than the document asks
+//! for.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,20 +15,28 @@ use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 /// Members that may try to create one machine, one after the other.
 const ATTEMPTS_MAX: u32 = 4;
 
+/// How long a request is known before its machine is created. Changes reach all members in well under half of
+/// that.
+const REQUEST_PROPAGATION: Duration = Duration::from_secs(1);
+
+/// How long members may take to report which compute types they can use. Until then each member knows only
+/// its own, and each would think that it has to act.
+const DRIVER_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Plans the next action for every open request, and for those just fulfilled.
-pub(super) fn tend(builder: &mut PlanBuilder<'_>) {
+pub(super) fn plan_leases(builder: &mut PlanBuilder<'_>) {
     let surplus = surplus(builder);
     for unit in builder.units.clone() {
         let Some((request_id, record)) = unit.ours() else { continue };
         match (&record.lifecycle.lease, unit.state) {
             (Some(lease), MachinePhase::Alive) => release(builder, &unit, request_id, lease),
             (Some(_), MachinePhase::Creating)
-                if surplus.contains(&request_id) && is_unbegun(builder, &unit) =>
+                if surplus.contains(&request_id) && is_unstarted(builder, &unit) =>
             {
                 withdraw(builder, &unit, request_id);
             }
             (Some(lease), MachinePhase::Creating) => {
-                make(builder, &unit, request_id, record, lease);
+                create(builder, &unit, request_id, record, lease);
             }
             (None, MachinePhase::Creating) => wait_for(builder, &unit, request_id, record),
             _ => {}
@@ -50,8 +62,8 @@ fn wait_for(
     let scope = record.lifecycle.driver_scope.as_deref();
     let by = builder.chosen_driver(&request_id.to_string(), &record.compute_type, scope, unit.node);
     if let Some(by) = by.filter(|_| member.status_for >= lease_time) {
-        let act = FleetAction::AcquireLease { request_id, name, attempt: 1 };
-        builder.push(by, act, Some(rule), "it was created, but does not answer");
+        let action = FleetAction::AcquireLease { request_id, name, attempt: 1 };
+        builder.push(by, action, Some(rule), "it was created, but does not answer");
     } else {
         let message = format!("{name} was created, and has not answered yet");
         builder.wait(Some(rule), BlockReason::AwaitingRecovery, message);
@@ -59,7 +71,7 @@ fn wait_for(
 }
 
 /// Whether this member holds a request and has not started to create its machine or let it join.
-fn is_unbegun(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
+fn is_unstarted(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
     let (view, record) = (builder.view, unit.record);
     let holder =
         record.and_then(|record| record.lifecycle.lease.as_ref()).map(|lease| lease.holder);
@@ -70,11 +82,10 @@ fn is_unbegun(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
 /// Withdraws a request that no rule needs.
 fn withdraw(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) {
     let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
-    let act = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: false };
-    builder.push(builder.view.me, act, rule, "enough machines run or were requested before it");
+    let action = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: false };
+    builder.push(builder.view.me, action, rule, "enough machines run or were requested before it");
 }
 
-/// Handles a fulfilled request.
 fn release(
     builder: &mut PlanBuilder<'_>,
     unit: &MachineState<'_>,
@@ -89,14 +100,13 @@ fn release(
         Some(_) => Some(lease.holder),
         None => builder.chosen(&request_id.to_string(), None),
     };
-    let act = FleetAction::ReleaseLease { request_id, name: unit.name.clone() };
+    let action = FleetAction::ReleaseLease { request_id, name: unit.name.clone() };
     if let Some(by) = by {
-        builder.push(by, act, None, "it is a running member");
+        builder.push(by, action, None, "it is a running member");
     }
 }
 
-/// Handles an open request.
-fn make(
+fn create(
     builder: &mut PlanBuilder<'_>,
     unit: &MachineState<'_>,
     request_id: RequestId,
@@ -119,7 +129,7 @@ fn make(
             }
         } else if known_for >= lease_time * ATTEMPTS_MAX {
             give_up(builder, unit, request_id, rule, "its compute type does not answer");
-        } else if rule.is_some() && lease.attempt == 0 && !has_met(view, known_for) {
+        } else if rule.is_some() && lease.attempt == 0 && !has_propagated(view, known_for) {
             let message = format!("{name} is created once the other members know of it");
             builder.wait(rule, BlockReason::Stabilizing, message);
         } else {
@@ -172,52 +182,46 @@ fn give_up(
     why: &str,
 ) {
     let by = builder.chosen(&request_id.to_string(), unit.node);
-    let act = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: true };
+    let action = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: true };
     if let Some(by) = by {
-        builder.push(by, act, rule, format!("{why}, and no other member can create it"));
+        builder.push(by, action, rule, format!("{why}, and no other member can create it"));
     }
 }
 
-/// How long a request is known before its machine is created. Changes reach all members in well under half of
-/// that.
-const REQUESTS_MEET: Duration = Duration::from_secs(1);
-
-/// How long members may take to report which compute types they can use. Until then each member knows only
-/// its own, and each would think that it has to act.
-const DRIVERS_TELL: Duration = Duration::from_secs(5);
-
 /// Whether other members had time to see a request and write theirs. A single member does not wait.
-pub(super) fn has_met(view: &FleetView, known_for: Duration) -> bool {
+pub(super) fn has_propagated(view: &FleetView, known_for: Duration) -> bool {
     let may_request = |status| matches!(status, Status::Alive | Status::Suspect);
     let mut others = view.members.iter().filter(|(node, _)| **node != view.me);
-    known_for >= REQUESTS_MEET
+    known_for >= REQUEST_PROPAGATION
         || !others.any(|(_, seen)| seen.role == Role::Full && may_request(seen.status))
 }
 
 /// A running member that has not yet reported which compute types it can use, while it still may.
 pub(super) fn unreported(view: &FleetView) -> Option<String> {
-    if view.tended_for >= DRIVERS_TELL {
+    if view.tended_for >= DRIVER_REPORT_TIMEOUT {
         return None;
     }
-    let lacks_report = |role, status, has_drivers: bool| {
-        role == Role::Full && status == Status::Alive && !has_drivers
-    };
-    let mut members = view.members.values();
-    let silent = members.find(|seen| lacks_report(seen.role, seen.status, seen.drives.is_some()));
-    silent.map(|seen| seen.name.to_string())
+    view.members
+        .values()
+        .find(|seen| {
+            seen.role == Role::Full && seen.status == Status::Alive && seen.drives.is_none()
+        })
+        .map(|seen| seen.name.to_string())
 }
 
 /// Requests that no rule needs. Of requests written at the same time, the oldest stay. Members that may still
 /// come back are not replaced either.
 pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
-    let is_request = |unit: &MachineState<'_>| {
-        let lifecycle = unit.record.map(|record| &record.lifecycle);
-        unit.state == MachinePhase::Creating
-            && lifecycle
-                .is_some_and(|lifecycle| lifecycle.rule.is_some() && lifecycle.lease.is_some())
-    };
-    let requests = builder.units.iter().filter(|unit| is_request(unit));
-    let mut surplus: BTreeSet<RequestId> = requests.filter_map(|unit| unit.request_id).collect();
+    let mut surplus = BTreeSet::new();
+    for unit in &builder.units {
+        let Some(record) = unit.record else { continue };
+        if unit.state == MachinePhase::Creating
+            && record.lifecycle.rule.is_some()
+            && record.lifecycle.lease.is_some()
+        {
+            surplus.extend(unit.request_id);
+        }
+    }
     if surplus.is_empty() {
         return surplus;
     }
@@ -233,8 +237,8 @@ pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
 /// they are not withdrawn.
 fn needed(builder: &PlanBuilder<'_>, rule: &ScalingRule) -> Vec<RequestId> {
     let (mut there, mut coming) = (0, Vec::new());
-    for place in builder.counted(rule) {
-        let unit = &builder.units[place];
+    for index in builder.counted(rule) {
+        let unit = &builder.units[index];
         match unit.state {
             MachinePhase::Creating => {
                 let is_asked_for =

@@ -7,11 +7,11 @@
 pub mod assign;
 pub mod change_set;
 pub mod executor;
-pub(crate) mod instance_health;
-pub(crate) mod leases;
+mod instance_health;
+mod leases;
 pub mod plan;
-pub(crate) mod removal;
-pub(crate) mod scaling;
+mod removal;
+mod scaling;
 pub mod view;
 
 #[cfg(test)]
@@ -32,15 +32,15 @@ pub fn reconcile(view: &FleetView) -> FleetPlan {
         builder.wait(None, BlockReason::NotSynced, why.clone());
         return builder.finish();
     }
-    removal::carry_out(&mut builder);
+    removal::remove_marked(&mut builder);
     if view.limits.paused {
         builder.wait(None, BlockReason::Paused, "the fleet is paused (fleet.paused)".to_owned());
         return builder.finish();
     }
-    leases::tend(&mut builder);
-    instance_health::gather(&mut builder);
+    leases::plan_leases(&mut builder);
+    instance_health::check_health(&mut builder);
     removal::expire(&mut builder);
-    removal::decide(&mut builder);
+    removal::mark_dead(&mut builder);
     removal::handle_orphans(&mut builder);
     scaling::scale_up(&mut builder);
     scaling::scale_down(&mut builder);

@@ -1,4 +1,5 @@
-//! What the members will do about the fleet, and what is waiting and why: plain data, printed as it is.
+//! What the members will do about the fleet, and what is waiting and why: plain data, printed as it is, and
+//! its builder.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::machines::fleet::assign::{EligibleMembers, choose, choose_staying};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState, inventory};
 
-/// An action about one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum FleetAction {
@@ -17,94 +17,67 @@ pub enum FleetAction {
     RequestMachine(Box<MachineRequest>),
     /// Create the machine of a request that this member holds.
     CreateMachine {
-        /// Id of the request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
     },
     /// Renew the lease of a request: the member is still creating the machine.
     RenewLease {
-        /// Id of the request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
     },
     /// Take over a request whose member is gone or silent.
     AcquireLease {
-        /// Id of the request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
         /// How many members tried before.
         attempt: u32,
     },
     /// Release the lease of a fulfilled request.
     ReleaseLease {
-        /// Id of the request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
     },
-    /// List the machines of a compute type.
     ListInstances {
-        /// The compute type.
         compute_type: String,
     },
     /// Check a machine directly: its agent may answer although the mesh does not reach it.
     Probe {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
     },
     /// Record whether the compute type lists a machine as stopped.
     RecordPowerState {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
         /// Whether it is stopped; `false` removes the record.
         stopped: bool,
     },
-    /// Announce that a machine expires.
     AnnounceExpiry {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
-        /// When it expires.
         expires_at: Timestamp,
     },
-    /// Mark a machine for removal.
     MarkForRemoval {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
         /// Whether its creation failed.
         failed: bool,
     },
     /// Cancel the removal of a machine: it is needed after all.
     CancelRemoval {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
     },
     /// Destroy this member's own machine: it has expired, and no other member is left.
     DestroySelf {
-        /// Id of its request.
         request_id: RequestId,
-        /// Its name.
         name: Name,
     },
     /// Add a machine to the document that a compute type lists and the document does not know.
     Adopt {
         /// Id of the request that its tags name.
         request_id: RequestId,
-        /// Its name.
         name: Name,
-        /// Its compute type.
         compute_type: String,
     },
     /// Evict a member, destroy a machine with its member, or forget its record, as a person does.
@@ -112,18 +85,12 @@ pub enum FleetAction {
     Machine(PlanAction),
 }
 
-/// A request for a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineRequest {
-    /// Its id.
     pub request_id: RequestId,
-    /// The machine's name.
     pub name: Name,
-    /// Its compute type.
     pub compute_type: String,
-    /// Its server type.
     pub server_type: String,
-    /// Its labels.
     pub labels: Labels,
     /// The rule that needs it. JSON output puts these fields beside those of [`PlannedAction`], which has a
     /// rule, too.
@@ -133,7 +100,6 @@ pub struct MachineRequest {
     pub holder: NodeId,
     /// The scope in which that member uses the compute type.
     pub scope: String,
-    /// When it expires.
     pub expires_at: Option<Timestamp>,
 }
 
@@ -178,16 +144,13 @@ impl fmt::Display for FleetAction {
 /// One action, with its member, rule and reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedAction {
-    /// The action.
     #[serde(flatten)]
     pub action: FleetAction,
     /// The member that does it.
     pub by: NodeId,
-    /// That member's name.
     pub by_name: String,
     /// The rule that it serves, if any.
     pub rule: Option<String>,
-    /// The reason.
     pub reason: String,
 }
 
@@ -195,7 +158,6 @@ pub struct PlannedAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum BlockReason {
-    /// Automatic changes are paused.
     Paused,
     /// The planning member does not know enough.
     NotSynced,
@@ -249,20 +211,15 @@ pub struct BlockedAction {
     pub message: String,
 }
 
-/// State of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleState {
-    /// The rule.
     pub rule: String,
     /// Running members, including suspected ones.
     pub alive: u32,
     /// Machines that are being created.
     pub coming: u32,
-    /// Fewest running members.
     pub min: u32,
-    /// Most running members.
     pub max: Option<u32>,
-    /// The rule's note.
     pub note: String,
 }
 
@@ -276,11 +233,8 @@ impl RuleState {
 /// What the members will do about the fleet, as one of them sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FleetPlan {
-    /// State of the rules.
     pub rules: Vec<RuleState>,
-    /// The actions.
     pub actions: Vec<PlannedAction>,
-    /// What is not done yet.
     pub waits: Vec<BlockedAction>,
 }
 
@@ -331,10 +285,10 @@ impl fmt::Display for FleetPlan {
         for state in &self.rules {
             writeln!(formatter, "{state}")?;
         }
-        for PlannedAction { action: act, by_name, rule, reason, .. } in &self.actions {
+        for PlannedAction { action, by_name, rule, reason, .. } in &self.actions {
             match rule {
-                Some(rule) => writeln!(formatter, "{by_name}: {act} (rule {rule}: {reason})")?,
-                None => writeln!(formatter, "{by_name}: {act} ({reason})")?,
+                Some(rule) => writeln!(formatter, "{by_name}: {action} (rule {rule}: {reason})")?,
+                None => writeln!(formatter, "{by_name}: {action} ({reason})")?,
             }
         }
         for BlockedAction { rule, message, .. } in &self.waits {
@@ -382,21 +336,19 @@ impl<'v> PlanBuilder<'v> {
         self.plan
     }
 
-    /// The plan so far.
     pub(super) fn plan(&self) -> &FleetPlan {
         &self.plan
     }
 
-    /// Adds an action.
     pub(super) fn push(
         &mut self,
         by: NodeId,
-        act: FleetAction,
+        action: FleetAction,
         rule: Option<&str>,
         reason: impl Into<String>,
     ) {
         let planned = PlannedAction {
-            action: act,
+            action,
             by,
             by_name: self.view.name_of(by),
             rule: rule.map(str::to_owned),
@@ -459,13 +411,13 @@ impl<'v> PlanBuilder<'v> {
     }
 
     /// Keeps a unit that was to be removed.
-    pub(super) fn keep(&mut self, place: usize) {
-        self.kept.insert(place);
+    pub(super) fn keep(&mut self, index: usize) {
+        self.kept.insert(index);
     }
 
     /// How many of the units kept after all count for `rule`.
     pub(super) fn kept(&self, rule: &ScalingRule) -> usize {
-        self.kept.iter().filter(|place| rule.select.matches(&self.units[**place])).count()
+        self.kept.iter().filter(|index| rule.select.matches(&self.units[**index])).count()
     }
 
     /// Whether a member that can act can use the compute type.
@@ -479,7 +431,7 @@ impl<'v> PlanBuilder<'v> {
             !matches!(unit.state, MachinePhase::Destroying | MachinePhase::Unmanaged)
                 && rule.select.matches(unit)
         };
-        (0..self.units.len()).filter(|place| counts(&self.units[*place])).collect()
+        (0..self.units.len()).filter(|index| counts(&self.units[*index])).collect()
     }
 }
 

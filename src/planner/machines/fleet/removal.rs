@@ -1,9 +1,12 @@
-//! Removes machines: dead ones, and those marked for removal.
+//! Removes machines: dead ones, expired ones, and those marked for removal.
+//!
+//! Orphans are machines that a compute type lists and the document does not know. They are adopted, or
+//! destroyed if they had been destroyed before.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::{MachineRecord, Name, PlanAction, RequestId, Status};
+use raptor_model::{Name, PlanAction, RequestId, Status};
 
 use crate::machines::fleet::assign::choose;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
@@ -14,25 +17,31 @@ use crate::machines::fleet::view::{
 /// How long a running machine is marked before it is removed. Two members that found a surplus at the same
 /// moment may have marked each other's machine. Both marks must reach both members first, which takes well
 /// under a second.
-const MARKS_MEET: Duration = Duration::from_secs(2);
+const MARK_PROPAGATION: Duration = Duration::from_secs(2);
+
+/// How often each compute type is asked for its machines.
+const LIST_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How old a list with unknown machines may be.
+const ORPHAN_LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Plans the removal of every machine that is marked for it.
-pub(super) fn carry_out(builder: &mut PlanBuilder<'_>) {
+pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
     let needed = needed(builder);
-    for (place, unit) in builder.units.clone().into_iter().enumerate() {
+    for (index, unit) in builder.units.clone().into_iter().enumerate() {
         if unit.state != MachinePhase::Destroying {
             continue;
         }
         match (unit.request_id, unit.node) {
-            (Some(request_id), _) if needed.contains(&place) => {
-                let act = FleetAction::CancelRemoval { request_id, name: unit.name.clone() };
+            (Some(request_id), _) if needed.contains(&index) => {
+                let action = FleetAction::CancelRemoval { request_id, name: unit.name.clone() };
                 if let Some(by) = builder.chosen(&request_id.to_string(), None) {
-                    builder.keep(place);
-                    builder.push(by, act, None, "without it, fewer than min members would run");
+                    builder.keep(index);
+                    builder.push(by, action, None, "without it, fewer than min members would run");
                 }
             }
             (Some(request_id), _)
-                if is_undecided(builder, &unit) && !have_marks_met(builder, request_id) =>
+                if is_undecided(builder, &unit) && !has_mark_propagated(builder, request_id) =>
             {
                 let message =
                     format!("{} is to be removed, once the other members know of it", unit.name);
@@ -40,12 +49,12 @@ pub(super) fn carry_out(builder: &mut PlanBuilder<'_>) {
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
             (None, Some(node)) => {
-                let act = PlanAction::Evict { node, name: unit.name.clone() };
+                let action = PlanAction::Evict { node, name: unit.name.clone() };
                 if let Some(by) = builder.chosen(&node.to_string(), Some(node)) {
-                    builder.push(by, FleetAction::Machine(act), None, "its machine is gone");
+                    builder.push(by, FleetAction::Machine(action), None, "its machine is gone");
                 }
             }
-            _ => give_back(builder, &unit),
+            _ => destroy(builder, &unit),
         }
     }
 }
@@ -55,17 +64,17 @@ pub(super) fn carry_out(builder: &mut PlanBuilder<'_>) {
 fn needed(builder: &PlanBuilder<'_>) -> BTreeSet<usize> {
     let mut needed = BTreeSet::new();
     for rule in builder.view.rules.values() {
-        let lives = |place: &usize| {
-            matches!(builder.units[*place].state, MachinePhase::Alive | MachinePhase::Suspect)
+        let lives = |index: &usize| {
+            matches!(builder.units[*index].state, MachinePhase::Alive | MachinePhase::Suspect)
         };
-        let alive = builder.counted(rule).iter().filter(|place| lives(place)).count();
+        let alive = builder.counted(rule).iter().filter(|index| lives(index)).count();
         let lacking = usize::try_from(rule.min).unwrap_or(usize::MAX).saturating_sub(alive);
         let mut going: Vec<usize> = (0..builder.units.len())
-            .filter(|place| is_undecided(builder, &builder.units[*place]))
-            .filter(|place| rule.select.matches(&builder.units[*place]))
+            .filter(|index| is_undecided(builder, &builder.units[*index]))
+            .filter(|index| rule.select.matches(&builder.units[*index]))
             .collect();
         going
-            .sort_by_key(|place| (builder.units[*place].born_at, builder.units[*place].request_id));
+            .sort_by_key(|index| (builder.units[*index].born_at, builder.units[*index].request_id));
         needed.extend(going.into_iter().take(lacking));
     }
     needed
@@ -87,11 +96,15 @@ fn is_undecided(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
 }
 
 /// Whether this member has known the mark of a machine for long enough.
-fn have_marks_met(builder: &PlanBuilder<'_>, request_id: RequestId) -> bool {
-    builder.view.mark_known_for.get(&request_id).is_some_and(|known_for| *known_for >= MARKS_MEET)
+fn has_mark_propagated(builder: &PlanBuilder<'_>, request_id: RequestId) -> bool {
+    builder
+        .view
+        .mark_known_for
+        .get(&request_id)
+        .is_some_and(|known_for| *known_for >= MARK_PROPAGATION)
 }
 
-fn give_back(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>) {
+fn destroy(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>) {
     let (Some(request_id), Some(record)) = (unit.request_id, unit.record) else { return };
     let view = builder.view;
     let (compute_type, scope) = (&record.compute_type, record.lifecycle.driver_scope.as_deref());
@@ -109,12 +122,17 @@ fn give_back(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>) {
                 (BlockReason::NoDriver, why)
             };
             builder.wait(rule, why, message);
-        } else if others_can_be_given_back(builder, request_id) {
+        } else if can_destroy_others(builder, request_id) {
             let message = format!("{name} removes the others first");
             builder.wait(rule, BlockReason::WaitsForOthers, message);
         } else if is_here && is_expired(view, unit) {
-            let act = FleetAction::DestroySelf { request_id, name };
-            builder.push(view.me, act, rule, "its lifetime is over, and no other member is left");
+            let action = FleetAction::DestroySelf { request_id, name };
+            builder.push(
+                view.me,
+                action,
+                rule,
+                "its lifetime is over, and no other member is left",
+            );
         } else {
             let message = format!("{name} is the last; `raptor destroy --all` ends the cluster");
             builder.wait(rule, BlockReason::WaitsForOthers, message);
@@ -130,13 +148,13 @@ fn give_back(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>) {
         return;
     }
     let compute_type = compute_type.clone();
-    let act = PlanAction::Destroy { request_id, name, compute_type };
-    builder.push(by, FleetAction::Machine(act), rule, reason);
+    let action = PlanAction::Destroy { request_id, name, compute_type };
+    builder.push(by, FleetAction::Machine(action), rule, reason);
 }
 
 /// Whether a running member can destroy other machines that are to be removed. A machine can still exist
 /// after its member was evicted.
-fn others_can_be_given_back(builder: &mut PlanBuilder<'_>, request_id: RequestId) -> bool {
+fn can_destroy_others(builder: &mut PlanBuilder<'_>, request_id: RequestId) -> bool {
     let others = builder.units.iter().filter(|other| {
         other.state == MachinePhase::Destroying && other.request_id != Some(request_id)
     });
@@ -147,7 +165,7 @@ fn others_can_be_given_back(builder: &mut PlanBuilder<'_>, request_id: RequestId
 }
 
 /// Marks dead machines, and requests that nobody fulfils, for removal.
-pub(super) fn decide(builder: &mut PlanBuilder<'_>) {
+pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
     if builder.view.rules.is_empty() {
         return;
     }
@@ -176,9 +194,9 @@ pub(super) fn decide(builder: &mut PlanBuilder<'_>) {
             }
             _ => continue,
         };
-        let act = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed };
+        let action = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed };
         if let Some(by) = builder.chosen(&request_id.to_string(), unit.node) {
-            builder.push(by, act, record.lifecycle.rule.as_deref(), reason);
+            builder.push(by, action, record.lifecycle.rule.as_deref(), reason);
         }
     }
 }
@@ -190,7 +208,6 @@ fn time_left(view: &FleetView, unit: &MachineState<'_>) -> Option<Duration> {
     Some(counted.unwrap_or_else(|| end.since(view.now)))
 }
 
-/// Whether a machine's lifetime is over.
 pub(super) fn is_expired(view: &FleetView, unit: &MachineState<'_>) -> bool {
     time_left(view, unit).is_some_and(|left| left.is_zero())
 }
@@ -211,7 +228,7 @@ pub(super) fn expire(builder: &mut PlanBuilder<'_>) {
             continue;
         }
         let name = unit.name.clone();
-        let act = match record.lifecycle.warned_at {
+        let action = match record.lifecycle.warned_at {
             None if left <= notice => FleetAction::AnnounceExpiry { request_id, name, expires_at },
             Some(_) if left.is_zero() => {
                 FleetAction::MarkForRemoval { request_id, name, failed: false }
@@ -229,16 +246,10 @@ pub(super) fn expire(builder: &mut PlanBuilder<'_>) {
         };
         if let Some(by) = builder.chosen_of_staying(&request_id.to_string(), &leaving) {
             let rule = record.lifecycle.rule.clone();
-            builder.push(by, act, rule.as_deref(), format!("it expires at {expires_at}"));
+            builder.push(by, action, rule.as_deref(), format!("it expires at {expires_at}"));
         }
     }
 }
-
-/// How often each compute type is asked for its machines.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-
-/// How old a list with unknown machines may be.
-const STRANGERS_LAST: Duration = Duration::from_secs(3);
 
 /// Plans regular lists of this member's compute types, and handles unknown machines on them.
 pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
@@ -254,28 +265,28 @@ pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
             continue;
         }
         let listing = view.listings.get(compute_type);
-        let strangers = strangers(view, listing);
+        let orphans = orphans(view, listing);
         let lost = lost(builder, compute_type, scope, listing);
         // Handling an unknown machine changes the list, so an old list is fetched again.
         let lasts =
-            if strangers.is_empty() && lost.is_empty() { LOOK_EVERY } else { STRANGERS_LAST };
+            if orphans.is_empty() && lost.is_empty() { LIST_INTERVAL } else { ORPHAN_LIST_AGE_MAX };
         if listing.is_none_or(|listing| listing.age >= lasts) {
-            look(builder, compute_type);
+            list_instances(builder, compute_type);
             continue;
         }
-        for (request_id, listed) in strangers {
+        for (request_id, listed) in orphans {
             decide_orphan(builder, compute_type, request_id, listed);
         }
         for (request_id, name) in lost {
             let reason = "its member was evicted, and its compute type does not list it";
-            let act = FleetAction::Machine(PlanAction::Forget { request_id, name });
-            builder.push(view.me, act, None, reason);
+            let action = FleetAction::Machine(PlanAction::Forget { request_id, name });
+            builder.push(view.me, action, None, reason);
         }
     }
 }
 
 /// Listed machines without a record.
-fn strangers<'v>(
+fn orphans<'v>(
     view: &FleetView,
     listing: Option<&'v DriverListing>,
 ) -> Vec<(RequestId, &'v ListedMachine)> {
@@ -296,31 +307,30 @@ fn lost(
     scope: &str,
     listing: Option<&DriverListing>,
 ) -> Vec<(RequestId, Name)> {
-    let Some(listing) = listing else { return Vec::new() };
-    let is_lost = |request_id: &RequestId, record: &MachineRecord| {
-        record.compute_type == compute_type
+    let mut lost = Vec::new();
+    let Some(listing) = listing else { return lost };
+    for unit in &builder.units {
+        let Some((request_id, record)) = unit.ours() else { continue };
+        let is_evicted = unit.state == MachinePhase::Unmanaged && unit.node.is_some();
+        if is_evicted
+            && record.compute_type == compute_type
             && record.lifecycle.driver_scope.as_deref() == Some(scope)
-            && builder.view.since(record.created_at) > LOOK_EVERY
-            && !listing.machines.contains_key(request_id)
-    };
-    let evicted_for = builder
-        .units
-        .iter()
-        .filter(|unit| unit.state == MachinePhase::Unmanaged && unit.node.is_some());
-    let lost = evicted_for.filter_map(|unit| {
-        let (request_id, record) = unit.ours()?;
-        is_lost(&request_id, record).then(|| (request_id, unit.name.clone()))
-    });
-    lost.collect()
+            && builder.view.since(record.created_at) > LIST_INTERVAL
+            && !listing.machines.contains_key(&request_id)
+        {
+            lost.push((request_id, unit.name.clone()));
+        }
+    }
+    lost
 }
 
-fn look(builder: &mut PlanBuilder<'_>, compute_type: &str) {
+fn list_instances(builder: &mut PlanBuilder<'_>, compute_type: &str) {
     let me = builder.view.me;
-    let act = FleetAction::ListInstances { compute_type: compute_type.to_owned() };
+    let action = FleetAction::ListInstances { compute_type: compute_type.to_owned() };
     let is_planned =
-        builder.plan().actions.iter().any(|planned| planned.by == me && planned.action == act);
+        builder.plan().actions.iter().any(|planned| planned.by == me && planned.action == action);
     if !is_planned {
-        builder.push(me, act, None, "looking for forgotten machines");
+        builder.push(me, action, None, "looking for forgotten machines");
     }
 }
 
@@ -338,8 +348,8 @@ fn decide_orphan(
     }
     if let Some(tombstone) = view.tombstones.get(&request_id) {
         let reason = format!("it was removed before: {}", tombstone.reason);
-        let act = FleetAction::Machine(PlanAction::Destroy { request_id, name, compute_type });
-        builder.push(view.me, act, None, reason);
+        let action = FleetAction::Machine(PlanAction::Destroy { request_id, name, compute_type });
+        builder.push(view.me, action, None, reason);
         return;
     }
     // Its request may still be on the way to this member.

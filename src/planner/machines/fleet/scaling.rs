@@ -1,4 +1,7 @@
-//! Rules with too few members: requests more machines.
+//! Keeps the number of members of each rule.
+//!
+//! A rule with too few requests more machines, within the limits. A rule with too many removes the newest,
+//! once the number of members is stable. Those with data of services stay, because a rule must not delete it.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,6 +14,18 @@ use crate::machines::fleet::leases;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, MachineRequest, PlanBuilder};
 use crate::machines::fleet::view::{FleetView, MachinePhase};
 use crate::machines::spawn::with_suffix;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Failures of a compute type before the next one is tried.
+const FAILURES_MAX: u32 = 3;
+
+/// Failures older than this do not count.
+const FAILURES_COUNT_FOR: Duration = Duration::from_secs(1_800);
+
+/// Shortest and longest wait before a failed compute type is tried again.
+const BACK_OFF_MIN: Duration = Duration::from_secs(2);
+const BACK_OFF_MAX: Duration = Duration::from_secs(300);
 
 /// Plans a request for each machine that a rule lacks, within the limits.
 pub(super) fn scale_up(builder: &mut PlanBuilder<'_>) {
@@ -25,14 +40,14 @@ pub(super) fn scale_up(builder: &mut PlanBuilder<'_>) {
 /// How many machines `rule` lacks. The plan lists the members that may still come back.
 fn lacking(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> u32 {
     let (mut held, mut doubtful) = (0, Vec::new());
-    for place in builder.counted(rule) {
-        let unit = &builder.units[place];
+    for index in builder.counted(rule) {
+        let unit = &builder.units[index];
         match unit.state {
             MachinePhase::Alive | MachinePhase::Creating => held += 1,
             MachinePhase::Suspect
             | MachinePhase::Unreachable { .. }
             | MachinePhase::Restarting { .. } => {
-                doubtful.push(place);
+                doubtful.push(index);
             }
             MachinePhase::Dead
             | MachinePhase::Unclaimed
@@ -43,15 +58,15 @@ fn lacking(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> u32
     held += requested_for(builder, rule) + u32::try_from(builder.kept(rule)).unwrap_or(u32::MAX);
     let missing = rule.min.saturating_sub(held);
     let shown = doubtful.len().min(usize::try_from(missing).unwrap_or(usize::MAX));
-    for place in &doubtful[..shown] {
-        doubt(builder, name, *place);
+    for index in &doubtful[..shown] {
+        wait_for_recovery(builder, name, *index);
     }
     missing.saturating_sub(u32::try_from(doubtful.len()).unwrap_or(u32::MAX))
 }
 
 /// Machines requested for earlier rules that also count for this one.
 fn requested_for(builder: &PlanBuilder<'_>, rule: &ScalingRule) -> u32 {
-    let counts = |act: &FleetAction| match act {
+    let counts = |action: &FleetAction| match action {
         FleetAction::RequestMachine(request) => rule.select.matches(request.as_ref()),
         _ => false,
     };
@@ -59,19 +74,19 @@ fn requested_for(builder: &PlanBuilder<'_>, rule: &ScalingRule) -> u32 {
     u32::try_from(requested.count()).unwrap_or(u32::MAX)
 }
 
-fn doubt(builder: &mut PlanBuilder<'_>, name: &str, place: usize) {
-    let unit = builder.units[place].clone();
+fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
+    let unit = builder.units[index].clone();
     let name_of = unit.name;
     let (why, message) = match unit.state {
         MachinePhase::Restarting { left } => {
-            let left = words(left);
+            let left = format_duration(left);
             let message = format!(
                 "{name_of} was shut down or is rebooting; replacing it in {left} unless it comes back"
             );
             (BlockReason::Restarting, message)
         }
         MachinePhase::Unreachable { left, answers: true } => {
-            let left = words(left);
+            let left = format_duration(left);
             let message = format!(
                 "{name_of} answers a direct check, but not in the mesh; replacing it in {left} \
                  unless it answers again"
@@ -79,7 +94,7 @@ fn doubt(builder: &mut PlanBuilder<'_>, name: &str, place: usize) {
             (BlockReason::AwaitingRecovery, message)
         }
         MachinePhase::Unreachable { left, .. } if builder.mass_failure => {
-            let left = words(left);
+            let left = format_duration(left);
             let message = format!(
                 "{name_of} is not responding, nor are half of the members: this machine may be the \
                  one that is cut off; replacing it in {left}"
@@ -87,7 +102,7 @@ fn doubt(builder: &mut PlanBuilder<'_>, name: &str, place: usize) {
             (BlockReason::TooManyUnhealthy, message)
         }
         MachinePhase::Unreachable { left, .. } => {
-            let left = words(left);
+            let left = format_duration(left);
             let message = format!("{name_of} is not responding; replacing it in {left}");
             (BlockReason::AwaitingRecovery, message)
         }
@@ -112,8 +127,8 @@ fn request_machines(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRul
     };
     let allowed = allowed(builder, name, rule, lacking);
     let Some(by) = builder.chosen(&format!("rule {name}"), None) else { return };
-    for place in 0..usize::try_from(allowed).unwrap_or_default() {
-        let request_id = new_request_id(by, name, view.now, place);
+    for index in 0..usize::try_from(allowed).unwrap_or_default() {
+        let request_id = new_request_id(by, name, view.now, index);
         let holder = builder.chosen_driver(&request_id.to_string(), source, None, None);
         let scope = holder.and_then(|holder| view.members.get(&holder)?.scope(source));
         let (Some(holder), Some(scope)) = (holder, scope) else { return };
@@ -149,7 +164,10 @@ fn refuse(
         ),
         SkipReason::BackOff(left) => (
             BlockReason::BackOff,
-            format!("{lacking} more needed; {listed} failed, next try in {}", words(*left)),
+            format!(
+                "{lacking} more needed; {listed} failed, next try in {}",
+                format_duration(*left)
+            ),
         ),
     };
     builder.wait(Some(name), why, message);
@@ -182,13 +200,12 @@ pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
     for (name, rule) in &builder.view.rules {
         let Some(max) = rule.max else { continue };
         let counted = builder.counted(rule);
-        let living = |builder: &PlanBuilder<'_>, place: &usize| {
-            builder.units[*place].state == MachinePhase::Alive && !retired.contains(place)
-        };
-        let alive: Vec<usize> =
-            counted.iter().copied().filter(|place| living(builder, place)).collect();
+        let mut alive = counted.clone();
+        alive.retain(|index| {
+            builder.units[*index].state == MachinePhase::Alive && !retired.contains(index)
+        });
         let most = usize::try_from(max).unwrap_or(usize::MAX);
-        if alive.len() <= most || !is_at_rest(builder, name, &counted, alive.len() - most) {
+        if alive.len() <= most || !is_stable(builder, name, &counted, alive.len() - most) {
             continue;
         }
         retired.extend(retire(builder, name, alive, most));
@@ -196,33 +213,28 @@ pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
 }
 
 /// Whether nothing is in progress that could change the surplus.
-fn is_at_rest(
-    builder: &mut PlanBuilder<'_>,
-    name: &str,
-    counted: &[usize],
-    surplus: usize,
-) -> bool {
+fn is_stable(builder: &mut PlanBuilder<'_>, name: &str, counted: &[usize], surplus: usize) -> bool {
     let rest = Duration::from_millis(builder.view.limits.stabilization_window_ms);
     let left = rest.saturating_sub(builder.view.settled_for);
-    let is_moving = |place: &usize| {
+    let is_moving = |index: &usize| {
         matches!(
-            builder.units[*place].state,
+            builder.units[*index].state,
             MachinePhase::Creating | MachinePhase::Suspect | MachinePhase::Unreachable { .. }
         )
     };
-    let moving = counted.iter().copied().find(|place| is_moving(place));
+    let moving = counted.iter().copied().find(|index| is_moving(index));
     let (why, message) = if builder.mass_failure {
         let message = "half of the members are not responding, so nothing is removed".to_owned();
         (BlockReason::TooManyUnhealthy, message)
-    } else if let Some(place) = moving {
-        let unit = &builder.units[place];
+    } else if let Some(index) = moving {
+        let unit = &builder.units[index];
         let what =
             if unit.state == MachinePhase::Creating { "being created" } else { "not responding" };
         let message =
             format!("{surplus} too many; removing them later, as {} is {what}", unit.name);
         (BlockReason::Stabilizing, message)
     } else if !left.is_zero() {
-        let left = words(left);
+        let left = format_duration(left);
         (BlockReason::Stabilizing, format!("{surplus} too many; removing {surplus} in {left}"))
     } else {
         return true;
@@ -239,18 +251,18 @@ fn retire(
     most: usize,
 ) -> Vec<usize> {
     let surplus = alive.len() - most;
-    alive.sort_by_key(|place| {
-        let unit = &builder.units[*place];
+    alive.sort_by_key(|index| {
+        let unit = &builder.units[*index];
         Reverse((unit.born_at, unit.request_id, unit.node))
     });
     let (mut retired, mut acts, mut needed, mut holding) = (Vec::new(), Vec::new(), None, None);
-    for place in alive {
+    for index in alive {
         if retired.len() == surplus {
             break;
         }
-        let unit = builder.units[place].clone();
+        let unit = builder.units[index].clone();
         let Some((request_id, _)) = unit.ours() else { continue };
-        if let Some(by) = needed_by(builder, name, place, &retired) {
+        if let Some(by) = needed_by(builder, name, index, &retired) {
             needed = needed.or(Some(by));
             continue;
         }
@@ -264,13 +276,13 @@ fn retire(
             name: unit.name.clone(),
             failed: false,
         });
-        retired.push(place);
+        retired.push(index);
     }
-    let leaving = retired.iter().filter_map(|place| builder.units[*place].node).collect();
+    let leaving = retired.iter().filter_map(|index| builder.units[*index].node).collect();
     if let Some(by) = builder.chosen_of_staying(&format!("rule {name}"), &leaving) {
-        for act in acts {
+        for action in acts {
             let reason = format!("{surplus} too many, the newest go first");
-            builder.push(by, act, Some(name), reason);
+            builder.push(by, action, Some(name), reason);
         }
     }
     let kept = surplus - retired.len();
@@ -304,35 +316,28 @@ fn retire(
 fn needed_by<'v>(
     builder: &PlanBuilder<'v>,
     name: &str,
-    place: usize,
+    index: usize,
     retired: &[usize],
 ) -> Option<(&'v str, u32)> {
-    let lives = |other: &usize| {
-        builder.units[*other].state == MachinePhase::Alive
-            && !retired.contains(other)
-            && *other != place
-    };
-    let short = |rule: &ScalingRule| {
-        let counted = builder.counted(rule);
-        let left = counted.iter().filter(|other| lives(other)).count();
-        counted.contains(&place) && left < usize::try_from(rule.min).unwrap_or(usize::MAX)
-    };
-    let mut rules = builder.view.rules.iter();
-    let found = rules.find(|(other, rule)| *other != name && short(rule));
-    found.map(|(other, rule)| (other.as_str(), rule.min))
+    for (other, rule) in &builder.view.rules {
+        if other == name {
+            continue;
+        }
+        let mut left = builder.counted(rule);
+        if !left.contains(&index) {
+            continue;
+        }
+        left.retain(|unit| {
+            *unit != index
+                && !retired.contains(unit)
+                && builder.units[*unit].state == MachinePhase::Alive
+        });
+        if left.len() < usize::try_from(rule.min).unwrap_or(usize::MAX) {
+            return Some((other.as_str(), rule.min));
+        }
+    }
+    None
 }
-
-const HOUR: Duration = Duration::from_secs(3_600);
-
-/// Failures of a compute type before the next one is tried.
-const FAILURES_MAX: u32 = 3;
-
-/// Failures older than this do not count.
-const FAILURES_COUNT_FOR: Duration = Duration::from_secs(1_800);
-
-/// Shortest and longest wait before a failed compute type is tried again.
-const BACK_OFF_MIN: Duration = Duration::from_secs(2);
-const BACK_OFF_MAX: Duration = Duration::from_secs(300);
 
 /// How many of the `wanted` machines may be requested for `rule`; the plan says what limits them.
 pub(super) fn allowed(
@@ -345,8 +350,10 @@ pub(super) fn allowed(
     let asked = |mine: bool| asked_times(view, mine.then_some(name));
     let last = asked(true).map(|time| view.since(time)).min();
     if let Some(left) = last.and_then(|last| rule.cooldown().checked_sub(last)) {
-        let message =
-            format!("{wanted} more needed; the next request is in {} (cooldown_ms)", words(left));
+        let message = format!(
+            "{wanted} more needed; the next request is in {} (cooldown_ms)",
+            format_duration(left)
+        );
         builder.wait(Some(name), BlockReason::Cooldown, message);
         return 0;
     }
@@ -394,7 +401,6 @@ fn asked_times<'v>(
     there.chain(gone).filter(move |(of, _)| serves(of)).map(|(_, time)| time)
 }
 
-/// Why a compute type is skipped.
 pub(super) enum SkipReason {
     /// No member can use it.
     Undriven,
@@ -449,7 +455,7 @@ fn count(items: impl Iterator) -> u32 {
 }
 
 /// Whole seconds, at least one; minutes above 180 s.
-pub(super) fn words(duration: Duration) -> String {
+pub(super) fn format_duration(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ 0..=180 => format!("{} s", seconds.max(1)),
         seconds => format!("{} min", seconds.div_ceil(60)),

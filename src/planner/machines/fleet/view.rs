@@ -1,5 +1,7 @@
 //! What one member knows when it plans: the document, the state of the other members, and the machines that
 //! its own compute types list.
+//!
+//! From it follows the inventory: every machine and every member once, with its phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,17 +20,13 @@ pub struct FleetView {
     pub me: NodeId,
     /// The wall clock.
     pub now: Timestamp,
-    /// The rules about the fleet.
     pub rules: ScalingRules,
-    /// The limits of automatic changes.
     pub limits: FleetLimits,
     /// Compute type for rules without one.
     pub default_compute_type: String,
     /// Server type for rules without one.
     pub default_server_type: String,
-    /// The machines in the document.
     pub machines: MachineRecords,
-    /// The tombstones of destroyed machines.
     pub tombstones: Tombstones,
     /// The members in the document, without evicted ones.
     pub members: BTreeMap<NodeId, SeenMember>,
@@ -57,15 +55,11 @@ pub struct FleetView {
 /// A member as this one sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenMember {
-    /// Its name.
     pub name: Name,
-    /// Its role.
     pub role: Role,
-    /// Its status.
     pub status: Status,
     /// Time since its status changed.
     pub status_for: Duration,
-    /// When it joined.
     pub added_at: Timestamp,
     /// Id of its machine's request, if it joined with one.
     pub request_id: Option<RequestId>,
@@ -84,7 +78,7 @@ pub struct SeenMember {
 
 impl SeenMember {
     /// Whether it can act: it answers, may write, and manages the fleet.
-    pub fn can_act(&self) -> bool {
+    pub(crate) fn can_act(&self) -> bool {
         self.status == Status::Alive && self.role == Role::Full && self.drives.is_some()
     }
 
@@ -94,21 +88,16 @@ impl SeenMember {
     }
 }
 
-/// What a compute type listed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DriverListing {
-    /// Age of the list.
     pub age: Duration,
     /// The cluster's machines on it.
     pub machines: BTreeMap<RequestId, ListedMachine>,
 }
 
-/// One machine on the list of a compute type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedMachine {
-    /// Its name.
     pub name: Name,
-    /// Whether it runs.
     pub running: bool,
     /// How long this member's lists have contained it.
     pub listed_for: Duration,
@@ -131,7 +120,7 @@ impl FleetView {
     }
 
     /// The members that can act and satisfy `wanted`.
-    pub fn actors<'v>(
+    pub(crate) fn actors<'v>(
         &'v self,
         wanted: impl Fn(NodeId, &SeenMember) -> bool + 'v,
     ) -> impl Iterator<Item = NodeId> + 'v {
@@ -152,7 +141,6 @@ impl FleetView {
         })
     }
 
-    /// Name of a member.
     pub fn name_of(&self, node: NodeId) -> String {
         self.members.get(&node).map_or_else(|| node.short(), |seen| seen.name.to_string())
     }
@@ -172,7 +160,7 @@ impl FleetView {
 
     /// How much longer to wait for a member that announced a restart; none without an announcement, after its
     /// return, or after too long.
-    pub fn restarts_within(&self, member: &SeenMember) -> Option<Duration> {
+    pub(crate) fn restarts_within(&self, member: &SeenMember) -> Option<Duration> {
         let limit = Duration::from_millis(self.limits.replace_stopped_after_ms);
         let left = limit.checked_sub(member.status_for).filter(|left| !left.is_zero());
         left.filter(|_| member.is_restarting && member.status != Status::Alive)
@@ -189,7 +177,6 @@ impl FleetView {
     }
 }
 
-/// State of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MachinePhase {
     /// Its member answers.
@@ -224,7 +211,7 @@ pub(super) enum MachinePhase {
 const ANSWER_HOLDS: Duration = Duration::from_secs(60);
 
 /// How long a failed member is checked directly. Afterwards it is replaced, even if it answers.
-pub(super) const VISITS_LAST: Duration = Duration::from_secs(600);
+pub(super) const PROBE_DURATION: Duration = Duration::from_secs(600);
 
 /// A machine, its member, or both.
 #[derive(Debug, Clone)]
@@ -320,12 +307,12 @@ fn recorded_state(
     if !record.is_meant_to_join() {
         return MachinePhase::Unmanaged;
     }
-    let is_tended = record.lifecycle.lease.is_some();
+    let has_lease = record.lifecycle.lease.is_some();
     let boot_timeout = Duration::from_millis(view.limits.node_startup_timeout_ms);
     match member {
         Some(member) => member_state(view, member, Some(record), mass_failure),
         None if record.lifecycle.evicted_for.is_some() => MachinePhase::Destroying,
-        None if is_tended => MachinePhase::Creating,
+        None if has_lease => MachinePhase::Creating,
         // A person evicted its member.
         None if record.node.is_some() => MachinePhase::Unmanaged,
         None if view.since(record.created_at) < boot_timeout => MachinePhase::Creating,
@@ -339,9 +326,9 @@ fn member_state(
     record: Option<&MachineRecord>,
     mass_failure: bool,
 ) -> MachinePhase {
-    let is_tended = record.is_some_and(|record| record.lifecycle.lease.is_some());
+    let has_lease = record.is_some_and(|record| record.lifecycle.lease.is_some());
     let is_stopped = record.is_some_and(|record| record.lifecycle.stopped_at.is_some());
-    if let Some(left) = view.restarts_within(member).filter(|_| !is_tended && !is_stopped) {
+    if let Some(left) = view.restarts_within(member).filter(|_| !has_lease && !is_stopped) {
         return MachinePhase::Restarting { left };
     }
     match member.status {
@@ -349,7 +336,7 @@ fn member_state(
         // Two signs agree: it does not answer, and its compute type lists it as stopped.
         Status::Suspect if is_stopped => MachinePhase::Dead,
         Status::Suspect => MachinePhase::Suspect,
-        Status::Booting if is_tended => MachinePhase::Creating,
+        Status::Booting if has_lease => MachinePhase::Creating,
         Status::Booting if !is_stopped && !view.is_missing(member) => MachinePhase::Creating,
         Status::Booting | Status::Failed | Status::Left => {
             let millis = if mass_failure {
@@ -371,6 +358,6 @@ fn member_state(
 
 /// How much longer a failed member counts as running because it answered a direct check.
 fn holds_for(view: &FleetView, member: &SeenMember, record: &MachineRecord) -> Duration {
-    let answered = record.lifecycle.answered_at.filter(|_| member.status_for < VISITS_LAST);
+    let answered = record.lifecycle.answered_at.filter(|_| member.status_for < PROBE_DURATION);
     answered.map(|at| ANSWER_HOLDS.saturating_sub(view.since(at))).unwrap_or_default()
 }

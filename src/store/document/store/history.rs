@@ -16,7 +16,6 @@ use crate::document::history::HistoryEntry;
 /// The limit is spread over this many files; the oldest is removed as a whole.
 const FILES: u64 = 8;
 
-/// How much history is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// Most bytes on disk.
@@ -31,7 +30,6 @@ impl Default for HistoryLimits {
     }
 }
 
-/// Appends to the history.
 #[derive(Debug)]
 pub struct HistoryWriter {
     folder: PathBuf,
@@ -48,10 +46,7 @@ impl HistoryWriter {
         Self { folder: folder.to_owned(), limits, number, file: None, length: 0 }
     }
 
-    /// Appends entries. Removes files that exceed the limits.
-    ///
-    /// # Errors
-    /// [`FileError`]; some entries may be missing then.
+    /// Appends entries. Removes files that exceed the limits. After an error some entries may be missing.
     pub fn append(&mut self, entries: &[HistoryEntry], now: Timestamp) -> Result<(), FileError> {
         for entry in entries {
             let json = serde_json::to_string(entry).unwrap_or_default();

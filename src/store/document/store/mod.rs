@@ -45,12 +45,9 @@ pub struct DocumentStore<F = File> {
     is_broken: bool,
 }
 
-/// A store after it was opened.
 #[derive(Debug)]
 pub struct OpenedStore {
-    /// The store.
     pub store: DocumentStore,
-    /// Its document.
     pub document: Document,
     /// Damage that was found, and how it was repaired.
     pub notes: Vec<RepairNote>,
@@ -59,48 +56,28 @@ pub struct OpenedStore {
 /// Why the store cannot be used. After a failed [`DocumentStore::append`] it still can.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentStoreError {
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] FileError),
     /// An earlier write failed, and the file was not written anew since.
     #[error("{path} must be written anew after a failed write")]
-    Broken {
-        /// The file.
-        path: PathBuf,
-    },
+    Broken { path: PathBuf },
     /// Written by a newer version.
     #[error("{path} has format version {version}; this build reads version 1")]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its version.
-        version: u32,
-    },
+    Newer { path: PathBuf, version: u32 },
     /// Written by a version before the first release.
     #[error("{folder} contains a document of an older format, which this build cannot read")]
-    Older {
-        /// The folder.
-        folder: PathBuf,
-    },
-    /// The document belongs to another cluster.
+    Older { folder: PathBuf },
     #[error("{path} belongs to another cluster")]
-    OtherCluster {
-        /// The file.
-        path: PathBuf,
-    },
+    OtherCluster { path: PathBuf },
 }
 
 impl DocumentStore {
-    /// Whether `folder` contains a document.
     pub fn exists(folder: &Path) -> bool {
         !generations(folder).is_empty()
     }
 
     /// Reads and repairs the content of `folder`, and reports the repairs. Creates an empty document if there
-    /// is none.
-    ///
-    /// # Errors
-    /// [`DocumentStoreError`]; no existing data is lost then.
+    /// is none. An error loses no existing data.
     pub fn open(
         folder: &Path,
         genesis: &Genesis,
@@ -135,10 +112,7 @@ impl DocumentStore {
     }
 
     /// Starts a new generation with all of the document, and removes all but the last old one. This also
-    /// repairs the store after a failed write.
-    ///
-    /// # Errors
-    /// [`DocumentStoreError::File`]; the store continues with the old file.
+    /// repairs the store after a failed write. After an error the store continues with the old file.
     pub fn rewrite(&mut self, snapshot: &Snapshot) -> Result<(), DocumentStoreError> {
         let next = self.generation + 1;
         let path = path_of(&self.folder, next);
@@ -223,10 +197,7 @@ impl<F: DiskFile> DocumentStore<F> {
     }
 }
 
-/// Writes a value as readable JSON with sorted keys.
-///
-/// # Errors
-/// [`FileError`]; an earlier export stays.
+/// Writes a value as readable JSON with sorted keys. After an error an earlier export stays.
 pub fn export(json: &Json, path: &Path) -> Result<(), FileError> {
     write_atomic(path, format!("{json}\n").as_bytes())
 }
@@ -252,7 +223,7 @@ fn generations(folder: &Path) -> Vec<u64> {
     generations
 }
 
-/// A file that is appended to.
+/// The file operations of the store; tests make them fail.
 pub trait DiskFile {
     /// Appends all bytes.
     ///
@@ -295,22 +266,14 @@ impl DiskFile for File {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepairNote {
     /// A write was interrupted when the machine stopped. It was never acknowledged.
-    Interrupted {
-        /// The file.
-        path: PathBuf,
-        /// How many bytes were removed.
-        bytes: usize,
-    },
+    Interrupted { path: PathBuf, bytes: usize },
     /// A file was damaged. What is missing comes from the other members.
     Damaged {
         /// The copy of the damaged file. As long as it is there, the damage is reported.
         copy: PathBuf,
     },
     /// The newest file is missing.
-    Missing {
-        /// The file.
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
 }
 
 impl fmt::Display for RepairNote {
@@ -349,6 +312,7 @@ struct RecoveredStore {
     notes: Vec<RepairNote>,
 }
 
+/// Reads a store that a crash or a bad disk may have damaged.
 fn read_and_repair(
     folder: &Path,
     cluster: ClusterId,
@@ -424,8 +388,9 @@ fn read_file(
 /// The copies of damaged files.
 fn damaged(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut copies: Vec<PathBuf> =
-        entries.filter(|path| path.extension().is_some_and(|it| it == "damaged")).collect();
+    let mut copies: Vec<PathBuf> = entries
+        .filter(|path| path.extension().is_some_and(|extension| extension == "damaged"))
+        .collect();
     copies.sort_unstable();
     copies
 }

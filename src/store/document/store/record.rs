@@ -47,7 +47,6 @@ fn put(out: &mut Vec<u8>, kind: u8, content: &[u8]) {
     out.extend_from_slice(content);
 }
 
-/// What a file contains.
 #[derive(Debug, Default)]
 pub(super) struct FileScan {
     pub(super) authors: VersionVector,

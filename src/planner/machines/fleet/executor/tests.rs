@@ -171,7 +171,7 @@ fn marked() -> Work {
 #[test]
 fn cancelled_removal_evicts_nobody_but_evicted_machines_are_destroyed() {
     let mut work = marked();
-    let mut task = MachineOperation::take_away(&work.story.0, request_id(3), "local", "surplus");
+    let mut task = MachineOperation::destroy(&work.story.0, request_id(3), "local", "surplus");
     work.story.record(3).lifecycle.removal = None;
     assert_eq!(task.next_step(&work.story.0, request_id(3)), None);
 
