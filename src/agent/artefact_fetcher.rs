@@ -12,7 +12,6 @@ use tokio::sync::watch;
 use crate::handle::{AgentHandle, Command};
 use crate::net::PeerClient;
 
-/// Pause before another attempt to download.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Longest time between two checks of the folder.
@@ -24,7 +23,6 @@ const UNWANTED_FOR: Duration = Duration::from_secs(900);
 /// The artefacts in the configuration; `None` while it is unknown.
 pub type RequiredArtefacts = Option<BTreeMap<String, Artefact>>;
 
-/// Manages the artefacts of one agent.
 pub struct ArtefactFetcher {
     store: ArtefactStore,
     handle: AgentHandle,
@@ -33,7 +31,6 @@ pub struct ArtefactFetcher {
 }
 
 impl ArtefactFetcher {
-    /// Creates the fetcher for the agent behind `handle`.
     pub fn new(
         store: ArtefactStore,
         handle: AgentHandle,
@@ -43,7 +40,6 @@ impl ArtefactFetcher {
         Self { store, handle, client, wanted }
     }
 
-    /// Runs as long as the agent.
     pub async fn run(mut self) {
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
@@ -65,16 +61,19 @@ impl ArtefactFetcher {
 
     /// Downloads what is missing. Returns true if everything is there.
     async fn round(&self, wanted: &BTreeMap<String, Artefact>) -> bool {
-        let digests: BTreeSet<&str> = wanted.values().map(|it| it.sha256.as_str()).collect();
+        let digests: BTreeSet<&str> =
+            wanted.values().map(|artefact| artefact.sha256.as_str()).collect();
         let now = wall_clock().as_millis();
         let unwanted_for = u64::try_from(UNWANTED_FOR.as_millis()).unwrap_or(u64::MAX);
         let before = Timestamp::from_millis(now.saturating_sub(unwanted_for));
         if let Err(error) = self.store.prune(&digests, before) {
             tracing::warn!(%error, "unused artefacts could not be deleted");
         }
-        let missing = wanted.iter();
-        let missing = missing.filter(|(_, artefact)| self.store.find(&artefact.sha256).is_none());
-        let missing: Vec<(&String, &Artefact)> = missing.take(ARTEFACTS_MAX).collect();
+        let missing: Vec<(&String, &Artefact)> = wanted
+            .iter()
+            .filter(|(_, artefact)| self.store.find(&artefact.sha256).is_none())
+            .take(ARTEFACTS_MAX)
+            .collect();
         if missing.is_empty() {
             return true;
         }

@@ -20,7 +20,7 @@ pub fn to_text(problem: &Problem) -> String {
 
 /// Whether the problem is only that this member does not have a module whose variables are set. Modules may
 /// be on the computer of the user who adds machines, and nowhere else.
-pub fn is_of_absent_module(problem: &Problem) -> bool {
+pub(crate) fn is_of_absent_module(problem: &Problem) -> bool {
     let is_variables = matches!(problem.path.keys(), [provision, variables, _module]
         if provision == "provision" && variables == "variables");
     is_variables && problem.severity == Severity::Dangling

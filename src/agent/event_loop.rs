@@ -24,20 +24,13 @@ const COMMAND_BATCH: usize = 32;
 pub struct EventSources {
     /// Requests from the API and from other members.
     pub commands: mpsc::Receiver<Command>,
-    /// Results of writes to disk.
     pub stored: mpsc::UnboundedReceiver<StorageResult>,
-    /// Messages from the agent's own tasks.
     pub inbox: mpsc::Receiver<CoreEvent>,
-    /// Results of the port mapping, if there is one.
     pub mapped: mpsc::Receiver<MappingReport>,
-    /// Monotonic time.
     pub clock: Clock,
 }
 
 /// Runs until the agent must stop, and returns the reason.
-///
-/// # Errors
-/// When signals cannot be received.
 pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<StopReason> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

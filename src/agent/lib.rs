@@ -1,4 +1,7 @@
-//! The agent. One event loop owns its sockets, timers and state.
+//! The agent that runs on every member. One event loop (`core`) owns its sockets, timers and state; the
+//! controllers for machines, services and certificates and the API (`http`) send it commands.
+//!
+//! It must not block that loop, print for people, or make decisions that the planner can make without I/O.
 
 pub(crate) mod artefact_fetcher;
 pub mod backups;

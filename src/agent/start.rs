@@ -23,6 +23,7 @@ use raptor_store::secrets::Decryptor;
 use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
 use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::AgentContext;
@@ -44,68 +45,90 @@ use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
 
-/// Limit of queued stream packets, in each direction.
 const CHANNEL_CAPACITY: usize = 1024;
 
-/// Limit of queued messages from the agent's own tasks.
 const INBOX_CAPACITY: usize = 64;
 
-/// How long closing the streams may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The agent's settings.
 #[derive(Debug, Clone, Default)]
 pub struct AgentSettings {
-    /// Links and routes.
     pub mesh: MeshSettings,
-    /// Membership.
     pub gossip: GossipSettings,
-    /// The network interface.
     pub interface: InterfaceSettings,
-    /// The DNS server.
     pub names: DnsSettings,
     /// The existing network that the cluster uses, as an interface name or an address range; `None` for any
     /// network.
     pub network: Option<String>,
-    /// True to request a port mapping from the router.
     pub maps_port: bool,
     /// The link policy; `mesh` contains it as well.
     pub pin: LinkPolicy,
 }
 
-/// A started agent. Its API can be served and its loop can run.
 pub struct StartedAgent {
     home: Home,
     lock: FileLock,
     core: Core,
     sources: EventSources,
     peers: PeerServer,
-    collector: ArtefactFetcher,
+    fetcher: ArtefactFetcher,
     streams: StreamEndpoint,
     names: DnsService,
     mapping: Option<PortMapping>,
     genesis: Genesis,
     controller: ControllerHandle,
     queue: ControllerQueue,
-    /// The services for the API.
     pub services: AgentContext,
 }
 
-/// Locks the home, loads the state and opens the sockets. Nothing is sent yet.
-///
-/// # Errors
-/// See [`AgentFailure`]. Nothing stays open then.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentFailure {
+    #[error(transparent)]
+    Home(#[from] HomeError),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(
+        "this machine does not belong to a cluster yet; `raptor join` or `raptor spawn` changes that"
+    )]
+    NoCluster,
+    #[error("this machine was evicted from cluster {0}")]
+    Evicted(String),
+    /// Another machine uses the same key.
+    #[error(
+        "another running machine has the same key as {0}: one of the two is a copy; \
+         run `raptor clean` on the copy"
+    )]
+    Copied(String),
+    #[error(transparent)]
+    Store(#[from] DocumentStoreError),
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    /// This machine is not in the network that the cluster uses.
+    #[error("this machine has no address in the network {0} (mesh.network)")]
+    NoNetwork(String),
+    #[error(transparent)]
+    Random(#[from] RandomError),
+    #[error(
+        "the operating system refused a thread or a signal handler; `ulimit -u` shows the limit"
+    )]
+    System(#[source] std::io::Error),
+}
+
+/// Locks the home, loads the state and opens the sockets. Nothing is sent yet. Nothing stays open after a
+/// failure.
 pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, AgentFailure> {
     let (key, mut file) = initialise::load(&home)?;
-    let (lock, is_original, genesis) = take_home(&home, &mut file)?;
+    let (lock, is_original, genesis) = lock_home(&home, &mut file)?;
     let (epoch, seed) = (random_number()?, random_number()?);
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
     let (storage, stored) = Storage::start(store, home.clone()).map_err(AgentFailure::System)?;
     let mut socket = bind(&home, &mut file, settings.network.as_deref())?;
     let (clock, started_at) = (Clock::start(), wall_clock());
-    let directory = Arc::new(PeerTable::default());
+    let peer_table = Arc::new(PeerTable::default());
     let (channel, driver) = packet_channel(key.node_id(), CHANNEL_CAPACITY);
-    let streams = StreamEndpoint::new(&key, Arc::clone(&directory) as _, channel)?;
+    let streams = StreamEndpoint::new(&key, Arc::clone(&peer_table) as _, channel)?;
     let (handle, commands) = AgentHandle::new();
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
     let (moved, mapping, mapped) = map_port(settings.maps_port, &socket);
@@ -117,7 +140,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone());
     let (controller, queue) = ControllerHandle::new(Vault::new(vec![Decryptor::member(&key)]));
-    let (services, peers, collector) = serve(&home, &key, &handle, client, &controller, &directory);
+    let (services, peers, fetcher) = serve(&home, &key, &handle, client, &controller, &peer_table);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
     let parts = CoreParts {
@@ -135,13 +158,13 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         socket,
         interface,
         names: name_handle,
-        pin: settings.pin,
+        link_policy: settings.pin,
         is_external,
         moved,
         mesh,
         packet_channel: driver,
         streams: streams.clone(),
-        directory,
+        peer_table,
         handle,
         clock,
         seed,
@@ -155,7 +178,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         core: Core::new(parts, started_at, inbox),
         sources: EventSources { commands, stored, inbox: reports, mapped, clock },
         peers,
-        collector,
+        fetcher,
         streams,
         names,
         mapping,
@@ -172,17 +195,16 @@ fn random_number() -> Result<u64, AgentFailure> {
 
 /// Locks and loads the home. The result also says whether the machine is the original, not a copy, and names
 /// its cluster.
-fn take_home(
+fn lock_home(
     home: &Home,
     file: &mut MachineFile,
 ) -> Result<(FileLock, bool, Genesis), AgentFailure> {
     let lock = FileLock::acquire(&home.lock_file())?;
-    initialise::take_up(home, file);
+    initialise::apply_next_description(home, file);
     let is_original = initialise::is_original(home, file);
     Ok((lock, is_original, cluster_of(file)?))
 }
 
-/// The cluster of the machine.
 fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
     let genesis = file.genesis.clone().ok_or(AgentFailure::NoCluster)?;
     if file.evicted {
@@ -201,24 +223,24 @@ fn serve(
     handle: &AgentHandle,
     client: PeerClient,
     controller: &ControllerHandle,
-    directory: &Arc<PeerTable>,
+    peer_table: &Arc<PeerTable>,
 ) -> (AgentContext, PeerServer, ArtefactFetcher) {
     let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
     let wanted = controller.artefacts.subscribe();
-    let collector = ArtefactFetcher::new(artefacts.clone(), handle.clone(), client.clone(), wanted);
+    let fetcher = ArtefactFetcher::new(artefacts.clone(), handle.clone(), client.clone(), wanted);
     let vault = Arc::clone(&controller.vault);
     let images = Images::new(home, me, handle.clone(), client.clone(), vault);
     let stores = [artefacts, images.store().clone()];
     let peers = PeerServer::new(
         me.address(),
         handle.clone(),
-        Arc::clone(directory),
+        Arc::clone(peer_table),
         stores,
         &home.socket_file(),
         controller.apps.service_ports.clone(),
     );
     let services = AgentContext::new(me, handle.clone(), client, controller.clone(), images, home);
-    (services, peers, collector)
+    (services, peers, fetcher)
 }
 
 /// The last endpoints of the other members. The members that were named when this machine joined are first: a
@@ -255,9 +277,6 @@ impl StartedAgent {
     /// Runs the event loop until the agent stops, and the fleet controller if there is a `connector`.
     /// Everything is on disk afterwards. Returns the lock: nobody else can start in the home until it is
     /// dropped.
-    ///
-    /// # Errors
-    /// [`AgentFailure::Evicted`] when the machine was evicted.
     pub async fn run(
         mut self,
         connector: Option<Arc<dyn AgentConnector>>,
@@ -268,48 +287,46 @@ impl StartedAgent {
         let retired = self.controller.apps.clone();
         let services = self.services.clone();
         let apps = AppController::new(home.clone(), cluster, me, services, &self.controller);
-        let apps = tokio::spawn(apps.run());
-        let cleaning = tokio::spawn(self.services.images().clone().clean());
+        // The sets abort their tasks also if this future is dropped.
+        let (mut background, mut fleet) = (JoinSet::new(), JoinSet::new());
+        background.spawn(apps.run());
+        background.spawn(self.services.images().clone().clean());
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
-        let certificates = tokio::spawn(certificates.run());
-        let controller = connector.map(|connector| {
+        background.spawn(certificates.run());
+        if let Some(connector) = connector {
             let fleet_controller =
                 FleetController::new(home, genesis, handle, connector, self.controller, queue);
-            tokio::spawn(fleet_controller.run())
-        });
-        let serving = tokio::spawn(self.peers.serve(self.streams.clone()));
-        let collecting = tokio::spawn(self.collector.run());
+            fleet.spawn(fleet_controller.run());
+        }
+        background.spawn(self.peers.serve(self.streams.clone()));
+        background.spawn(self.fetcher.run());
         let why = event_loop::run(&mut self.core, self.sources).await;
         if let Some(mapping) = self.mapping {
             mapping.end().await;
         }
         // A peer may never confirm that the stream is closed.
         let _ = timeout(CLOSE_TIMEOUT, self.streams.close()).await;
-        serving.abort();
-        collecting.abort();
         // The tasks of services go on, unless the cluster does not want this machine.
-        apps.abort();
-        cleaning.abort();
-        certificates.abort();
+        background.abort_all();
         if matches!(why, Ok(StopReason::Evicted)) {
             retired.retire(me).await;
             certificates::retire(&self.home, me).await;
         }
         self.names.close();
-        controller.inspect(tokio::task::JoinHandle::abort);
+        fleet.abort_all();
         // This waits for the disk.
         drop(self.core);
         let ended = why.map_err(AgentFailure::System).and_then(|why| match why {
             StopReason::Asked => Ok(()),
-            StopReason::Evicted | StopReason::Copied => Err(evicted_for(&self.home, why)),
+            StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, why)),
         });
         (self.lock, ended)
     }
 }
 
 /// Records why the machine is out of the cluster, so that its agent does not start again.
-fn evicted_for(home: &Home, why: StopReason) -> AgentFailure {
+fn record_exclusion(home: &Home, why: StopReason) -> AgentFailure {
     let noted = initialise::load(home).and_then(|(_, mut file)| {
         file.evicted |= why == StopReason::Evicted;
         file.copied |= why == StopReason::Copied;
@@ -376,49 +393,6 @@ fn interface(
 ) -> Interface {
     let is_local = file.description.is_local();
     Interface::open(settings, is_local, mesh.plane(), socket, clock)
-}
-
-/// Why an agent does not start, or has stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum AgentFailure {
-    /// The home cannot be used.
-    #[error(transparent)]
-    Home(#[from] HomeError),
-    /// Another agent is running in this home.
-    #[error(transparent)]
-    Lock(#[from] LockError),
-    /// The machine has not joined a cluster.
-    #[error(
-        "this machine does not belong to a cluster yet; `raptor join` or `raptor spawn` changes that"
-    )]
-    NoCluster,
-    #[error("this machine was evicted from cluster {0}")]
-    Evicted(String),
-    /// Another machine uses the same key.
-    #[error(
-        "another running machine has the same key as {0}: one of the two is a copy; \
-         run `raptor clean` on the copy"
-    )]
-    Copied(String),
-    /// The document cannot be read.
-    #[error(transparent)]
-    Store(#[from] DocumentStoreError),
-    /// The mesh's UDP socket cannot be opened.
-    #[error(transparent)]
-    Socket(#[from] SocketError),
-    /// Streams cannot be set up.
-    #[error(transparent)]
-    Stream(#[from] StreamError),
-    /// This machine is not in the network that the cluster uses.
-    #[error("this machine has no address in the network {0} (mesh.network)")]
-    NoNetwork(String),
-    /// The system has no randomness.
-    #[error(transparent)]
-    Random(#[from] RandomError),
-    #[error(
-        "the operating system refused a thread or a signal handler; `ulimit -u` shows the limit"
-    )]
-    System(#[source] std::io::Error),
 }
 
 #[cfg(test)]

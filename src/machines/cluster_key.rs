@@ -15,7 +15,6 @@ use zeroize::Zeroizing;
 
 use crate::recovery_key;
 
-/// Name of the secret.
 pub const CLUSTER_KEY: &str = "cluster-ssh";
 
 /// The description in `raptor secret ls`.
@@ -25,13 +24,10 @@ const NOTE: &str = "logs in to all machines that raptor created; managed by the 
 /// loses machines would create keys all the time.
 const REPLACE_AFTER: Duration = Duration::from_secs(3600);
 
-/// Why a new key could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterKeyError {
-    /// It could not be encrypted.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The system has no randomness.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
@@ -69,7 +65,7 @@ pub fn public(record: &SecretRecord) -> Option<&str> {
 }
 
 /// The public half of the current key in `document`.
-pub fn public_of(document: &Value) -> Option<String> {
+pub(crate) fn public_of(document: &Value) -> Option<String> {
     let record = document.get(SECRETS)?.get(CLUSTER_KEY)?;
     let record: SecretRecord = serde_json::from_value(record.clone()).ok()?;
     public(&record).map(str::to_owned)

@@ -1,4 +1,7 @@
 //! Creates the home of a machine: its key, its name and its cluster.
+//!
+//! A new description (server type, labels, login) waits in a file of its own until the agent's next start,
+//! because a running agent owns `agent.json`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,46 +27,37 @@ use crate::machine_file::{
     InitRequest, MACHINE_FILE_VERSION, MachineDescription, MachineFile, NewCluster,
 };
 
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
 /// The answer of `agent init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
-    /// The machine's node id.
     pub node_id: NodeId,
-    /// Its mesh address.
     pub address: std::net::Ipv6Addr,
-    /// The cluster that it belongs to.
     pub cluster_id: Option<ClusterId>,
-    /// That cluster's genesis.
     pub genesis: Option<Genesis>,
     /// The UDP addresses of its agent, if its port is known.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
-    /// Version of the build.
     pub build: String,
     /// The answer to the request's challenge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
 }
 
-/// Why a home cannot be created or used.
 #[derive(Debug, thiserror::Error)]
 pub enum HomeError {
-    /// A file or folder cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The key file is not valid.
     #[error(transparent)]
     Identity(#[from] IdentityFileError),
-    /// The document's store failed.
     #[error(transparent)]
     Store(#[from] DocumentStoreError),
     /// An agent is running in this home.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The system has no randomness for a key.
     #[error(transparent)]
     Random(#[from] RandomError),
-    /// `agent.json` is not valid.
     #[error("{path} is not valid: {why}")]
     Malformed { path: String, why: String },
     #[error("there is no machine in {home} yet")]
@@ -71,15 +65,11 @@ pub enum HomeError {
     /// The machine belongs to another cluster.
     #[error("this machine already belongs to cluster {name} ({id})")]
     OtherCluster { name: Name, id: ClusterId },
-    /// The document of a new cluster could not be created.
     #[error("the cluster could not be created: {0}")]
     Found(String),
 }
 
-/// Reads the machine's key and file.
-///
-/// # Errors
-/// [`HomeError::NotInitialised`] when either is missing.
+/// Reads the machine's key and file. Fails with [`HomeError::NotInitialised`] if either is missing.
 pub fn load(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
     let missing = || HomeError::NotInitialised { home: home.root().display().to_string() };
     let key = identity_file::load(&home.identity_file())?.ok_or_else(missing)?;
@@ -100,19 +90,17 @@ pub fn is_original(home: &Home, file: &mut MachineFile) -> bool {
     file.hardware == hardware
 }
 
-/// Writes the machine's file atomically.
 pub fn save_machine_file(home: &Home, file: &MachineFile) -> Result<(), HomeError> {
     let text = serde_json::to_vec_pretty(file).map_err(|error| malformed(home, &error))?;
     Ok(write_atomic(&home.machine_file(), &text)?)
 }
 
 fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
-    const SIZE_MAX: u64 = 1024 * 1024;
     let path = home.machine_file();
     if !path.exists() {
         return Ok(None);
     }
-    let text = raptor_sys::files::read_bounded(&path, SIZE_MAX)?;
+    let text = raptor_sys::files::read_bounded(&path, FILE_BYTES_MAX)?;
     serde_json::from_slice(&text).map(Some).map_err(|error| malformed(home, &error))
 }
 
@@ -154,7 +142,7 @@ pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, Ho
         }
     }
     save_machine_file(home, &file)?;
-    forget(home)?;
+    remove_next_description(home)?;
     Ok(reply(&key, &file).proving(&key, request))
 }
 
@@ -173,7 +161,7 @@ fn beside_the_agent(home: &Home, request: &InitRequest) -> Result<Option<InitRes
         }
         _ => {}
     }
-    keep(home, &known.description, &request.description)?;
+    store_next_description(home, &known.description, &request.description)?;
     Ok(Some(reply(&key, &known).proving(&key, request)))
 }
 
@@ -274,7 +262,6 @@ fn found_cluster(
     Ok(genesis)
 }
 
-/// Opens the machine's document; a new one is empty.
 pub fn open_document(
     home: &Home,
     genesis: &Genesis,
@@ -344,11 +331,8 @@ fn first_changes(
     first.into_iter().chain(recovery).collect()
 }
 
-/// Stores the machine's cluster and the members to connect to. Repeating it is harmless.
-///
-/// # Errors
-/// [`HomeError::OtherCluster`] when the machine belongs to another cluster that has not evicted it,
-/// unless `force` is set, which removes it from there.
+/// Stores the machine's cluster and the members to connect to. Repeating it is harmless. A machine of another
+/// cluster that has not evicted it is refused, unless `force` removes it from there.
 pub fn adopt(
     home: &Home,
     bootstrap: &BootstrapInfo,
@@ -388,10 +372,8 @@ pub fn adopt(
     Ok(reply(&key, &file))
 }
 
-const SIZE_MAX: u64 = 1024 * 1024;
-
 /// Stores the new description if it differs from the current one.
-fn keep(
+fn store_next_description(
     home: &Home,
     is: &MachineDescription,
     wanted: &MachineDescription,
@@ -399,7 +381,7 @@ fn keep(
     // The cluster decides the name.
     let wanted = MachineDescription { name: is.name.clone(), ..wanted.clone() };
     if wanted == *is {
-        return forget(home);
+        return remove_next_description(home);
     }
     let path = home.next_description_file();
     let failed = |error: serde_json::Error| HomeError::Malformed {
@@ -410,26 +392,27 @@ fn keep(
     Ok(write_atomic(&path, &text)?)
 }
 
-/// Deletes the file, if it exists.
-fn forget(home: &Home) -> Result<(), HomeError> {
+fn remove_next_description(home: &Home) -> Result<(), HomeError> {
     let path = home.next_description_file();
     unless_missing(std::fs::remove_file(&path), &path)
 }
 
 /// Applies the stored description when the agent starts. An error is only logged, because a full disk must
 /// not stop the agent.
-pub fn take_up(home: &Home, file: &mut MachineFile) {
+pub fn apply_next_description(home: &Home, file: &mut MachineFile) {
     let path = home.next_description_file();
     if !path.exists() {
         return;
     }
-    let read = read_bounded(&path, SIZE_MAX).map_err(|error| chain(&error));
+    let read = read_bounded(&path, FILE_BYTES_MAX).map_err(|error| chain(&error));
     let next = read.and_then(|text| {
         serde_json::from_slice::<MachineDescription>(&text).map_err(|error| error.to_string())
     });
     let taken = next.and_then(|next| {
         file.description = MachineDescription { name: file.description.name.clone(), ..next };
-        save_machine_file(home, file).and_then(|()| forget(home)).map_err(|error| chain(&error))
+        save_machine_file(home, file)
+            .and_then(|()| remove_next_description(home))
+            .map_err(|error| chain(&error))
     });
     if let Err(why) = taken {
         tracing::warn!(path = %path.display(), why, "the machine's new description could not be saved");

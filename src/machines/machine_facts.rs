@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use procfs::process::Process;
 use raptor_api::metrics::count;
 use raptor_api::{MetricFamily, MetricKind};
 use sha2::{Digest, Sha256};
@@ -13,9 +14,6 @@ use tokio::time::timeout;
 
 /// How long the machine's `sshd` may take to answer.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// `USER_HZ`, the unit of times in `/proc`. It is the same on all supported architectures.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The operating system's name, from `/etc/os-release`.
 pub fn os_name() -> String {
@@ -30,7 +28,7 @@ fn pretty_name(os_release: &str) -> Option<String> {
 }
 
 /// True if an SSH server answers on `port` of this machine (RFC 4253, section 4.2).
-pub async fn greets_as_ssh(port: u16) -> bool {
+async fn greets_as_ssh(port: u16) -> bool {
     let greeting = async {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.ok()?;
         let mut start = [0u8; 4];
@@ -56,7 +54,7 @@ pub async fn answering_ssh_port(entered: Option<u16>) -> Option<u16> {
 
 /// A hash that differs between this machine and a copy of its disk. It covers the container's id, or the ids
 /// of the mainboard and the network cards. `None` if there are none.
-pub fn hardware() -> Option<String> {
+pub(crate) fn hardware() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let marks = match container_id(&mounts) {
         Some(container) => vec![container.to_owned()],
@@ -95,16 +93,11 @@ pub fn process_metrics() -> Vec<MetricFamily> {
             families.push(MetricFamily::new(name, kind, help).with(&[], value));
         }
     };
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Fields as numbered in proc_pid_stat(5). The second one may contain spaces.
-    let fields: Vec<&str> =
-        stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok().map(count);
-    let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS_PER_SECOND);
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let resident = resident.and_then(|line| line.trim().strip_suffix(" kB")?.parse().ok());
-    let resident = resident.map(|kilobytes: u64| count(kilobytes * 1024));
+    let Ok(process) = Process::myself() else { return Vec::new() };
+    let ticks = process.stat().ok().map(|stat| count(stat.utime + stat.stime));
+    let cpu = ticks.map(|ticks| ticks / count(procfs::ticks_per_second()));
+    let kilobytes = process.status().ok().and_then(|status| status.vmrss);
+    let resident = kilobytes.map(|kilobytes| count(kilobytes * 1024));
     add("process_cpu_seconds_total", MetricKind::Counter, "Processor time spent.", cpu);
     add("process_resident_memory_bytes", MetricKind::Gauge, "Memory in use.", resident);
     let files = std::fs::read_dir("/proc/self/fd").ok().map(|files| count(files.count() as u64));

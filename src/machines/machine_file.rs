@@ -7,8 +7,7 @@ use raptor_model::{Challenge, Genesis, Labels, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Version of the file's format.
-pub const MACHINE_FILE_VERSION: u32 = 1;
+pub(crate) const MACHINE_FILE_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineDescription {
@@ -40,7 +39,6 @@ impl MachineDescription {
 pub struct MachineFile {
     /// [`MACHINE_FILE_VERSION`].
     pub version: u32,
-    /// What the machine is.
     #[serde(flatten)]
     pub description: MachineDescription,
     /// The port that the system chose.
@@ -52,7 +50,6 @@ pub struct MachineFile {
     /// Members to connect to while there is no document.
     #[serde(default)]
     pub peers: Vec<BootstrapPeer>,
-    /// When the machine joined.
     #[serde(default)]
     pub joined_at: Option<Timestamp>,
     /// True after an eviction. The agent does not start again by itself then.

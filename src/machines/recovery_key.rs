@@ -16,37 +16,28 @@ use zeroize::Zeroizing;
 
 use crate::config::{Home, IdentityFileError, identity_file};
 
-/// Limit of keys in one home.
 const KEPT_MAX: usize = 1000;
 
-/// Why a recovery key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryKeyError {
     /// Its file cannot be read, or other users can read it.
     #[error(transparent)]
     Private(#[from] IdentityFileError),
-    /// Its file cannot be written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The file has no valid key.
     #[error("{path} is not a recovery key")]
     Malformed {
-        /// Path of the file.
         path: String,
-        /// Why.
         #[source]
         source: SealError,
     },
     /// A recovery key in the document is not valid.
     #[error("the recovery key {key:?} in the document is not valid")]
     Public {
-        /// The key.
         key: String,
-        /// The cause.
         #[source]
         source: SealError,
     },
-    /// The system has no randomness.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
@@ -137,12 +128,9 @@ pub fn forget(home: &Home, cluster: ClusterId) {
     let _ = path.parent().map(std::fs::remove_dir);
 }
 
-/// A recovery key in a home.
 #[derive(Debug, Clone)]
 pub struct StoredRecoveryKey {
-    /// Path of its file.
     pub path: PathBuf,
-    /// The key.
     pub key: AgeIdentity,
 }
 
@@ -161,7 +149,7 @@ pub fn forget_copy(home: &Home, cluster: ClusterId) {
     let (ours, others): (Vec<_>, Vec<_>) =
         kept(home).into_iter().partition(|kept| kept.path == path);
     let is_same = |other: &StoredRecoveryKey| {
-        ours.iter().any(|it| it.key.recipient() == other.key.recipient())
+        ours.iter().any(|own| own.key.recipient() == other.key.recipient())
     };
     if others.iter().any(is_same) {
         // A leftover file is harmless.

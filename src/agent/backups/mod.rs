@@ -1,4 +1,5 @@
-//! Creating backups and restoring them.
+//! Creates backups of the cluster's document and modules, and installs the modules of one. [`restore`] has
+//! the changes that restore the document.
 
 pub mod restore;
 
@@ -20,21 +21,16 @@ use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::files::{FileError, create_folder, write_atomic};
 use serde_json::{Map, Value};
 
-/// Why a backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("the cluster has no recovery key, so nobody could open a backup")]
     NoKey,
-    /// A recovery key is not valid.
     #[error(transparent)]
     Recovery(#[from] RecoveryKeyError),
-    /// The archive could not be created.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The installed modules cannot be read.
     #[error(transparent)]
     Modules(#[from] ConfigError),
-    /// The system has no randomness.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
@@ -83,19 +79,16 @@ pub fn ancestors(document: &Value) -> AncestorClusters {
 }
 
 /// Installs the modules of an archive into `home` and returns their paths. Existing files are kept.
-///
-/// # Errors
-/// When a file cannot be written.
 pub fn install_modules(
     modules: &BTreeMap<String, String>,
     home: &Home,
 ) -> Result<Vec<String>, FileError> {
     let mut installed = Vec::new();
     for (name, content) in modules {
-        let is_sound = |part: &str| !part.is_empty() && part != "." && part != "..";
+        let is_plain = |part: &str| !part.is_empty() && part != "." && part != "..";
         let path = home.modules_folder().join(name);
         let Ok(bytes) = BASE64.decode(content.as_bytes()) else { continue };
-        if Path::new(name).is_absolute() || !name.split('/').all(is_sound) || path.exists() {
+        if Path::new(name).is_absolute() || !name.split('/').all(is_plain) || path.exists() {
             continue;
         }
         create_folder(path.parent().unwrap_or(home.root()))?;

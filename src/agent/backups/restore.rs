@@ -29,13 +29,10 @@ const OWN: [&str; 10] = [
     "version", "cluster", MEMBERS, MACHINES, TICKETS, RETIRED, BACKUPS, ANCESTORS, SECRETS, CONFIG,
 ];
 
-/// Why a secret cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretRestoreError {
-    /// It cannot be decrypted or encrypted.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The system has no randomness.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
@@ -52,7 +49,6 @@ pub struct RestoreChanges {
 /// The cluster that receives the backup.
 #[derive(Debug)]
 pub struct RestoreTarget {
-    /// The member that writes.
     pub writer: NodeId,
     /// Its members. Other former holders of a secret may still know it.
     pub members: BTreeSet<NodeId>,

@@ -1,12 +1,12 @@
 //! Orders certificates from an ACME server (RFC 8555) with the challenge HTTP-01. The answer to a challenge
 //! is its token with the thumbprint of the account's key, so that every gateway knows it beforehand.
 
-use std::future::poll_fn;
+use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::Body as _;
+use http_body_util::BodyExt as _;
 use hyper::http::Request;
 use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType,
@@ -14,16 +14,15 @@ use instant_acme::{
 };
 use raptor_api::error::chain;
 use raptor_machines::config::CertificatesConfig;
-use raptor_model::{SecretRecord, SecretRecords};
+use raptor_model::SecretRecords;
 use raptor_sys::http;
 use zeroize::Zeroizing;
 
 use crate::certificates::IssuedCertificate;
 
-/// The secret with the account. Its public part is the thumbprint of the account's key and the directory.
+/// The secret with the credentials of the account. Its public part is an [`AccountId`].
 pub(super) const ACCOUNT_SECRET: &str = "acme-account";
 
-/// Time limit for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the server is asked whether it is ready, and for how long.
@@ -32,23 +31,45 @@ const POLLING: RetryPolicy = RetryPolicy::new()
     .backoff(1.5)
     .timeout(Duration::from_secs(45));
 
-/// The thumbprint of the account's key.
+/// What all members may know about the account. It is stored as `THUMBPRINT DIRECTORY`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct AccountId {
+    /// Of the account's key (RFC 7638).
+    pub(super) thumbprint: String,
+    /// The URL of the server at which it is registered.
+    pub(super) directory: String,
+}
+
+impl AccountId {
+    fn stored_in(secrets: &SecretRecords) -> Option<Self> {
+        let (_, record) = secrets.iter().find(|(name, _)| name.as_str() == ACCOUNT_SECRET)?;
+        let (_, value) = record.current()?;
+        let (thumbprint, directory) = value.public.as_deref()?.split_once(' ')?;
+        Some(Self { thumbprint: thumbprint.to_owned(), directory: directory.to_owned() })
+    }
+}
+
+impl fmt::Display for AccountId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.thumbprint, self.directory)
+    }
+}
+
+pub(super) struct RegisteredAccount {
+    pub(super) id: AccountId,
+    /// As JSON, with the account's secret key.
+    pub(super) credentials: Zeroizing<String>,
+}
+
 pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
-    public(secrets)?.split(' ').next().map(str::to_owned)
+    AccountId::stored_in(secrets).map(|account| account.thumbprint)
 }
 
-/// Whether the account belongs to this directory.
 pub(super) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {
-    public(secrets).and_then(|public| public.split_once(' ')).is_some_and(|it| it.1 == directory)
+    AccountId::stored_in(secrets).is_some_and(|account| account.directory == directory)
 }
 
-fn public(secrets: &SecretRecords) -> Option<&str> {
-    let record = secrets.iter().find(|(name, _)| name.as_str() == ACCOUNT_SECRET);
-    record.map(|(_, record)| record).and_then(SecretRecord::current)?.1.public.as_deref()
-}
-
-/// Registers an account: its credentials, and the public part of the secret.
-pub(super) async fn register(settings: &CertificatesConfig) -> Result<IssuedCertificate, String> {
+pub(super) async fn register(settings: &CertificatesConfig) -> Result<RegisteredAccount, String> {
     let contact = format!("mailto:{}", settings.contact);
     let contact = [contact.as_str()];
     let contact = if settings.contact.is_empty() { &contact[..0] } else { &contact[..] };
@@ -60,11 +81,13 @@ pub(super) async fn register(settings: &CertificatesConfig) -> Result<IssuedCert
         .await
         .map_err(|error| explain(&error))?;
     let text = serde_json::to_string(&credentials).map_err(|error| error.to_string())?;
-    let chain = format!("{} {}", account.key_thumbprint(), settings.directory);
-    Ok(IssuedCertificate { chain, key: Zeroizing::new(text) })
+    let id = AccountId {
+        thumbprint: account.key_thumbprint().to_owned(),
+        directory: settings.directory.clone(),
+    };
+    Ok(RegisteredAccount { id, credentials: Zeroizing::new(text) })
 }
 
-/// Orders a certificate for a host.
 pub(super) async fn order(
     settings: &CertificatesConfig,
     credentials: &str,
@@ -114,7 +137,7 @@ async fn refusal(order: &mut Order) -> Option<String> {
     None
 }
 
-/// The server's own words if there are any.
+/// Prefers the server's own message.
 fn explain(error: &Error) -> String {
     match error {
         Error::Api(problem) => problem.detail.clone().unwrap_or_else(|| problem.to_string()),
@@ -139,11 +162,9 @@ impl HttpClient for AcmeHttp {
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let http = self.0.clone();
         Box::pin(async move {
-            let (parts, mut body) = request.into_parts();
-            // The library sends each body in one piece.
-            let frame = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
-            let bytes = frame.and_then(|Ok(frame)| frame.into_data().ok()).unwrap_or_default();
-            let request = Request::from_parts(parts, bytes);
+            let (parts, body) = request.into_parts();
+            let Ok(body) = body.collect().await;
+            let request = Request::from_parts(parts, body.to_bytes());
             let request = reqwest::Request::try_from(request).map_err(other)?;
             let answer = http.execute(request).await.map_err(other)?;
             Ok(BytesResponse::from(hyper::http::Response::<reqwest::Body>::from(answer)))

@@ -16,11 +16,9 @@ pub const ROOT_SECRET: &str = "tls-authority";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// How long certificates are valid.
 const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// Creates the authority of a cluster.
 pub(super) fn create(cluster: &Name, now: Timestamp) -> Result<IssuedCertificate, rcgen::Error> {
     let key = KeyPair::generate()?;
     let mut root = root(cluster);
@@ -29,7 +27,6 @@ pub(super) fn create(cluster: &Name, now: Timestamp) -> Result<IssuedCertificate
     Ok(IssuedCertificate { chain, key: Zeroizing::new(key.serialize_pem()) })
 }
 
-/// Issues a certificate with the authority's key.
 pub(super) fn issue(
     authority: &str,
     cluster: &Name,

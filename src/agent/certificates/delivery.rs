@@ -16,22 +16,21 @@ use tokio::time::{sleep, timeout};
 
 use crate::certificates::acme::thumbprint;
 use crate::certificates::{Sources, held};
+use crate::core::send_if_changed;
 use crate::services::start_gateway;
 
-/// Time between two looks whether the gateway still has the certificates: it forgets them when it crashes.
+/// How often to check whether the gateway still has the certificates: it forgets them when it crashes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The same while there is nothing to hand over.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a new gateway may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The connection to the gateway.
 pub(super) struct Delivery {
     home: Home,
     client: GatewayClient,
@@ -116,17 +115,10 @@ impl Delivery {
         let is_served = !wanted.hosts.is_empty();
         self.delivered = Some((pid, wanted));
         let problems = if is_served { problems(&reports) } else { Vec::new() };
-        self.problems.send_if_modified(|known| {
-            let is_new = *known != problems;
-            if is_new {
-                *known = problems;
-            }
-            is_new
-        });
+        send_if_changed(&self.problems, &problems);
         Ok(())
     }
 
-    /// Starts the gateway and waits until it answers.
     async fn start(&self) {
         if let Err(error) = start_gateway(&self.home) {
             tracing::warn!(%error, "the gateway cannot be started");

@@ -1,5 +1,7 @@
-//! Certificates of services that are published as `https`. One member orders them (`orders.rs`), and every
-//! member hands them to its gateway (`delivery.rs`). `reconcile::certificates` decides when one is due.
+//! Certificates of services that are published as `https`. One member orders them (`orders`), and every
+//! member hands them to its gateway (`delivery`). [`raptor_planner::certificates`] decides when one is due.
+//!
+//! This file has what both loops read from the document, and what users are shown.
 
 mod acme;
 mod authority;
@@ -37,7 +39,10 @@ use crate::secrets::Vault;
 pub use authority::ROOT_SECRET;
 pub(crate) use delivery::retire;
 
-/// A new certificate or account: its public part, and its key.
+/// Changes often come together.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// Both parts are in PEM format.
 struct IssuedCertificate {
     chain: String,
     key: Zeroizing<String>,
@@ -61,14 +66,12 @@ pub struct CertificatesHandle {
     pub problems: Arc<watch::Sender<Vec<String>>>,
 }
 
-/// The controller of one agent.
 pub struct CertificateController {
     delivery: Delivery,
     orders: Orders,
 }
 
 impl CertificateController {
-    /// Creates the controller for the agent in `home`.
     pub fn new(
         home: &Home,
         genesis: &Genesis,
@@ -84,16 +87,11 @@ impl CertificateController {
         }
     }
 
-    /// Runs as long as the agent.
     pub async fn run(self) {
         tokio::join!(self.delivery.run(), self.orders.run());
     }
 }
 
-/// Changes often come together.
-const BATCH_DELAY: Duration = Duration::from_millis(20);
-
-/// The sources of one loop.
 struct Sources {
     home: Home,
     vault: Arc<Vault>,
@@ -160,20 +158,18 @@ impl Sources {
         self.settings.clone().map(|(_, settings)| settings).unwrap_or_default()
     }
 
-    /// The orders of a host.
     fn record(&self, host: &str) -> CertificateRecord {
         self.state.borrow().records.get(host).cloned().unwrap_or_default()
     }
 
-    /// All secrets, encrypted.
     fn secrets(&self) -> Arc<SecretRecords> {
         Arc::clone(&self.secrets.borrow())
     }
 
     /// Waits until the secrets are as expected, at most for `limit`.
-    async fn wait_for_secret(&self, limit: Duration, is_there: impl Fn(&SecretRecords) -> bool) {
+    async fn wait_for_secret(&self, limit: Duration, has_arrived: impl Fn(&SecretRecords) -> bool) {
         let mut secrets = self.secrets.clone();
-        let _ = tokio::time::timeout(limit, secrets.wait_for(|secrets| is_there(secrets))).await;
+        let _ = tokio::time::timeout(limit, secrets.wait_for(|secrets| has_arrived(secrets))).await;
     }
 }
 
@@ -183,7 +179,8 @@ fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     for app in apps.values() {
         for spec in app.current_specs() {
             for port in spec.services.values().flat_map(|service| &service.ports) {
-                if let Some(route) = port.http.as_ref().filter(|it| it.https && !it.host.is_empty())
+                if let Some(route) =
+                    port.http.as_ref().filter(|route| route.https && !route.host.is_empty())
                 {
                     hosts.insert(route.host.clone(), port.published.unwrap_or(HTTPS_PORT));
                 }
@@ -206,7 +203,6 @@ fn held<'s>(
     Some((HeldCertificate { validity, set_at: value.set_at, is_exposed }, value))
 }
 
-/// The certificates of all published hosts.
 fn build_statuses(
     apps: &AppRecords,
     state: &CertificateState,
@@ -226,7 +222,6 @@ fn build_statuses(
     https_hosts(apps).into_keys().map(status).collect()
 }
 
-/// The same as the agent knows it at the moment.
 pub fn statuses(controller: &ControllerHandle) -> Vec<CertificateStatus> {
     let apps = controller.apps.records.borrow().clone().unwrap_or_default();
     let secrets = controller.vault.subscribe().borrow().clone();
@@ -236,13 +231,15 @@ pub fn statuses(controller: &ControllerHandle) -> Vec<CertificateStatus> {
 /// When each certificate ends, for `raptor agent metrics`.
 pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
     let name = "raptor_certificate_expiry_seconds";
-    let family = MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
-    let ends = statuses(controller).into_iter().filter_map(|it| Some((it.host, it.expires_at?)));
-    let mut ends = ends.peekable();
-    ends.peek()?;
-    Some(ends.fold(family, |family, (host, end)| {
-        family.with(&[("host", &host)], count(end.as_millis() / 1_000))
-    }))
+    let mut family =
+        MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
+    let mut is_empty = true;
+    for status in statuses(controller) {
+        let Some(end) = status.expires_at else { continue };
+        family = family.with(&[("host", &status.host)], count(end.as_millis() / 1_000));
+        is_empty = false;
+    }
+    (!is_empty).then_some(family)
 }
 
 /// Problems for `raptor status`, as sentences.
@@ -253,15 +250,17 @@ pub fn problems(controller: &ControllerHandle) -> Vec<String> {
 }
 
 /// Adds to each service what is wrong with the certificates of its hosts.
-pub fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
+pub(crate) fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
     for service in apps.iter_mut().flat_map(|app| &mut app.services) {
-        let hosts = service.published.iter().filter_map(|place| place.strip_prefix("https://"));
-        let hosts = hosts.map(|place| place.split(':').next().unwrap_or_default());
-        let problems = hosts.filter_map(|host| {
-            certificates.iter().find(|certificate| certificate.host == host)?.problem()
-        });
-        let earlier = (!service.note.is_empty()).then(|| service.note.clone());
-        let notes: Vec<String> = earlier.into_iter().chain(problems).collect();
-        service.note = notes.join("; ");
+        for url in &service.published {
+            let Some(authority) = url.strip_prefix("https://") else { continue };
+            let host = authority.split(':').next().unwrap_or_default();
+            let certificate = certificates.iter().find(|certificate| certificate.host == host);
+            let Some(problem) = certificate.and_then(CertificateStatus::problem) else { continue };
+            if !service.note.is_empty() {
+                service.note.push_str("; ");
+            }
+            service.note.push_str(&problem);
+        }
     }
 }

@@ -21,21 +21,22 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::certificates::acme::{self, ACCOUNT_SECRET};
-use crate::certificates::{IssuedCertificate, ROOT_SECRET, Sources, authority, held, probe};
+use crate::certificates::acme::{self, ACCOUNT_SECRET, RegisteredAccount};
+use crate::certificates::probe::probe;
+use crate::certificates::{IssuedCertificate, ROOT_SECRET, Sources, authority, held};
 use crate::handle::{AgentHandle, Command};
 use crate::secrets;
 
 /// What the members choose one of them for.
 const SUBJECT: &str = "certificates";
 
-/// Time between two looks whether this member is the chosen one, and whether a DNS record was corrected.
-const LOOK_INTERVAL: Duration = Duration::from_secs(15);
+/// How often to check whether this member is the chosen one, and whether a DNS record was corrected.
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The same while the agent does not know the cluster yet.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time between two looks.
+/// Longest time between two rounds.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How long the gateways of all members may take to hear of a new account.
@@ -45,7 +46,6 @@ const SPREAD_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a written secret may take to arrive here.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Orders certificates while the agent runs.
 pub(super) struct Orders {
     me: NodeId,
     cluster: Name,
@@ -73,7 +73,7 @@ impl Orders {
         }
         match self.is_chosen().await {
             None => return START_INTERVAL,
-            Some(false) => return LOOK_INTERVAL,
+            Some(false) => return POLL_INTERVAL,
             Some(true) => {}
         }
         let settings = self.sources.settings().await;
@@ -87,7 +87,7 @@ impl Orders {
                 wait = wait.min(due.since(now));
                 continue;
             }
-            wait = wait.min(LOOK_INTERVAL);
+            wait = wait.min(POLL_INTERVAL);
             if let Err(error) = self.obtain(host, &issuer, &settings).await {
                 tracing::warn!(%host, %error, "the state of a certificate cannot be written");
             }
@@ -151,13 +151,15 @@ impl Orders {
             ..CertificateRecord::default()
         };
         let note = format!("certificate of {host}");
-        let secret = self.secret(&secret_name(host), &note, certificate, now).await?;
+        let secret = self
+            .secret(&secret_name(host), &note, &certificate.key, certificate.chain, now)
+            .await?;
         self.write(host, vec![secret, change(host, &record)]).await?;
         // The next round must not order it again.
-        let is_there = |secrets: &SecretRecords| {
+        let has_arrived = |secrets: &SecretRecords| {
             held(secrets, host).is_some_and(|(held, _)| held.set_at >= now)
         };
-        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, is_there).await;
+        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
         Ok(())
     }
 
@@ -201,24 +203,32 @@ impl Orders {
     async fn store_account(
         &self,
         settings: &CertificatesConfig,
-        account: IssuedCertificate,
+        account: RegisteredAccount,
     ) -> Result<(), String> {
         let note = format!("account at {}", settings.directory);
-        let secret = self.secret(ACCOUNT_SECRET, &note, account, wall_clock()).await?;
+        let secret = self
+            .secret(
+                ACCOUNT_SECRET,
+                &note,
+                &account.credentials,
+                account.id.to_string(),
+                wall_clock(),
+            )
+            .await?;
         self.write(ACCOUNT_SECRET, vec![secret]).await?;
-        let is_there = |secrets: &SecretRecords| acme::has_account(secrets, &settings.directory);
-        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, is_there).await;
+        let has_arrived = |secrets: &SecretRecords| acme::has_account(secrets, &settings.directory);
+        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
         Ok(())
     }
 
     /// Does what the server would do. The gateways may have heard of the account only just now.
     async fn check_reachability(&self, host: &str) -> Result<(), String> {
         let thumbprint = acme::thumbprint(&self.sources.secrets()).unwrap_or_default();
-        let members = self.handle.ask(Command::Members).await.map_err(|it| it.to_string())?;
+        let members = self.handle.ask(Command::Members).await.map_err(|error| error.to_string())?;
         let addresses = self.addresses(&members);
         let deadline = Instant::now() + SPREAD_TIMEOUT;
         loop {
-            let answers = probe::look(host, &thumbprint).await?;
+            let answers = probe(host, &thumbprint).await.map_err(|error| error.to_string())?;
             // At an own address, this may be the router, or the own gateway a moment too early.
             let is_unclear = answers.iter().any(|(address, answer)| {
                 *answer == HostAnswer::Other && addresses.own.contains(address)
@@ -252,11 +262,12 @@ impl Orders {
             let root = authority::create(&self.cluster, wall_clock());
             let root = root.map_err(|error| error.to_string())?;
             let note = "certificate authority of the cluster";
-            let secret = self.secret(ROOT_SECRET, note, root, wall_clock()).await?;
+            let secret =
+                self.secret(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
             self.write(ROOT_SECRET, vec![secret]).await?;
-            let is_there =
+            let has_arrived =
                 |secrets: &SecretRecords| secrets.keys().any(|name| name.as_str() == ROOT_SECRET);
-            self.sources.wait_for_secret(ARRIVAL_TIMEOUT, is_there).await;
+            self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
         }
         let key = self.open(ROOT_SECRET)?;
         let issued = authority::issue(&key, &self.cluster, host, wall_clock());
@@ -273,12 +284,14 @@ impl Orders {
         &self,
         name: &str,
         note: &str,
-        issued: IssuedCertificate,
+        key: &str,
+        public: String,
         now: Timestamp,
     ) -> Result<DocumentChange, String> {
-        let document = self.handle.ask(Command::Document).await.map_err(|it| it.to_string())?;
+        let document =
+            self.handle.ask(Command::Document).await.map_err(|error| error.to_string())?;
         let note = format!("{note}; managed by the members");
-        let made = secrets::change(&document, name, &note, &issued.key, issued.chain, now);
+        let made = secrets::change(&document, name, &note, key, public, now);
         made.map_err(|error| chain(&error))
     }
 

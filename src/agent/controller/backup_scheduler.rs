@@ -26,13 +26,12 @@ use crate::handle::{AgentHandle, Command};
 use crate::secrets::Vault;
 
 /// Time between two checks while a backup is due, and minimum time between two attempts.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Longest time between two checks.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Number of targets that are written in parallel.
 const CONCURRENT: usize = 4;
 
 /// The document's settings and results of backups.
@@ -47,19 +46,14 @@ pub struct BackupState {
 /// `backups.<target>`: the results of the last backups.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LastBackup {
-    /// Time of the last backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
-    /// Its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Time of the last attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tried_at: Option<Timestamp>,
-    /// The member that made the attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<NodeId>,
-    /// Why the attempt failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Why an old backup could not be deleted.
@@ -83,21 +77,23 @@ impl BackupState {
         }
     }
 
-    /// Current problems, as sentences.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        let known = self.records.iter().filter(|(name, _)| self.config.targets.contains_key(*name));
-        known.flat_map(|(name, record)| {
-            let failed =
-                record.error.iter().map(move |why| format!("the backup to {name} failed: {why}"));
-            let left = record.left.iter();
-            failed.chain(
-                left.map(move |why| format!("old backups in {name} could not be deleted: {why}")),
-            )
-        })
+        let mut problems = Vec::new();
+        for (name, record) in &self.records {
+            if !self.config.targets.contains_key(name) {
+                continue;
+            }
+            if let Some(why) = &record.error {
+                problems.push(format!("the backup to {name} failed: {why}"));
+            }
+            if let Some(why) = &record.left {
+                problems.push(format!("old backups in {name} could not be deleted: {why}"));
+            }
+        }
+        problems.into_iter()
     }
 }
 
-/// Creates due backups while the agent runs.
 pub(super) struct BackupScheduler<'a> {
     pub(super) home: Home,
     pub(super) handle: AgentHandle,
@@ -131,7 +127,7 @@ impl BackupScheduler<'_> {
         if next > now {
             return next.since(now).min(IDLE_INTERVAL);
         }
-        let Some(me) = self.chosen().await else { return LOOK_INTERVAL };
+        let Some(me) = self.chosen().await else { return POLL_INTERVAL };
         let due = due.into_iter().filter(|(_, at)| *at <= now).map(|(name, _)| name.clone());
         let due: Vec<(String, BackupTarget)> = due
             .filter_map(|name| Some((name.clone(), spec.config.targets.get(&name)?.clone())))
@@ -151,7 +147,7 @@ impl BackupScheduler<'_> {
         let outcomes: Vec<_> =
             futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await;
         self.note(spec, me, outcomes).await;
-        LOOK_INTERVAL
+        POLL_INTERVAL
     }
 
     /// This machine's node id, if this member is responsible for backups.

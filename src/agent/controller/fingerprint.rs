@@ -13,7 +13,7 @@ use crate::controller::step_runner::StepRunner;
 use crate::handle::{AgentHandle, Command};
 
 /// How often the drivers are checked.
-const ASK_INTERVAL: Duration = Duration::from_secs(300);
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Pause before another attempt to publish this member's SSH key.
 const KEY_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,19 +26,18 @@ pub(super) struct DriverFingerprints {
     due_at: Moment,
     asking: JoinSet<FingerprintResult>,
     /// The last published result.
-    driven: AvailableDrivers,
+    available: AvailableDrivers,
 }
 
-/// The result of one round.
 struct FingerprintResult {
-    driven: AvailableDrivers,
+    available: AvailableDrivers,
     /// True if all SSH keys of this member are published.
     is_published: bool,
 }
 
 impl DriverFingerprints {
     pub(super) fn new() -> Self {
-        Self { due_at: Moment::START, asking: JoinSet::new(), driven: AvailableDrivers::new() }
+        Self { due_at: Moment::START, asking: JoinSet::new(), available: AvailableDrivers::new() }
     }
 
     /// The configuration has changed: discards the running check and starts again.
@@ -49,7 +48,7 @@ impl DriverFingerprints {
 
     /// Starts a round if it is due. `is_local` is true if the compute type `local` creates machines on this
     /// computer.
-    pub(super) fn tend(
+    pub(super) fn poll(
         &mut self,
         now: Moment,
         handle: &AgentHandle,
@@ -57,7 +56,7 @@ impl DriverFingerprints {
         is_local: bool,
     ) {
         if let Some(Ok(asked)) = self.asking.try_join_next() {
-            self.driven = asked.driven;
+            self.available = asked.available;
             if !asked.is_published {
                 self.due_at = now + KEY_INTERVAL;
             }
@@ -65,18 +64,18 @@ impl DriverFingerprints {
         if now < self.due_at || !self.asking.is_empty() {
             return;
         }
-        self.due_at = now + ASK_INTERVAL;
-        self.asking.spawn(ask(handle.clone(), runner.clone(), is_local, self.driven.clone()));
+        self.due_at = now + CHECK_INTERVAL;
+        self.asking.spawn(ask(handle.clone(), runner.clone(), is_local, self.available.clone()));
     }
 }
 
 /// Asks all drivers and publishes the result after each answer. Until a driver has answered, its last result
-/// (`driven`) is used.
+/// (`available`) is used.
 async fn ask(
     handle: AgentHandle,
     runner: StepRunner,
     is_local: bool,
-    mut driven: AvailableDrivers,
+    mut available: AvailableDrivers,
 ) -> FingerprintResult {
     // Only computers that already have local machines can create more, not every machine.
     let candidates: Vec<&String> = runner
@@ -88,7 +87,7 @@ async fn ask(
         .filter(|(_, compute_type)| compute_type.driver != LOCAL_DRIVER || is_local)
         .map(|(name, _)| name)
         .collect();
-    driven.retain(|name, _| candidates.contains(&name));
+    available.retain(|name, _| candidates.contains(&name));
     let asks = candidates.iter().map(|name| async { (*name, scope(&runner, name).await) });
     let mut answers: FuturesUnordered<_> = asks.collect();
     let mut is_published = true;
@@ -96,16 +95,16 @@ async fn ask(
         let is_as_before = match scope {
             Some(scope) => {
                 is_published &= runner.publish_key(name).await;
-                driven.insert(name.clone(), scope.clone()) == Some(scope)
+                available.insert(name.clone(), scope.clone()) == Some(scope)
             }
-            None => driven.remove(name.as_str()).is_none(),
+            None => available.remove(name.as_str()).is_none(),
         };
         if !is_as_before || answers.is_empty() {
-            let fingerprints = driven.clone();
+            let fingerprints = available.clone();
             let _ = handle.ask(|reply| Command::Drives(fingerprints, reply)).await;
         }
     }
-    FingerprintResult { driven, is_published }
+    FingerprintResult { available, is_published }
 }
 
 /// The scope of a driver's machines. `None` if the driver does not work here.

@@ -1,4 +1,5 @@
-//! Detects changes of the membership for hooks, as this member sees them.
+//! Hooks: detects changes of the membership as this member sees them, and runs hooks one after the other,
+//! beside the work on the fleet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +15,8 @@ use crate::exec::hooks;
 
 /// The membership must be stable for this long. Many changes cause one event.
 const STEADY_FOR: Duration = Duration::from_secs(1);
+
+const WAITING_MAX: usize = 64;
 
 /// The last reported state, and the time of the last change.
 #[derive(Debug, Default)]
@@ -66,13 +69,8 @@ impl MembershipWatcher {
     }
 }
 
-/// Limit of queued events. More are dropped.
-const WAITING_MAX: usize = 64;
-
-/// The queue of hooks.
 pub(super) struct HookQueue {
     slots: Arc<Semaphore>,
-    /// Locked while hooks run.
     running: Mutex<()>,
 }
 

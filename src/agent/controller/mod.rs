@@ -1,8 +1,8 @@
 //! The fleet controller: a loop that observes, plans and runs this member's steps whenever something changes.
 //!
-//! `reconcile` makes the decisions, `agent::machines` executes them.
+//! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
 
-pub mod backup_scheduler;
+pub(crate) mod backup_scheduler;
 pub(crate) mod fingerprint;
 pub(crate) mod hooks;
 pub(crate) mod local_client;
@@ -40,12 +40,11 @@ const CALM_INTERVAL: Duration = Duration::from_secs(15);
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Minimum time between two rounds, so that changes are batched.
-const LOOK_DELAY: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Number of machines that one member creates or destroys in parallel.
 const CONCURRENT: usize = 8;
 
-/// The controller of one agent.
 pub struct FleetController {
     home: Home,
     genesis: Genesis,
@@ -57,7 +56,6 @@ pub struct FleetController {
 }
 
 impl FleetController {
-    /// Creates the controller for the agent in `home`.
     pub fn new(
         home: Home,
         genesis: Genesis,
@@ -69,16 +67,15 @@ impl FleetController {
         Self { home, genesis, handle, connector, controller, queue, clock: Clock::start() }
     }
 
-    /// Runs as long as the agent.
     pub async fn run(self) {
         let vault = Arc::clone(&self.controller.vault);
-        let keeper = BackupScheduler {
+        let backups = BackupScheduler {
             home: self.home.clone(),
             handle: self.handle.clone(),
             vault: &vault,
             spec: self.controller.backups.subscribe(),
         };
-        tokio::join!(self.reconcile(), keeper.run());
+        tokio::join!(self.reconcile(), backups.run());
     }
 
     async fn reconcile(self) {
@@ -110,12 +107,12 @@ impl FleetController {
                 () = changed.notified() => {}
                 Some((id, done)) = reported.recv() => work.report(self.clock.now(), id, done),
                 Some(reply) = queue.recv() => {
-                    let plan = work.look(&shared, self.clock.now()).await;
+                    let plan = work.observe_and_plan(&shared, self.clock.now()).await;
                     let _ = reply.send(plan.map(|(_, plan)| plan).unwrap_or_default());
                 }
                 () = tokio::time::sleep(wait) => {}
             }
-            tokio::time::sleep(LOOK_DELAY).await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 }
@@ -130,7 +127,6 @@ struct ControllerContext {
     faults: Arc<watch::Sender<Vec<String>>>,
 }
 
-/// The steps in progress and the observed state.
 struct ControllerState {
     executor: FleetExecutor,
     observer: FleetObserver,
@@ -146,13 +142,15 @@ impl ControllerState {
     /// Observes, plans and starts the steps that are due. Returns the longest time until the next round.
     async fn round(&mut self, shared: &ControllerContext, clock: Clock) -> Duration {
         let now = clock.now();
-        let Some((view, plan)) = self.look(shared, now).await else { return BUSY_INTERVAL };
+        let Some((view, plan)) = self.observe_and_plan(shared, now).await else {
+            return BUSY_INTERVAL;
+        };
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
         }
         if let Some(runner) = &self.runner {
             let is_local = sibling_home(&shared.home) != shared.home;
-            self.fingerprints.tend(now, &shared.handle, runner, is_local);
+            self.fingerprints.poll(now, &shared.handle, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
                 let (runner, reports) = (runner.clone(), self.reports.clone());
@@ -167,7 +165,7 @@ impl ControllerState {
     }
 
     /// The observed state and the plan. `None` while the agent cannot answer.
-    async fn look(
+    async fn observe_and_plan(
         &mut self,
         shared: &ControllerContext,
         now: Moment,
@@ -188,8 +186,8 @@ impl ControllerState {
     }
 
     fn open_runner(&mut self, shared: &ControllerContext, me: NodeId) -> Option<StepRunner> {
-        let kin = sibling_home(&shared.home);
-        let loaded = load::load(&kin, None, Some(self.observer.config_layer()));
+        let shared_home = sibling_home(&shared.home);
+        let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
         let LoadedConfig { modules, config, warnings, .. } = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
@@ -216,7 +214,7 @@ impl ControllerState {
         let (secrets, interrupt) = (shared.vault.source(), self.interrupt.clone());
         let hook_queue = Arc::clone(&self.hook_queue);
         Some(StepRunner::new(
-            &kin,
+            &shared_home,
             &shared.home,
             genesis,
             me,

@@ -1,4 +1,5 @@
-//! What the controller has observed, and since when. The document does not contain this.
+//! What the controller has observed, and since when: the document does not contain this. It includes the
+//! remaining lifetimes of machines, and whether a new agent has seen enough to act. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,18 +15,22 @@ use raptor_planner::machines::{DriverListing, FleetView, ListedMachine, SeenMemb
 use raptor_store::document::MemberRecord;
 use serde_json::Value;
 
+/// Clocks that differ by less than this count as equal.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+/// Minimum wait, so that the document is up to date.
+const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
+
+/// Maximum wait. Members that have not answered by then count as missing.
+pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
+
 /// What the event loop knows about the fleet.
 #[derive(Debug)]
 pub struct FleetObservation {
-    /// The observing member.
     pub me: NodeId,
-    /// The machines of the document.
     pub machines: MachineRecords,
-    /// The records of destroyed machines.
     pub tombstones: Tombstones,
-    /// The members.
     pub members: BTreeMap<NodeId, SeenMember>,
-    /// The document's layer of the configuration.
     pub config: Arc<Value>,
     /// Why this member must not act yet.
     pub not_synced: Option<String>,
@@ -35,7 +40,7 @@ pub struct FleetObservation {
     pub drained: BTreeSet<NodeId>,
     /// See [`FleetView::data`].
     pub data: BTreeMap<NodeId, String>,
-    /// The members whose agents have run for less than [`initial_sync::MOST`].
+    /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
     /// Current times of the neighbours' clocks.
     pub clocks: Vec<Timestamp>,
@@ -83,7 +88,7 @@ pub struct FleetObserver {
     ttl: TtlTracker,
     listings: BTreeMap<String, InstanceList>,
     /// Since when there are rules or machines to manage.
-    tended: Option<Moment>,
+    managed_since: Option<Moment>,
     config: Arc<Value>,
     config_changed: bool,
     /// The document's rules and limits, without invalid parts.
@@ -100,7 +105,6 @@ impl Default for FleetObserver {
 }
 
 impl FleetObserver {
-    /// An empty observation.
     pub fn new() -> Self {
         let defaults = Config::default();
         Self {
@@ -108,7 +112,7 @@ impl FleetObserver {
             marks: UnchangedSince::new(),
             ttl: TtlTracker::default(),
             listings: BTreeMap::new(),
-            tended: None,
+            managed_since: None,
             config: Arc::default(),
             config_changed: true,
             rules: defaults.rules,
@@ -118,23 +122,21 @@ impl FleetObserver {
         }
     }
 
-    /// The document's layer of the configuration.
     pub fn config_layer(&self) -> &Value {
         &self.config
     }
 
     /// True if the layer has changed since the last call.
-    pub fn config_changed(&mut self) -> bool {
+    pub(crate) fn config_changed(&mut self) -> bool {
         std::mem::take(&mut self.config_changed)
     }
 
     /// Sets the defaults for rules that omit a value.
-    pub fn set_defaults(&mut self, config: &Config) {
+    pub(crate) fn set_defaults(&mut self, config: &Config) {
         self.default_compute_type.clone_from(&config.default_compute_type);
         self.default_server_type.clone_from(&config.default_server_type);
     }
 
-    /// Stores a driver's machine list.
     pub fn listed(&mut self, now: Moment, compute_type: String, machines: Vec<Machine>) {
         let before = self.listings.remove(&compute_type);
         let since = |request_id: &RequestId| {
@@ -169,8 +171,8 @@ impl FleetObserver {
             if inputs.config != self.config {
                 self.config_changed = true;
                 // Only the document counts, so that all members follow the same rules.
-                let said = of_document(&inputs.config, &["rules", "fleet"]);
-                (self.rules, self.limits) = (said.rules, said.fleet);
+                let config = of_document(&inputs.config, &["rules", "fleet"]);
+                (self.rules, self.limits) = (config.rules, config.fleet);
             }
             self.config = inputs.config;
         }
@@ -183,8 +185,15 @@ impl FleetObserver {
             limits: self.limits.clone(),
             default_compute_type: self.default_compute_type.clone(),
             default_server_type: self.default_server_type.clone(),
-            lease_known_for: know(&mut self.leases, now, &inputs.machines, |it| it.lease.as_ref()),
-            mark_known_for: know(&mut self.marks, now, &inputs.machines, |it| it.removal.as_ref()),
+            lease_known_for: track_unchanged(
+                &mut self.leases,
+                now,
+                &inputs.machines,
+                |lifecycle| lifecycle.lease.as_ref(),
+            ),
+            mark_known_for: track_unchanged(&mut self.marks, now, &inputs.machines, |lifecycle| {
+                lifecycle.removal.as_ref()
+            }),
             time_left: self.ttl.time_left(now, clock, &inputs.machines),
             machines: inputs.machines,
             tombstones: inputs.tombstones,
@@ -197,27 +206,28 @@ impl FleetObserver {
             not_synced: inputs.not_synced,
         };
         if view.has_nothing_to_tend() {
-            self.tended = None;
+            self.managed_since = None;
         } else {
-            view.tended_for = now.since(*self.tended.get_or_insert(now));
+            view.tended_for = now.since(*self.managed_since.get_or_insert(now));
         }
         view
     }
 
     fn show_listings(&self, now: Moment) -> BTreeMap<String, DriverListing> {
-        let shown = |listings: &InstanceList| DriverListing {
-            age: now.since(listings.at),
-            machines: listings
-                .machines
-                .iter()
-                .map(|(request_id, (name, running, since))| {
-                    let (name, running) = (name.clone(), *running);
-                    (*request_id, ListedMachine { name, running, listed_for: now.since(*since) })
-                })
-                .collect(),
-        };
-        let all = self.listings.iter();
-        all.map(|(compute_type, listings)| (compute_type.clone(), shown(listings))).collect()
+        let mut listings = BTreeMap::new();
+        for (compute_type, list) in &self.listings {
+            let mut machines = BTreeMap::new();
+            for (request_id, (name, running, since)) in &list.machines {
+                let (name, running) = (name.clone(), *running);
+                machines.insert(
+                    *request_id,
+                    ListedMachine { name, running, listed_for: now.since(*since) },
+                );
+            }
+            listings
+                .insert(compute_type.clone(), DriverListing { age: now.since(list.at), machines });
+        }
+        listings
     }
 }
 
@@ -225,7 +235,7 @@ impl FleetObserver {
 type UnchangedSince<T> = BTreeMap<RequestId, (T, Moment)>;
 
 /// Updates `known`: records since when the value that `field` returns is unchanged.
-fn know<T: Clone + PartialEq>(
+fn track_unchanged<T: Clone + PartialEq>(
     known: &mut UnchangedSince<T>,
     now: Moment,
     machines: &MachineRecords,
@@ -233,15 +243,12 @@ fn know<T: Clone + PartialEq>(
 ) -> BTreeMap<RequestId, Duration> {
     let mut before = std::mem::take(known);
     for (request_id, record) in machines {
-        let Some(said) = field(&record.lifecycle) else { continue };
-        let earlier = before.remove(request_id).filter(|(earlier, _)| earlier == said);
-        known.insert(*request_id, earlier.unwrap_or_else(|| (said.clone(), now)));
+        let Some(value) = field(&record.lifecycle) else { continue };
+        let earlier = before.remove(request_id).filter(|(earlier, _)| earlier == value);
+        known.insert(*request_id, earlier.unwrap_or_else(|| (value.clone(), now)));
     }
     known.iter().map(|(request_id, (_, since))| (*request_id, now.since(*since))).collect()
 }
-
-/// Clocks that differ by less than this count as equal.
-const TOLERATED: Duration = Duration::from_secs(60);
 
 /// When this member first saw the requests of machines with a time to live, by its monotonic clock.
 #[derive(Debug, Default)]
@@ -251,7 +258,7 @@ impl TtlTracker {
     /// The remaining lifetime of each machine with a time to live, at `now`, when the wall clock shows
     /// `wall`. A lifetime starts when this member sees the request. If the machine existed before that,
     /// only the wall clock can tell.
-    pub(super) fn time_left(
+    fn time_left(
         &mut self,
         now: Moment,
         wall: Timestamp,
@@ -276,20 +283,15 @@ impl TtlTracker {
 
 /// The clock that decides whether a machine has expired: the median of this machine's clock, `own`, and those
 /// of its `neighbours`. Of two different clocks the earlier one counts, because a machine that runs too long
-/// does less harm than one that is destroyed early. [`raptor_store::document::agreed`] trusts the own clock instead.
-pub(super) fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
+/// does less harm than one that is destroyed early. [`raptor_store::document::agreed`] trusts the own
+/// clock instead.
+fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
     neighbours.push(own);
     neighbours.sort_unstable();
     let middle = neighbours.get((neighbours.len() - 1) / 2).copied().unwrap_or(own);
-    let is_near = own.since(middle).max(middle.since(own)) <= TOLERATED;
+    let is_near = own.since(middle).max(middle.since(own)) <= CLOCK_SKEW_MAX;
     if is_near { own } else { middle }
 }
-
-/// Minimum wait, so that the document is up to date.
-const LEAST: Duration = Duration::from_secs(3);
-
-/// Maximum wait. Members that have not answered by then count as missing.
-pub const MOST: Duration = Duration::from_secs(10);
 
 /// The first sync with the other members. It is complete when all members were alive at the same time, so
 /// that a member that is missing later has really gone.
@@ -306,7 +308,8 @@ impl InitialSync {
         members: &BTreeMap<NodeId, SeenMember>,
     ) -> bool {
         let are_all_there = || members.values().all(|member| member.status == Status::Alive);
-        self.is_over |= running_for >= MOST || running_for >= LEAST && are_all_there();
+        self.is_over |=
+            running_for >= INITIAL_SYNC_MAX || running_for >= INITIAL_SYNC_MIN && are_all_there();
         // There are no other members to wait for.
         self.is_over || members.len() <= 1
     }
@@ -323,7 +326,7 @@ mod tests {
 
     #[test]
     fn invalid_rule_does_not_affect_other_rules() {
-        let mut sight = FleetObserver::new();
+        let mut observer = FleetObserver::new();
         let config = json!({
             "rules": {"default": {"min": 4, "max": 2}, "web": {"min": "three"}, "db": {"min": 1}},
             "fleet": {"max": 3, "stabilization_window_ms": []},
@@ -341,7 +344,7 @@ mod tests {
             not_synced: None,
             clocks: Vec::new(),
         };
-        let view = sight.view(Moment::START, Timestamp::from_millis(0), inputs, BTreeSet::new());
+        let view = observer.view(Moment::START, Timestamp::from_millis(0), inputs, BTreeSet::new());
         let bounds = |name: &str| view.rules.get(name).map(|rule| (rule.min, rule.max));
         assert_eq!(bounds("default"), Some((4, Some(4))), "nobody is taken away who is needed");
         assert_eq!((bounds("web"), bounds("db")), (None, Some((1, None))));
@@ -360,16 +363,16 @@ mod tests {
             running: false,
             access: None,
         };
-        let (mut sight, list) = (FleetObserver::new(), vec![machine]);
-        let is_listed = |sight: &FleetObserver| {
-            sight.show_listings(Moment::START)["local"].machines.contains_key(&request_id)
+        let (mut observer, list) = (FleetObserver::new(), vec![machine]);
+        let is_listed = |observer: &FleetObserver| {
+            observer.show_listings(Moment::START)["local"].machines.contains_key(&request_id)
         };
-        sight.listed(Moment::START, "local".to_owned(), list.clone());
-        assert!(is_listed(&sight));
-        sight.mark_destroyed(request_id);
-        assert!(!is_listed(&sight));
-        sight.listed(Moment::START, "local".to_owned(), list);
-        assert!(is_listed(&sight));
+        observer.listed(Moment::START, "local".to_owned(), list.clone());
+        assert!(is_listed(&observer));
+        observer.mark_destroyed(request_id);
+        assert!(!is_listed(&observer));
+        observer.listed(Moment::START, "local".to_owned(), list);
+        assert!(is_listed(&observer));
     }
 
     const HOUR: Duration = Duration::from_secs(3600);
@@ -437,19 +440,19 @@ mod tests {
     fn initial_sync_ends_when_all_members_are_alive_or_after_a_timeout() {
         let all = members(&[Status::Alive, Status::Alive]);
         let some = members(&[Status::Alive, Status::Suspect]);
-        let mut look = InitialSync::default();
-        assert!(!look.is_over(Duration::from_millis(2_999), &all));
-        assert!(!look.is_over(Duration::from_secs(9), &some));
-        assert!(look.is_over(Duration::from_secs(10), &some));
-        let mut look = InitialSync::default();
-        assert!(look.is_over(LEAST, &all));
-        assert!(look.is_over(LEAST, &some), "who was there is missed");
+        let mut sync = InitialSync::default();
+        assert!(!sync.is_over(Duration::from_millis(2_999), &all));
+        assert!(!sync.is_over(Duration::from_secs(9), &some));
+        assert!(sync.is_over(Duration::from_secs(10), &some));
+        let mut sync = InitialSync::default();
+        assert!(sync.is_over(INITIAL_SYNC_MIN, &all));
+        assert!(sync.is_over(INITIAL_SYNC_MIN, &some), "who was there is missed");
     }
 
     #[test]
     fn initial_sync_of_a_single_member_ends_at_once() {
-        let mut look = InitialSync::default();
-        assert!(look.is_over(Duration::ZERO, &members(&[Status::Alive])));
-        assert!(!look.is_over(Duration::ZERO, &members(&[Status::Alive, Status::Alive])));
+        let mut sync = InitialSync::default();
+        assert!(sync.is_over(Duration::ZERO, &members(&[Status::Alive])));
+        assert!(!sync.is_over(Duration::ZERO, &members(&[Status::Alive, Status::Alive])));
     }
 }

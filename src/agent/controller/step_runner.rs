@@ -1,4 +1,7 @@
 //! Runs single steps of a plan. The planner makes all decisions.
+//!
+//! One step probes a machine directly instead of through the mesh: on this computer or through SSH. If an
+//! agent answers, it gets the endpoints of the living members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +27,14 @@ use tokio::sync::watch;
 
 use crate::controller::hooks::HookQueue;
 
-/// The result of a step.
+/// Time limit for one check: a login over a slow network and two answers.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+const PEERS_MAX: usize = 100;
+
 pub(super) struct StepResult {
     pub(super) outcome: StepOutcome,
-    /// The machines that a driver listed.
     pub(super) listed: Option<(String, Vec<Machine>)>,
-    /// The machine that was destroyed.
     pub(super) gone: Option<RequestId>,
 }
 
@@ -190,36 +195,12 @@ impl StepRunner {
         let compute = self.executor.compute(compute_type)?;
         Ok(compute.list(self.genesis.cluster_id()).await?)
     }
-}
 
-/// The job that creates the machine of a request.
-pub(super) fn job(request_id: RequestId, record: MachineRecord) -> MachineToAdd {
-    MachineToAdd {
-        request_id,
-        record,
-        is_named: true,
-        origin: MachineSource::Created,
-        is_recorded: true,
-        provision: true,
-        join: true,
-    }
-}
-
-/// Time limit for one check: a login over a slow network and two answers.
-const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Limit of members whose endpoints are sent.
-const PEERS_MAX: usize = 100;
-
-impl StepRunner {
     /// Checks the machine of a request. Fails if no agent of this cluster answers.
-    pub(super) async fn probe_over_ssh(
-        &self,
-        request_id: RequestId,
-        record: MachineRecord,
-    ) -> Result<()> {
-        let visited = tokio::time::timeout(TIMEOUT, self.probe_agent(request_id, record)).await;
-        visited.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", TIMEOUT.as_secs())))
+    async fn probe_over_ssh(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
+        let visited =
+            tokio::time::timeout(PROBE_TIMEOUT, self.probe_agent(request_id, record)).await;
+        visited.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", PROBE_TIMEOUT.as_secs())))
     }
 
     async fn probe_agent(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
@@ -271,6 +252,18 @@ impl StepRunner {
         let client = self.executor().connector().open(way).await?;
         // An agent of another cluster refuses this.
         Ok(client.introduce(bootstrap).await?)
+    }
+}
+
+fn job(request_id: RequestId, record: MachineRecord) -> MachineToAdd {
+    MachineToAdd {
+        request_id,
+        record,
+        is_named: true,
+        origin: MachineSource::Created,
+        is_recorded: true,
+        provision: true,
+        join: true,
     }
 }
 

@@ -20,16 +20,14 @@ use serde_json::json;
 
 use crate::PROTOCOL;
 use crate::core::document::DocumentMembers;
-use crate::core::endpoints::PEERS_MAX;
+use crate::core::endpoints::BOOTSTRAP_PEERS_MAX;
 use crate::core::{Core, StopReason, not_synced};
 use crate::exec::CONFINED;
 use crate::handle::{Command, ReplySender};
 use crate::join::Ticket;
 
-/// Longest validity of a ticket: a week.
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 
-/// How long the record of an expired ticket is kept.
 const TICKET_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a machine may see no other member before that is reported.
@@ -44,7 +42,6 @@ const COPIED: &str = "another machine uses this machine's key, probably on a cop
                       told to stop; run `sudo raptor clean` there to make it a separate machine";
 
 impl Core {
-    /// Answers a command, at once or when the change is on disk.
     pub fn handle_command(&mut self, command: Command) {
         match command {
             // An evicted machine cannot pass changes on, so the caller must use another member.
@@ -56,9 +53,11 @@ impl Core {
             }
             Command::Status(reply) => answer(reply, Ok(self.status())),
             Command::Members(reply) => answer(reply, self.synced_members()),
-            Command::Admit(request, reply) => self.admit(&request, Vec::new(), PEERS_MAX, reply),
+            Command::Admit(request, reply) => {
+                self.admit(&request, Vec::new(), BOOTSTRAP_PEERS_MAX, reply);
+            }
             Command::Introduce(bootstrap, reply) => self.add_bootstrap_peers(&bootstrap, reply),
-            Command::Evict(word, reply) => self.evict(&word, reply),
+            Command::Evict(name, reply) => self.evict(&name, reply),
             Command::Rejoin(reply) => {
                 self.rejoin();
                 answer(reply, Ok(()));
@@ -89,8 +88,8 @@ impl Core {
             Command::Tickets(reply) => answer(reply, Ok(self.tickets())),
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
-            Command::SshInfo(word, reply) => answer(reply, self.ssh_info(&word)),
-            Command::Find(word, reply) => answer(reply, self.find(&word)),
+            Command::SshInfo(name, reply) => answer(reply, self.ssh_info(&name)),
+            Command::Find(name, reply) => answer(reply, self.find(&name)),
             Command::Mesh(reply) => answer(reply, Ok(self.mesh_view())),
             Command::Metrics(reply) => answer(reply, Ok(self.metrics())),
             Command::Echo(request, reply) => self.echo(&request, reply),
@@ -170,11 +169,11 @@ impl Core {
         problems.extend(self.recent_notices());
         let facts = |node| self.parts.gossip.facts(node);
         let link_mode = |node| facts(node).map(|facts| facts.link_mode).unwrap_or_default();
-        let (members, pin) = (&self.document_members().members, &self.parts.pin);
-        problems.extend(pin.problem(members, self.me(), link_mode));
-        match self.loneliness() {
-            Some(lonely) => problems.push(lonely),
-            None => problems.extend(self.troubles()),
+        let (members, link_policy) = (&self.document_members().members, &self.parts.link_policy);
+        problems.extend(link_policy.problem(members, self.me(), link_mode));
+        match self.isolation_problem() {
+            Some(problem) => problems.push(problem),
+            None => problems.extend(self.member_problems()),
         }
         let machines = &self.fleet_records().machines;
         problems
@@ -218,7 +217,7 @@ impl Core {
 
     /// Reports that no member answers, after enough time has passed. Evicted machines get no answer at all,
     /// so an agent cannot tell the reason.
-    fn loneliness(&self) -> Option<String> {
+    fn isolation_problem(&self) -> Option<String> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
         if others == 0 || is_early || !self.living().is_empty() {
@@ -238,8 +237,8 @@ impl Core {
         if self.is_ready() { Ok(self.members()) } else { Err(not_synced()) }
     }
 
-    pub(super) fn find(&self, word: &str) -> Result<Member, AgentError> {
-        member_overview::find(&self.synced_members()?, word).cloned()
+    pub(super) fn find(&self, name: &str) -> Result<Member, AgentError> {
+        member_overview::find(&self.synced_members()?, name).cloned()
     }
 
     fn rejoin(&mut self) {
@@ -376,8 +375,8 @@ impl Core {
         self.write(&format!("revoke ticket {id}"), &[change], Box::new(done));
     }
 
-    fn ssh_info(&self, word: &str) -> Result<SshInfo, AgentError> {
-        let member = self.find(word)?;
+    fn ssh_info(&self, name: &str) -> Result<SshInfo, AgentError> {
+        let member = self.find(name)?;
         let facts = self.parts.gossip.facts(member.id);
         // A machine whose host keys were known in advance was created by a driver.
         let machines = self.parts.document.machines();
@@ -404,12 +403,11 @@ impl Core {
 }
 
 /// True if the text is a plain user name. `ssh` gets it as an argument.
-fn is_login(word: &str) -> bool {
-    let is_sound = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=32).contains(&word.len()) && !word.starts_with('-') && word.bytes().all(is_sound)
+fn is_login(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=32).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_allowed)
 }
 
-/// The record of a ticket in the document.
 pub(super) fn ticket_path(id: &str) -> FieldPath {
     FieldPath::root().join(TICKETS).join(id)
 }
@@ -443,8 +441,8 @@ mod tests {
     #[test]
     fn login_name_cannot_be_an_option_or_contain_special_characters() {
         assert!(is_login("root") && is_login("ec2-user") && is_login("a.b_c"));
-        for word in ["", "-oProxyCommand=x", "a b", "a@b", "a\nb", &"x".repeat(33)] {
-            assert!(!is_login(word), "{word:?}");
+        for name in ["", "-oProxyCommand=x", "a b", "a@b", "a\nb", &"x".repeat(33)] {
+            assert!(!is_login(name), "{name:?}");
         }
     }
 }

@@ -19,18 +19,16 @@ use crate::core::Core;
 use crate::handle::ReplySender;
 use crate::net::DnsZone;
 
-/// Limit of pings that wait for an answer.
 const QUESTIONS_MAX: usize = 256;
 
 impl Core {
-    /// The mesh as this machine sees it.
     pub(super) fn mesh_view(&self) -> MeshView {
         let members = self.known_members();
         MeshView::new(&MeshViewInput {
             report: &self.parts.mesh.report(),
             members: &members,
             endpoints: &self.endpoints(),
-            link_mode: self.parts.pin.link_mode,
+            link_mode: self.parts.link_policy.link_mode,
             parent: self.parent(),
             clocks: ViewTime { now: self.now(), wall: wall_clock() },
         })
@@ -105,7 +103,6 @@ impl Core {
         let _ = reply.send(Ok(refused));
     }
 
-    /// Handles the answer to a ping.
     pub(super) fn echo_finished(
         &mut self,
         token: EchoToken,
@@ -132,7 +129,6 @@ impl Core {
         }
     }
 
-    /// The agent's metrics.
     pub(super) fn metrics(&self) -> Vec<MetricFamily> {
         let members = self.known_members();
         let mut families = vec![

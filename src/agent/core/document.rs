@@ -1,4 +1,6 @@
-//! The document's members and tickets, parsed once per change.
+//! The document in the event loop: its records, parsed once per change, and its changes, local and received.
+//!
+//! A change is on disk before it is acknowledged or passed on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +24,23 @@ use serde_json::{Value, json};
 use crate::artefact_fetcher::RequiredArtefacts;
 use crate::certificates::CertificateState;
 use crate::controller::backup_scheduler::BackupState;
-use crate::core::{Core, CoreEvent};
+use crate::core::{Core, CoreEvent, send_if_changed};
 use crate::handle::ReplySender;
 use crate::state::StorageResult;
+
+/// Limits for updates that wait for a slow neighbour. Beyond them the documents are compared instead.
+const OUTBOX_COUNT_MAX: usize = 1_000;
+const OUTBOX_SIZE_MAX: usize = 1024 * 1024;
+
+/// Limits for updates that wait for the disk. Beyond them new changes are refused.
+const PENDING_COUNT_MAX: usize = 256;
+const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
+
+/// Most problems about the document that `raptor status` shows.
+const NOTICES_MAX: usize = 20;
+
+/// How long each is shown.
+const NOTICE_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// Members and tickets of one version of the document.
 #[derive(Debug)]
@@ -34,7 +50,6 @@ pub(super) struct DocumentMembers {
     pub(super) evicted: BTreeMap<NodeId, MemberRecord>,
     /// The tickets by id, including expired ones.
     pub(super) tickets: BTreeMap<String, TicketRecord>,
-    /// The encrypted secrets.
     pub(super) secrets: Arc<SecretRecords>,
     /// Public halves of the recovery keys.
     pub(super) recovery: BTreeSet<String>,
@@ -56,26 +71,20 @@ impl DocumentMembers {
     }
 }
 
-/// Machines, rules and backups of one version of the document.
 #[derive(Debug)]
 pub(super) struct FleetRecords {
-    /// The machines by request id.
     pub(super) machines: MachineRecords,
-    /// The records of destroyed machines.
     pub(super) tombstones: Tombstones,
     /// The document's layer of the configuration. It can contain whole modules.
     pub(super) config: Arc<Value>,
-    /// The settings and results of backups.
     pub(super) backups: BackupState,
     /// The artefacts. `None` if their format is newer than this version.
     pub(super) artefacts: RequiredArtefacts,
-    /// The apps by name.
     pub(super) apps: Arc<AppRecords>,
     /// The members whose tasks must go to others.
     pub(super) drained: BTreeSet<NodeId>,
     /// The members that have data of services, and the name of some of it.
     pub(super) data: BTreeMap<NodeId, String>,
-    /// The settings and orders of certificates.
     pub(super) certificates: CertificateState,
 }
 
@@ -85,7 +94,9 @@ impl FleetRecords {
         let records = document.get(&FieldPath::root().join(BACKUPS));
         let backups = BackupState {
             config: of_document(&config, &["backup"]).backup,
-            records: records.and_then(|it| serde_json::from_value(it).ok()).unwrap_or_default(),
+            records: records
+                .and_then(|value| serde_json::from_value(value).ok())
+                .unwrap_or_default(),
         };
         let mut artefacts: RequiredArtefacts = match config.get("artefacts") {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok(),
@@ -106,11 +117,13 @@ impl FleetRecords {
 }
 
 fn data_of(apps: &AppRecords) -> BTreeMap<NodeId, String> {
-    let of_app = |(app, record): (&String, &AppRecord)| {
-        let volumes = record.volumes.iter();
-        volumes.map(|(key, node)| (*node, format!("{key} of {app}"))).collect::<Vec<_>>()
-    };
-    apps.iter().flat_map(of_app).collect()
+    let mut data = BTreeMap::new();
+    for (app, record) in apps {
+        for (volume, node) in &record.volumes {
+            data.insert(*node, format!("{volume} of {app}"));
+        }
+    }
+    data
 }
 
 /// The files that travel with the apps' revisions. All members keep them, so that each can run the apps.
@@ -129,43 +142,9 @@ fn files_of(apps: &AppRecords) -> BTreeMap<String, Artefact> {
     artefacts
 }
 
-impl Core {
-    /// The document's members and tickets. Parsing takes milliseconds with a thousand members, so the result
-    /// is cached until the document changes.
-    pub(super) fn document_members(&self) -> &DocumentMembers {
-        self.document_members.get_or_init(|| DocumentMembers::read(&self.parts.document))
-    }
-
-    /// The document's machines, rules and backups. Parsed on demand and cached until the document changes.
-    pub(super) fn fleet_records(&self) -> &FleetRecords {
-        self.fleet_records.get_or_init(|| FleetRecords::read(&self.parts.document))
-    }
-
-    /// Clears both caches after a change of the document.
-    pub(super) fn forget_document_records(&mut self) {
-        self.document_members.take();
-        self.fleet_records.take();
-    }
-}
-
-/// Limits for updates that wait for a slow neighbour. Beyond them the documents are compared instead.
-const OUTBOX_COUNT_MAX: usize = 1_000;
-const OUTBOX_SIZE_MAX: usize = 1024 * 1024;
-
-/// Limits for updates that wait for the disk. Beyond them new changes are refused.
-const PENDING_COUNT_MAX: usize = 256;
-const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
-
-/// Most problems about the document that `raptor status` shows.
-const NOTICES_MAX: usize = 20;
-
-/// How long each is shown.
-const NOTICE_KEPT: Duration = Duration::from_secs(24 * 3600);
-
 /// Called when updates are on disk.
 pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;
 
-/// Updates that are being written to disk.
 pub struct PendingWrite {
     batches: Vec<Batch>,
     bytes: usize,
@@ -200,6 +179,37 @@ fn size(batches: &[Batch]) -> usize {
 }
 
 impl Core {
+    /// The document's members and tickets. Parsing takes milliseconds with a thousand members, so the result
+    /// is cached until the document changes.
+    pub(super) fn document_members(&self) -> &DocumentMembers {
+        self.document_members.get_or_init(|| DocumentMembers::read(&self.parts.document))
+    }
+
+    /// The document's machines, rules and backups. Parsed on demand and cached until the document changes.
+    pub(super) fn fleet_records(&self) -> &FleetRecords {
+        self.fleet_records.get_or_init(|| FleetRecords::read(&self.parts.document))
+    }
+
+    /// Passes the document's apps, artefacts, certificates and settings for backups to their controllers.
+    pub(super) fn publish_records(&self) {
+        let (records, controller) = (self.fleet_records(), &self.parts.controller);
+        // Artefacts in a newer format must not be deleted as unused.
+        if records.artefacts.is_some() {
+            send_if_changed(&controller.artefacts, &records.artefacts);
+        }
+        send_if_changed(&controller.backups, &records.backups);
+        send_if_changed(&controller.certificates.state, &records.certificates);
+        // Without the document it is unknown which tasks must run.
+        if self.is_ready() {
+            send_if_changed(&controller.apps.records, &Some(Arc::clone(&records.apps)));
+        }
+    }
+
+    fn forget_document_records(&mut self) {
+        self.document_members.take();
+        self.fleet_records.take();
+    }
+
     /// The clock for the document: the own one, unless most neighbours disagree with it.
     pub(super) fn document_clock(&self) -> Timestamp {
         agreed(wall_clock(), self.parts.mesh.neighbours_clocks(self.now()))
@@ -220,7 +230,6 @@ impl Core {
         }
     }
 
-    /// Refuses new updates if too many wait for the disk.
     fn check_backlog(&self) -> Result<(), AgentError> {
         let bytes: usize = self.pending.iter().map(|write| write.bytes).sum();
         if self.pending.len() < PENDING_COUNT_MAX && bytes < PENDING_SIZE_MAX {
@@ -395,7 +404,6 @@ impl Core {
         self.ahead_of = (ahead > 0).then_some(node);
     }
 
-    /// The problem that [`Core::report_ahead`] reported.
     pub(super) fn ahead_problem(&self) -> Option<String> {
         let node = self.ahead_of?;
         Some(format!(

@@ -1,4 +1,5 @@
-//! Tracks this machine's endpoints: its own addresses, and those that others see.
+//! Endpoints: those of this machine (its own addresses, and those that others see), those that a new member
+//! gets when it joins, and those of the other members that are saved for the next start.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,22 +13,39 @@ use raptor_model::{Moment, Name, NatKind, NodeId, Status};
 use crate::core::Core;
 use crate::handle::ReplySender;
 use crate::net::MappingReport;
+use crate::state;
 
 /// Minimum time between two updates of the addresses that others see. Each update goes to all members, behind
 /// some routers these addresses keep changing, and a neighbour may lie.
-const TELL_INTERVAL: Duration = Duration::from_secs(15);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Limit of published endpoints. A machine with many bridges has more.
 const ENDPOINTS_MAX: usize = 16;
 
 /// The kernel reports one change in several messages.
-const LOOK_DELAY: Duration = Duration::from_millis(20);
+const SCAN_DELAY: Duration = Duration::from_millis(20);
 
 /// How often to check the own addresses even if the kernel reports no change.
-const LOOK_INTERVAL: Duration = Duration::from_secs(300);
+const SCAN_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The default route appears after the address, so check again.
-const LOOK_AGAIN: Duration = Duration::from_millis(230);
+const RESCAN_DELAY: Duration = Duration::from_millis(230);
+
+/// Limit of endpoints sent through the API or SSH. It covers all machines of one batch, so that the new
+/// member can reach at least one of them.
+pub(super) const BOOTSTRAP_PEERS_MAX: usize = 100;
+
+/// Limit of endpoints in the single packet that answers a join request.
+pub(super) const JOIN_PEERS_MAX: usize = 5;
+
+/// How long introduced members are trusted before the document lists them.
+const INTRODUCED_FOR: Duration = Duration::from_secs(60);
+
+/// Changes are collected for this long, because many machines may join at once.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
+
+/// Limit of own addresses that are saved, the current ones first.
+const OWN_ENDPOINTS_MAX: usize = 24;
 
 /// The first address of each member: the one that others use.
 pub(crate) fn first_addresses(members: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Vec<IpAddr> {
@@ -57,18 +75,15 @@ pub(crate) fn own_endpoints(
 /// What this machine publishes in addition to its own addresses.
 #[derive(Debug, Default)]
 pub(super) struct EndpointTracker {
-    /// The kind of NAT between this machine and the others.
     pub(super) kind: NatKind,
-    /// When to check the own addresses.
-    pub(super) look_at: Option<Moment>,
+    pub(super) scan_at: Option<Moment>,
     /// True if a second check follows.
-    looks_again: bool,
+    is_rescan_due: bool,
     /// Whether the kernel reports changes, and the time of the last check.
     are_watched: bool,
-    looked_at: Moment,
+    scanned_at: Moment,
     external: Vec<SocketAddr>,
     announced_at: Option<Moment>,
-    /// The endpoint of the port mapping.
     mapped: Option<SocketAddr>,
     /// Why there is no port mapping although it is enabled.
     pub(super) mapping_problem: Option<String>,
@@ -96,55 +111,55 @@ impl Core {
 
     /// Checks the own addresses if the kernel does not report changes, and rarely otherwise. Always checks
     /// what the neighbours see.
-    pub(super) fn look_at_times(&mut self) {
+    pub(super) fn poll_addresses(&mut self) {
         let tracker = &self.endpoint_tracker;
-        if tracker.are_watched && self.now() < tracker.looked_at + LOOK_INTERVAL {
-            self.look_outside();
+        if tracker.are_watched && self.now() < tracker.scanned_at + SCAN_INTERVAL {
+            self.check_observed_addresses();
         } else {
-            self.look_around();
+            self.scan_addresses();
         }
     }
 
     /// The kernel reported a change of an interface or an address.
     pub fn addresses_changed(&mut self) {
-        let due = self.now() + LOOK_DELAY;
-        self.endpoint_tracker.look_at.get_or_insert(due);
-        self.endpoint_tracker.looks_again = true;
+        let due = self.now() + SCAN_DELAY;
+        self.endpoint_tracker.scan_at.get_or_insert(due);
+        self.endpoint_tracker.is_rescan_due = true;
     }
 
     /// Checks now and once more later. Contacts the neighbours even if the addresses are the same, because
     /// most private networks use the same ones.
-    pub(super) fn look_closely(&mut self) {
+    pub(super) fn scan_after_change(&mut self) {
         let now = self.now();
-        let again = std::mem::take(&mut self.endpoint_tracker.looks_again);
-        self.endpoint_tracker.look_at = again.then(|| now + LOOK_AGAIN);
-        self.look_around();
+        let again = std::mem::take(&mut self.endpoint_tracker.is_rescan_due);
+        self.endpoint_tracker.scan_at = again.then(|| now + RESCAN_DELAY);
+        self.scan_addresses();
         self.parts.moved.notify_one();
         self.parts.mesh.greet(now);
     }
 
-    /// Handles the result of a port mapping.
-    pub fn port_mapped(&mut self, word: MappingReport) {
-        match &word {
+    pub fn port_mapped(&mut self, report: MappingReport) {
+        match &report {
             Ok(endpoint) => tracing::info!(%endpoint, "port mapping created"),
             Err(why) => tracing::warn!(%why, "no port mapping"),
         }
-        self.endpoint_tracker.mapped = word.as_ref().ok().copied();
+        self.endpoint_tracker.mapped = report.as_ref().ok().copied();
         let problem = |why| {
             format!("others may not be able to reach this machine: {why} (mesh.port_mapping)")
         };
-        self.endpoint_tracker.mapping_problem = word.err().map(problem);
-        self.look_around();
+        self.endpoint_tracker.mapping_problem = report.err().map(problem);
+        self.scan_addresses();
     }
 
-    /// Checks the own addresses and what the neighbours see.
-    pub(super) fn look_around(&mut self) {
-        self.endpoint_tracker.looked_at = self.now();
+    fn scan_addresses(&mut self) {
+        self.endpoint_tracker.scanned_at = self.now();
         let members = first_addresses(&self.parts.remembered);
         let mut own = own_endpoints(&self.parts.socket, &self.parts.file, &members);
         let is_nowhere = own.main.is_empty() && own.inner.is_empty();
-        let mapped =
-            self.endpoint_tracker.mapped.filter(|one| !is_nowhere && !own.main.contains(one));
+        let mapped = self
+            .endpoint_tracker
+            .mapped
+            .filter(|endpoint| !is_nowhere && !own.main.contains(endpoint));
         own.main.extend(mapped);
         // Without any address, for example between two networks, the old endpoints stay published.
         if !is_nowhere && own != self.parts.own_endpoints {
@@ -156,15 +171,15 @@ impl Core {
             self.endpoint_tracker.announced_at = None;
             self.refresh_soon();
         }
-        self.look_outside();
+        self.check_observed_addresses();
     }
 
     /// Checks which addresses the neighbours see.
-    pub(super) fn look_outside(&mut self) {
+    pub(super) fn check_observed_addresses(&mut self) {
         let mut seen = self.parts.mesh.nat();
         // In an existing network all addresses are known.
         let is_external = self.parts.is_external;
-        seen.external.retain(|one| !is_external && interfaces::is_dialable(one));
+        seen.external.retain(|endpoint| !is_external && interfaces::is_dialable(endpoint));
         // Without neighbours there is no information, so the last result stays.
         let nothing = seen.kind == NatKind::Unknown && seen.external.is_empty();
         let tracker = &self.endpoint_tracker;
@@ -172,8 +187,8 @@ impl Core {
             return;
         }
         let now = self.now();
-        if tracker.announced_at.is_some_and(|last| now < last + TELL_INTERVAL) {
-            // `look_around` tries again.
+        if tracker.announced_at.is_some_and(|last| now < last + ANNOUNCE_INTERVAL) {
+            // `scan_addresses` tries again.
             return;
         }
         tracing::info!(nat = %seen.kind, external = ?seen.external, "seen from outside");
@@ -182,19 +197,7 @@ impl Core {
         self.endpoint_tracker.announced_at = Some(now);
         self.refresh_soon();
     }
-}
 
-/// Limit of endpoints sent through the API or SSH. It covers all machines of one batch, so that the new
-/// member can reach at least one of them.
-pub(super) const PEERS_MAX: usize = 100;
-
-/// Limit of endpoints in the single packet that answers a join request.
-pub(super) const JOIN_PEERS_MAX: usize = 5;
-
-/// How long such members are trusted before the document lists them.
-const INTRODUCTION: Duration = Duration::from_secs(60);
-
-impl Core {
     /// The data for a new member: this member first, then others that answer, then members that are still
     /// starting.
     pub(super) fn bootstrap(&self, name: Name, peers_max: usize) -> BootstrapInfo {
@@ -226,7 +229,8 @@ impl Core {
     ) {
         if bootstrap.genesis != self.parts.genesis {
             let why = format!(
-                "this machine belongs to another cluster, {} ({}); `raptor clean` on it removes it from there",
+                "this machine belongs to another cluster, {} ({}); `raptor clean` on it removes it \
+                 from there",
                 self.parts.genesis.name,
                 self.parts.genesis.cluster_id()
             );
@@ -234,30 +238,22 @@ impl Core {
             return;
         }
         let me = self.me();
-        let until = self.now() + INTRODUCTION;
-        for peer in bootstrap.peers.iter().filter(|peer| peer.id != me).take(PEERS_MAX) {
+        let until = self.now() + INTRODUCED_FOR;
+        for peer in bootstrap.peers.iter().filter(|peer| peer.id != me).take(BOOTSTRAP_PEERS_MAX) {
             let known = &mut self.parts.file.peers;
             known.retain(|known| known.id != peer.id);
             known.push(peer.clone());
             self.introduced.insert(peer.id, until);
         }
-        let surplus = self.parts.file.peers.len().saturating_sub(PEERS_MAX);
+        let surplus = self.parts.file.peers.len().saturating_sub(BOOTSTRAP_PEERS_MAX);
         self.parts.file.peers.drain(..surplus);
-        while self.introduced.len() > PEERS_MAX {
+        while self.introduced.len() > BOOTSTRAP_PEERS_MAX {
             self.introduced.pop_first();
         }
         self.refresh_members();
         let _ = reply.send(Ok(()));
     }
-}
 
-/// Changes are collected for this long, because many machines may join at once.
-const DELAY: Duration = Duration::from_secs(1);
-
-/// Limit of own addresses that are saved, the current ones first.
-const OWN_PLACES_MAX: usize = 24;
-
-impl Core {
     /// Updates the endpoints from the members' facts.
     pub(super) fn update_peer_cache(&mut self) {
         let me = self.me();
@@ -269,17 +265,19 @@ impl Core {
         for node in members.keys().filter(|node| **node != me) {
             let facts = self.parts.gossip.facts(*node);
             if let Some(facts) = facts.filter(|facts| !facts.endpoints.is_empty())
-                && (remembered.len() < crate::state::PEERS_MAX || remembered.contains_key(node))
+                && (remembered.len() < state::PEERS_MAX || remembered.contains_key(node))
             {
                 remembered.insert(*node, facts.endpoints.clone());
             }
         }
         // After a power failure another member may get this machine's old address.
         let mut own = self.endpoints();
-        let before = remembered.get(&me).cloned().unwrap_or_default();
-        let before = before.into_iter().filter(|place| !own.contains(place)).collect::<Vec<_>>();
-        own.extend(before);
-        own.truncate(OWN_PLACES_MAX);
+        for earlier in remembered.get(&me).into_iter().flatten() {
+            if !own.contains(earlier) {
+                own.push(*earlier);
+            }
+        }
+        own.truncate(OWN_ENDPOINTS_MAX);
         remembered.insert(me, own);
         if remembered != self.parts.remembered {
             self.parts.remembered = remembered;
@@ -289,11 +287,10 @@ impl Core {
 
     fn schedule_peer_cache(&mut self) {
         if self.remember_at.is_none() {
-            self.remember_at = Some(self.now() + DELAY);
+            self.remember_at = Some(self.now() + SAVE_DELAY);
         }
     }
 
-    /// Writes the endpoints to disk.
     pub(super) fn write_peer_cache(&mut self) {
         let peers = self.parts.remembered.iter();
         let peers = peers.map(|(id, at)| BootstrapPeer { id: *id, endpoints: at.clone() });

@@ -1,4 +1,5 @@
-//! What this agent knows about the fleet for its controller, and what it publishes for the others.
+//! What this agent knows about the fleet for its controller, what it publishes for the other controllers, and
+//! the problems that it sees with members and with its own clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::certificates;
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
 use crate::core::membership::INSTANCE;
-use crate::core::{Core, not_synced};
+use crate::core::{Core, not_synced, send_if_changed};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
 const DRIVES: &str = "drives";
@@ -24,15 +25,21 @@ const DRIVES: &str = "drives";
 /// Key in the facts: the agent stops, and its init system starts it again.
 const IS_RESTARTING: &str = "is_restarting";
 
+/// A smaller difference is not reported.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+/// How long after its start an agent reports a clock that went backwards.
+const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
+
 impl Core {
-    /// What the event loop knows about the fleet.
     pub(super) fn fleet_inputs(&mut self) -> FleetObservation {
         let now = self.now();
         let me = self.me();
         let statuses = self.parts.gossip.statuses();
-        let members = self.document_members().members.iter().map(|(node, admission)| {
+        let mut members = BTreeMap::new();
+        for (node, admission) in &self.document_members().members {
             let facts = self.parts.gossip.facts(*node);
-            let text = |word: fn(&Facts) -> &String| facts.map(word).cloned().unwrap_or_default();
+            let text = |field: fn(&Facts) -> &String| facts.map(field).cloned().unwrap_or_default();
             let seen = SeenMember {
                 compute_type: text(|facts| &facts.compute_type),
                 server_type: text(|facts| &facts.server_type),
@@ -41,9 +48,8 @@ impl Core {
                 is_restarting: facts.is_some_and(is_restarting),
                 ..seen_member(me, *node, admission, &statuses, now)
             };
-            (*node, seen)
-        });
-        let members: BTreeMap<_, _> = members.collect();
+            members.insert(*node, seen);
+        }
         let not_synced = self.not_synced_reason(&members);
         let is_settled = self.is_ready()
             && members.contains_key(&me)
@@ -52,7 +58,7 @@ impl Core {
         let time = wall_clock();
         let is_new = |node: &&NodeId| {
             let facts = self.parts.gossip.facts(**node);
-            facts.is_none_or(|facts| time.since(facts.started_at) < observer::MOST)
+            facts.is_none_or(|facts| time.since(facts.started_at) < observer::INITIAL_SYNC_MAX)
         };
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
@@ -81,12 +87,11 @@ impl Core {
         let running_for = self.now().elapsed();
         let is_early = !self.initial_sync.is_over(running_for, members);
         is_early.then(|| {
-            let left = observer::MOST.saturating_sub(running_for).as_secs().max(1);
+            let left = observer::INITIAL_SYNC_MAX.saturating_sub(running_for).as_secs().max(1);
             format!("this agent has just started; automatic repair starts within {left} s")
         })
     }
 
-    /// What the agent's controllers report.
     pub(super) fn controller_problems(&self) -> Vec<String> {
         let controller = &self.parts.controller;
         let mut problems: Vec<String> = controller.backups.borrow().problems().collect();
@@ -95,27 +100,25 @@ impl Core {
         problems
     }
 
-    /// Tells the gateway which members have died. An announced restart makes no difference: other members
+    /// Notifies the gateway which members have died. An announced restart makes no difference: other members
     /// reach its tasks only through its agent.
-    pub(super) fn tell_deaths(&self) {
-        let statuses = self.parts.gossip.statuses().into_iter();
-        let failed = statuses.filter(|(_, (status, _))| *status == Status::Failed);
-        let dead: BTreeSet<NodeId> = failed.map(|(node, _)| node).collect();
-        let told = &self.parts.controller.apps.dead_members;
-        told.send_if_modified(|known| {
-            let is_new = *known != dead;
-            *known = dead;
-            is_new
-        });
+    pub(super) fn publish_dead_members(&self) {
+        let mut dead = BTreeSet::new();
+        for (node, (status, _)) in self.parts.gossip.statuses() {
+            if status == Status::Failed {
+                dead.insert(node);
+            }
+        }
+        send_if_changed(&self.parts.controller.apps.dead_members, &dead);
     }
 
     /// The current problems with members, and what happens to members that do not answer.
-    pub(super) fn troubles(&self) -> Vec<String> {
+    pub(super) fn member_problems(&self) -> Vec<String> {
         let config = &self.fleet_records().config;
         // The controller ignores single invalid rules, so the others still replace members.
         let has_rules = config.get("rules").is_some()
             && !of_document(config, &["rules", "fleet"]).rules.is_empty();
-        let outlook = |member: &Member| match self.parts.gossip.facts(member.id) {
+        let forecast = |member: &Member| match self.parts.gossip.facts(member.id) {
             Some(facts) if is_restarting(facts) => RecoveryForecast::Restarts,
             _ if has_rules => RecoveryForecast::IsReplaced,
             _ => RecoveryForecast::Unknown,
@@ -123,7 +126,7 @@ impl Core {
         let members = self.members();
         members
             .iter()
-            .filter_map(|member| member_overview::trouble(member, outlook(member)))
+            .filter_map(|member| member_overview::trouble(member, forecast(member)))
             .collect()
     }
 
@@ -136,7 +139,6 @@ impl Core {
         )))
     }
 
-    /// Sets and publishes the compute types whose driver works here.
     pub(super) fn set_drives(&mut self, drives: BTreeMap<String, String>) {
         if self.drives.as_ref() != Some(&drives) {
             self.drives = Some(drives);
@@ -144,16 +146,28 @@ impl Core {
         }
     }
 
-    /// The facts that the controllers of other members need.
     pub(super) fn fleet_facts(&self) -> serde_json::Map<String, Value> {
         let drives = self.drives.iter().map(|drives| (DRIVES.to_owned(), json!(drives)));
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         drives.chain(restarts).chain([instance]).collect()
     }
+
+    /// Passes the wall clock to the mesh, because it may have been changed.
+    pub(super) fn report_clock(&mut self) {
+        let now = self.now();
+        self.parts.mesh.set_clock(now, wall_clock());
+    }
+
+    pub(super) fn clock_problem(&self) -> Option<String> {
+        let clocks = self.parts.mesh.neighbours_clocks(self.now());
+        skew_problem(wall_clock(), clocks).or_else(|| {
+            let is_early = self.now() < Moment::at(SET_BACK_REPORTED_FOR);
+            is_early.then(|| set_back_problem(self.started_at, self.parts.last_ran_at?)).flatten()
+        })
+    }
 }
 
-/// True if a member announced a restart before it stopped.
 pub(super) fn is_restarting(facts: &Facts) -> bool {
     facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true))
 }
@@ -165,38 +179,16 @@ fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     Some(drives.iter().filter_map(pair).collect())
 }
 
-/// A smaller difference is not reported.
-const TOLERATED: Duration = Duration::from_secs(60);
-
-/// How long after its start an agent reports a clock that went backwards.
-const START_TOLD: Duration = Duration::from_secs(600);
-
-impl Core {
-    /// Passes the wall clock to the mesh, because it may have been changed.
-    pub(super) fn report_clock(&mut self) {
-        let now = self.now();
-        self.parts.mesh.set_clock(now, wall_clock());
-    }
-
-    /// A problem with this machine's clock.
-    pub(super) fn clock_problem(&self) -> Option<String> {
-        let clocks = self.parts.mesh.neighbours_clocks(self.now());
-        difference(wall_clock(), clocks).or_else(|| {
-            let is_early = self.now() < Moment::at(START_TOLD);
-            is_early.then(|| set_back(self.started_at, self.parts.last_ran_at?)).flatten()
-        })
-    }
-}
-
 /// Compares the own clock with those of the neighbours. No message if at least half of them agree with it.
-fn difference(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
+fn skew_problem(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
     let off = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
-    let agreeing = clocks.iter().filter(|theirs| off(theirs) <= TOLERATED).count();
+    let agreeing = clocks.iter().filter(|theirs| off(theirs) <= CLOCK_SKEW_MAX).count();
     if agreeing * 2 >= clocks.len() {
         return None;
     }
     clocks.sort_unstable();
-    let theirs = clocks.get(clocks.len() / 2).copied().filter(|theirs| off(theirs) > TOLERATED)?;
+    let theirs =
+        clocks.get(clocks.len() / 2).copied().filter(|theirs| off(theirs) > CLOCK_SKEW_MAX)?;
     let side = if own > theirs { "ahead of" } else { "behind" };
     let whose = match clocks.len() {
         1 => "its neighbour's, so one of them is wrong",
@@ -210,9 +202,9 @@ fn difference(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
 }
 
 /// Reports that the clock showed an earlier time at this start than during the previous run.
-fn set_back(started_at: Timestamp, last_ran_at: Timestamp) -> Option<String> {
+fn set_back_problem(started_at: Timestamp, last_ran_at: Timestamp) -> Option<String> {
     let behind = last_ran_at.since(started_at);
-    (behind > TOLERATED).then(|| {
+    (behind > CLOCK_SKEW_MAX).then(|| {
         format!(
             "when the agent started, this machine's clock was {} behind the time of its previous \
              run",
@@ -232,17 +224,17 @@ mod tests {
     #[test]
     fn wrong_clock_is_reported_as_ahead_or_behind() {
         let at = |minutes: u64| Timestamp::from_millis(minutes * 60_000 + 999);
-        assert_eq!(difference(at(500), vec![]), None);
-        assert_eq!(difference(at(500), vec![at(501), at(0), at(499)]), None);
-        assert_eq!(difference(at(500), vec![at(800), at(500)]), None, "the other is wrong");
-        let ahead = difference(at(683), vec![at(500)]).unwrap();
+        assert_eq!(skew_problem(at(500), vec![]), None);
+        assert_eq!(skew_problem(at(500), vec![at(501), at(0), at(499)]), None);
+        assert_eq!(skew_problem(at(500), vec![at(800), at(500)]), None, "the other is wrong");
+        let ahead = skew_problem(at(683), vec![at(500)]).unwrap();
         assert!(
             ahead.starts_with("this machine's clock is 3h 3m ahead of its neighbour's"),
             "{ahead}"
         );
-        let behind = difference(at(0), vec![at(1440), at(1440), at(0)]).unwrap();
+        let behind = skew_problem(at(0), vec![at(1440), at(1440), at(0)]).unwrap();
         assert!(behind.contains("is 1day behind those of its neighbours:"), "{behind}");
-        assert_eq!(set_back(at(500), at(499)), None);
-        assert!(set_back(at(320), at(500)).unwrap().contains("was 3h behind"));
+        assert_eq!(set_back_problem(at(500), at(499)), None);
+        assert!(set_back_problem(at(320), at(500)).unwrap().contains("was 3h behind"));
     }
 }

@@ -1,4 +1,5 @@
-//! Applies the document's members to mesh, gossip and streams; admits and evicts members.
+//! Who is a member. Applies the document's members to mesh, gossip and streams, admits and evicts members,
+//! leaves gracefully, and detects a second machine with this machine's key.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,13 +28,20 @@ use crate::join::{JoinRequest, JoinResponse, TicketCheck};
 
 /// How long members still talk to an evicted member. It has to learn of the eviction, and to send everybody's
 /// facts to its neighbours, which may know no other member. It usually leaves within a second.
-const FAREWELL: Duration = Duration::from_secs(10);
+const EVICTION_GRACE: Duration = Duration::from_secs(10);
 
 /// How long after the start an old member may take to answer.
 const MISSING_AFTER: Duration = Duration::from_secs(10);
 
-/// Limit of addresses that are tried for one member.
 const PEER_ENDPOINTS_MAX: usize = 24;
+
+/// Limit for passing everything on. A machine that is being destroyed is killed after a while. Unit tests run
+/// many agents in one process, and must not depend on its speed.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 8 } else { 2 });
+
+const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) const INSTANCE: &str = "instance";
 
 impl Core {
     /// Updates mesh, gossip and streams with the members and their facts.
@@ -91,11 +99,11 @@ impl Core {
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
-        self.parts.directory.replace(roles);
+        self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
         self.refresh_interface();
         self.refresh_secrets();
-        self.refresh_backups();
+        self.publish_records();
         self.drain_outputs();
     }
 
@@ -110,7 +118,7 @@ impl Core {
         if leaving.is_empty() {
             return;
         }
-        let (neighbours, until) = (self.neighbours(), self.now() + FAREWELL);
+        let (neighbours, until) = (self.neighbours(), self.now() + EVICTION_GRACE);
         let leaving = leaving.into_iter().filter(|node| neighbours.contains(node));
         self.recently_evicted.extend(leaving.map(|node| (node, until)));
     }
@@ -146,11 +154,13 @@ impl Core {
     /// The only member that this machine links to in the link mode `leaf`. Never the machine itself.
     pub(super) fn parent(&self) -> Option<NodeId> {
         let me = self.me();
-        self.parts.pin.parent_among(&self.document_members().members).filter(|parent| *parent != me)
+        self.parts
+            .link_policy
+            .parent_among(&self.document_members().members)
+            .filter(|parent| *parent != me)
     }
 
-    /// Publishes this machine's facts if they changed.
-    pub(super) fn publish_facts(&mut self) {
+    fn publish_facts(&mut self) {
         let me = self.me();
         let last = self.parts.gossip.facts(me);
         let file = &self.parts.file;
@@ -166,7 +176,7 @@ impl Core {
             labels: description.labels.clone(),
             endpoints: self.endpoints(),
             nat: self.endpoint_tracker.kind,
-            link_mode: self.parts.pin.link_mode,
+            link_mode: self.parts.link_policy.link_mode,
             parent: self.parent(),
             ssh_port: description.ssh_port,
             ssh_user: description.ssh_user.clone(),
@@ -253,7 +263,6 @@ impl Core {
         members
     }
 
-    /// How many members this one sees.
     pub(super) fn member_count(&self) -> MemberCount {
         let members = self.members();
         let count =
@@ -318,9 +327,9 @@ impl Core {
     }
 
     /// Evicts a member: removes its key from the document and informs it.
-    pub(super) fn evict(&mut self, word: &str, reply: ReplySender<Member>) {
+    pub(super) fn evict(&mut self, name_or_id: &str, reply: ReplySender<Member>) {
         let members = self.members();
-        let member = match member_overview::find(&members, word) {
+        let member = match member_overview::find(&members, name_or_id) {
             Ok(member) => member.clone(),
             Err(error) => {
                 let _ = reply.send(Err(error));
@@ -329,7 +338,7 @@ impl Core {
         };
         // It is contacted a little longer, so that it learns about it from the document.
         if member.id != self.me() {
-            self.recently_evicted.insert(member.id, self.now() + FAREWELL);
+            self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
         let changes =
             [FieldChange::Set { path: member_path(member.id).join("evicted"), value: json!(true) }];
@@ -347,7 +356,6 @@ impl Core {
         );
     }
 
-    /// Handles a join request with a ticket's key.
     pub(super) fn handle_join_request(
         &mut self,
         join_request: JoinRequestId,
@@ -417,13 +425,6 @@ fn member_path(node: NodeId) -> FieldPath {
     FieldPath::root().join(MEMBERS).join(node.to_string())
 }
 
-/// Limit for passing everything on. A machine that is being destroyed is killed after a while.
-const HAND_OVER: Duration = Duration::from_secs(2);
-
-/// Time between two checks.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
-/// State of a graceful leave.
 #[derive(Debug)]
 pub(super) struct LeaveState {
     why: StopReason,
@@ -437,6 +438,8 @@ pub(super) struct LeaveState {
     unconfirmed: BTreeSet<NodeId>,
 }
 
+/// The graceful leave. Before the goodbyes the machine passes on what it knows, because a member that
+/// joined through it may know no other.
 impl Core {
     /// Leaves once each neighbour has all members, their endpoints and the document.
     pub(super) fn leave(&mut self, why: StopReason, leave: bool) {
@@ -448,7 +451,7 @@ impl Core {
             return;
         }
         let now = self.now();
-        let (unconfirmed, deadline) = (self.neighbours(), now + HAND_OVER);
+        let (unconfirmed, deadline) = (self.neighbours(), now + HAND_OVER_TIMEOUT);
         let neighbours = unconfirmed.clone();
         self.leaving = Some(LeaveState {
             why,
@@ -476,7 +479,6 @@ impl Core {
         }
     }
 
-    /// True if this machine leaves because it was evicted.
     pub(super) fn is_evicted(&self) -> bool {
         self.leaving.as_ref().is_some_and(|leaving| leaving.why == StopReason::Evicted)
     }
@@ -489,7 +491,6 @@ impl Core {
             && !self.parts.file.description.is_local()
     }
 
-    /// A gossip exchange has ended.
     pub(super) fn exchanged(&mut self, node: NodeId) {
         self.exchanging.remove(&node);
         if !self.syncing.contains_key(&node) {
@@ -528,7 +529,7 @@ impl Core {
         if is_done || now >= leaving.deadline {
             self.stop(why, leave);
         } else if let Some(leaving) = &mut self.leaving {
-            leaving.check_at = now + CHECK_INTERVAL;
+            leaving.check_at = now + LEAVE_POLL_INTERVAL;
         }
     }
 
@@ -538,13 +539,10 @@ impl Core {
     }
 }
 
-/// Key of the run's id in the facts.
-pub(super) const INSTANCE: &str = "instance";
-
-/// One run of an agent.
+/// One run of an agent. Each run publishes a random id in its facts, so that two machines with the same key,
+/// such as a disk and its copy, detect each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentInstance {
-    /// Random id of the run.
     id: u64,
     /// True if it runs on the machine that was admitted, judged by the hardware.
     is_original: bool,
@@ -554,7 +552,6 @@ pub struct AgentInstance {
 }
 
 impl AgentInstance {
-    /// Creates a run with a random `id`.
     pub fn new(id: u64, is_original: bool) -> Self {
         Self { id, is_original, answers: None }
     }

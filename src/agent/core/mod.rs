@@ -1,4 +1,6 @@
-//! The agent's state and everything that changes it. One task owns it, and nothing here blocks.
+//! The agent's state and everything that changes it. The event loop owns [`Core`], and nothing here blocks.
+//!
+//! This file has the state and its timers. The modules beside it add the methods for one subject each.
 
 mod commands;
 pub(crate) mod diagnostics;
@@ -26,7 +28,7 @@ use raptor_model::{Genesis, Moment, Name, NodeId, SecretKey, Timestamp};
 use raptor_planner::machines::UnknownHolders;
 use raptor_store::document::Document;
 use raptor_sys::clock::Clock;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::controller::InitialSync;
 use crate::controller_handle::ControllerHandle;
@@ -47,53 +49,36 @@ const REFRESH_DELAY: Duration = Duration::from_millis(10);
 /// The delay is at least this many times the duration of the last rebuild, which limits its CPU time.
 const REFRESH_SHARE: u32 = 10;
 
-/// The parts of an agent, created at its start.
 pub struct CoreParts {
-    /// Paths of the agent's home.
     pub home: Home,
-    /// The machine's secret key.
     pub key: SecretKey,
-    /// The cluster.
     pub genesis: Genesis,
-    /// The machine's own file.
     pub file: MachineFile,
-    /// The document from disk.
     pub document: Document,
-    /// Writes the document to disk.
     pub storage: Storage,
-    /// The UDP socket of the mesh.
     pub socket: MeshSocket,
     /// The network interface. If there is one, its threads also read the socket.
     pub interface: Interface,
-    /// The DNS server for members' names.
     pub names: DnsHandle,
     /// Which links this machine may have.
-    pub pin: LinkPolicy,
+    pub link_policy: LinkPolicy,
     /// True if the cluster uses an existing network and its addresses.
     pub is_external: bool,
     /// Notified when this machine may be behind another router.
     pub moved: Arc<Notify>,
-    /// Links and routes.
     pub mesh: Mesh,
-    /// Membership and facts.
     pub gossip: Gossip,
-    /// Streams' packets.
     pub packet_channel: PacketChannelDriver,
-    /// Streams.
     pub streams: StreamEndpoint,
     /// The members that streams accept.
-    pub directory: Arc<PeerTable>,
-    /// Handle of this agent.
+    pub peer_table: Arc<PeerTable>,
     pub handle: AgentHandle,
-    /// Informs the fleet controller about changes.
     pub controller: ControllerHandle,
-    /// Monotonic time.
     pub clock: Clock,
     /// The machine's own addresses, with the socket's port.
     pub own_endpoints: LocalEndpoints,
     /// Random seed for choices that need no secrecy.
     pub seed: u64,
-    /// This run of the agent.
     pub instance: AgentInstance,
     /// Problems found at the start, such as missing rights.
     pub problems: Vec<String>,
@@ -105,12 +90,10 @@ pub struct CoreParts {
     pub remembered: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
-/// The running agent's state.
 pub struct Core {
     parts: CoreParts,
     client: PeerClient,
     initial_sync: InitialSync,
-    /// The endpoints that this machine publishes.
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
@@ -126,17 +109,14 @@ pub struct Core {
     syncing: BTreeMap<NodeId, bool>,
     /// Members with an open gossip exchange.
     exchanging: BTreeSet<NodeId>,
-    /// When the list of members must be rebuilt.
     refresh_at: Option<Moment>,
     refresh_delay: Duration,
     sync_at: Moment,
-    /// When the readable export must be written.
     export_at: Option<Moment>,
     /// When the endpoints of the others must be saved.
     remember_at: Option<Moment>,
     rng_state: u64,
     stopping: Option<StopReason>,
-    /// State of a graceful leave.
     leaving: Option<LeaveState>,
     /// True if the previous run was killed, crashed or lost power.
     is_after_crash: bool,
@@ -152,17 +132,12 @@ pub struct Core {
     ahead_of: Option<NodeId>,
     /// What happened to the document lately, for `raptor status`.
     notices: VecDeque<(Timestamp, String)>,
-    /// Why the last write to disk failed.
     disk_problem: Option<String>,
-    /// This run of the agent.
     instance: AgentInstance,
     /// True if another machine with the same key was seen.
     is_copied: bool,
-    /// Why the facts could not be signed.
     facts_problem: Option<String>,
-    /// The document's members, cached.
     document_members: OnceCell<DocumentMembers>,
-    /// The document's machines, rules and backups, cached.
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for a ping's answer.
     pending_pings: BTreeMap<EchoToken, ReplySender<EchoReport>>,
@@ -170,7 +145,6 @@ pub struct Core {
     authorized: Option<String>,
     /// The compute types whose driver works here, once known.
     drives: Option<BTreeMap<String, String>>,
-    /// The operating system's name.
     os: String,
     inbox: mpsc::Sender<CoreEvent>,
 }
@@ -182,27 +156,21 @@ pub enum CoreEvent {
     Pushed(NodeId, usize),
     /// The comparison with a member's document has ended; `None` if it failed.
     Synced(NodeId, Option<SyncResult>),
-    /// A gossip exchange has ended.
     Exchanged(NodeId),
-    /// The cluster's SSH key could not be installed.
     NotAuthorized,
-    /// A join request was accepted or refused.
     JoinDecided(JoinRequestId, JoinResponse),
 }
 
-/// Why the event loop ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopReason {
     /// A user or a signal stopped it.
     Asked,
-    /// The cluster evicted this machine.
     Evicted,
     /// Another machine has the same key and keeps it.
     Copied,
 }
 
 impl Core {
-    /// Creates the state. The agent's own tasks report to `inbox`.
     pub fn new(
         mut parts: CoreParts,
         started_at: Timestamp,
@@ -254,7 +222,6 @@ impl Core {
         }
     }
 
-    /// This machine's node id.
     pub fn me(&self) -> NodeId {
         self.parts.key.node_id()
     }
@@ -264,7 +231,6 @@ impl Core {
         self.stopping
     }
 
-    /// Monotonic time.
     pub fn now(&self) -> Moment {
         self.parts.clock.now()
     }
@@ -286,7 +252,6 @@ impl Core {
         self.stopping = Some(why);
     }
 
-    /// When [`Self::handle_timeout`] must be called next.
     pub fn next_timeout(&self) -> Moment {
         [
             self.parts.mesh.poll_timeout(),
@@ -294,7 +259,7 @@ impl Core {
             self.refresh_at,
             self.export_at,
             self.remember_at,
-            self.endpoint_tracker.look_at,
+            self.endpoint_tracker.scan_at,
             self.leave_check(),
             Some(self.sync_at),
         ]
@@ -304,7 +269,6 @@ impl Core {
         .unwrap_or(self.sync_at)
     }
 
-    /// Does everything that is due.
     pub fn handle_timeout(&mut self) {
         let now = self.now();
         if self.parts.mesh.poll_timeout().is_some_and(|due| due <= now) {
@@ -316,7 +280,7 @@ impl Core {
         if self.refresh_at.is_some_and(|due| due <= now) {
             self.refresh_at = None;
             self.refresh_members();
-            self.tell_deaths();
+            self.publish_dead_members();
             self.parts.controller.changed.notify_one();
             self.parts.controller.apps.changed.notify_one();
             let took = self.now().since(now);
@@ -330,17 +294,17 @@ impl Core {
             self.remember_at = None;
             self.write_peer_cache();
         }
-        if self.endpoint_tracker.look_at.is_some_and(|due| due <= now) {
-            self.look_closely();
+        if self.endpoint_tracker.scan_at.is_some_and(|due| due <= now) {
+            self.scan_after_change();
         }
         if self.sync_at <= now {
             self.sync_at = now + SYNC_INTERVAL;
-            self.sync_with_somebody();
+            self.sync_with_random_member();
             self.retry_storage();
             self.redate();
             self.refresh_interface();
             self.parts.interface.check();
-            self.look_at_times();
+            self.poll_addresses();
             self.report_clock();
         }
         if self.leave_check().is_some_and(|due| due <= now) {
@@ -351,7 +315,10 @@ impl Core {
 
     /// Schedules a rebuild of the list of members. Many changes cause one rebuild.
     fn refresh_soon(&mut self) {
-        let due = self.now() + self.refresh_delay;
+        self.refresh_by(self.now() + self.refresh_delay);
+    }
+
+    fn refresh_by(&mut self, due: Moment) {
         self.refresh_at = Some(self.refresh_at.map_or(due, |earlier| earlier.min(due)));
     }
 
@@ -365,7 +332,6 @@ impl Core {
         if count == 0 { 0 } else { high % count }
     }
 
-    /// Handles a message from one of the agent's own tasks.
     pub fn handle_inbox(&mut self, message: CoreEvent) {
         match message {
             CoreEvent::Pushed(node, ahead) => self.pushed(node, ahead),
@@ -394,7 +360,17 @@ impl Core {
     }
 }
 
-/// The error while the document is still missing.
 fn not_synced() -> AgentError {
     AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
+}
+
+/// Wakes the receivers only if `value` is new.
+pub(crate) fn send_if_changed<T: Clone + PartialEq>(sender: &watch::Sender<T>, value: &T) {
+    sender.send_if_modified(|known| {
+        let is_new = known != value;
+        if is_new {
+            known.clone_from(value);
+        }
+        is_new
+    });
 }

@@ -13,7 +13,6 @@ use crate::core::{Core, CoreEvent};
 use crate::net::SyncResult;
 
 impl Core {
-    /// Reads all waiting packets from the socket.
     pub fn receive_packets(&mut self) {
         let now = self.now();
         let mesh = &mut self.parts.mesh;
@@ -41,7 +40,7 @@ impl Core {
                     self.parts.mesh.handle_payload(now, source, protocol, &mut payload);
                 }
                 Some(ControlEvent::Unsent { destination, protocol, payload }) => {
-                    let node = self.parts.directory.node_at(destination);
+                    let node = self.parts.peer_table.node_at(destination);
                     let carried =
                         node.map(|node| self.parts.mesh.carry(now, node, protocol, &payload));
                     // If only the queue is full, the packet is lost like any other.
@@ -69,7 +68,7 @@ impl Core {
             return;
         }
         let me = self.me().address();
-        let members = self.parts.directory.addresses().into_iter().filter(|one| *one != me);
+        let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
         // Programs may still have connections to evicted members.
         let former: Vec<_> = self.document_members().evicted.keys().map(NodeId::address).collect();
         self.parts.interface.set_members(members);
@@ -85,7 +84,7 @@ impl Core {
         for _ in 0..BATCH {
             let Some((address, packet)) = next else { break };
             // If it is lost, QUIC sends it again.
-            if let Some(node) = self.parts.directory.node_at(address) {
+            if let Some(node) = self.parts.peer_table.node_at(address) {
                 let _ = self.parts.mesh.send(now, node, AgentProtocol::Stream, &packet);
             }
             next = self.parts.packet_channel.try_outgoing();
@@ -103,7 +102,6 @@ impl Core {
         }
     }
 
-    /// Processes the output of the mesh.
     pub fn flush_mesh(&mut self) {
         while let Some(output) = self.parts.mesh.poll_output() {
             match output {
@@ -124,9 +122,9 @@ impl Core {
                     if self.recently_evicted.remove(&node).is_some() {
                         self.refresh_soon();
                     }
-                    self.look_outside();
+                    self.check_observed_addresses();
                 }
-                MeshOutput::ObservedAddress(_) => self.look_outside(),
+                MeshOutput::ObservedAddress(_) => self.check_observed_addresses(),
                 MeshOutput::Echoed { token, by, is_end, hops, rtt } => {
                     self.echo_finished(token, by, is_end, hops, rtt);
                 }
@@ -210,8 +208,7 @@ impl Core {
         });
     }
 
-    /// Compares the document with that of a random living member.
-    pub(super) fn sync_with_somebody(&mut self) {
+    pub(super) fn sync_with_random_member(&mut self) {
         let living = self.living();
         if living.is_empty() {
             return;
@@ -238,7 +235,6 @@ impl Core {
         });
     }
 
-    /// The comparison with `node`'s document has ended.
     pub(super) fn synced(&mut self, node: NodeId, synced: Option<SyncResult>) {
         if let Some(synced) = synced {
             self.report_ahead(node, synced.ahead);
@@ -251,14 +247,14 @@ impl Core {
             return self.sync_with(node);
         }
         self.send_last_facts(node);
-        // The sync may have brought members whose facts were dropped before, because nobody knew them.
+        // The sync may have added members whose facts were dropped before, because nobody knew them.
         let members = &self.document_members().members;
         if members.keys().any(|member| self.parts.gossip.facts(*member).is_none()) {
             self.exchange_with(node);
         }
     }
 
-    /// Tells gossip about members that are new in the document. It drops facts about unknown members, and the
+    /// Notifies gossip of members that are new in the document. It drops facts about unknown members, and the
     /// member that sends them may be gone soon.
     pub(super) fn add_new_members(&mut self) {
         let is_stranger = |member: &NodeId| self.parts.gossip.status(*member).is_none();

@@ -1,5 +1,7 @@
-//! Encrypts secrets for the current members. New members get the keys they may read, evicted ones lose them,
-//! and the document records which secrets an evicted member knows.
+//! Keeps this member's part in the secrets up to date.
+//!
+//! New members get the keys that they may read, evicted ones lose them, and the document records which
+//! secrets an evicted member knows. The cluster's SSH key is installed on machines that raptor created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,7 +20,6 @@ use raptor_sys::clock::{self, wall_clock};
 use crate::core::{Core, CoreEvent};
 use crate::secrets::{RewrappedKeys, authorized_keys, rewrap};
 
-/// Why a secret could not be encrypted again.
 #[derive(Debug, thiserror::Error)]
 enum RewrapError {
     #[error(transparent)]
@@ -28,43 +29,6 @@ enum RewrapError {
 }
 
 impl Core {
-    /// Passes the document's apps, artefacts, certificates and settings for backups to their tasks.
-    pub(super) fn refresh_backups(&mut self) {
-        let backups = &self.fleet_records().backups;
-        let artefacts = &self.fleet_records().artefacts;
-        self.parts.controller.artefacts.send_if_modified(|known| {
-            let is_new = artefacts.is_some() && known != artefacts;
-            if is_new {
-                known.clone_from(artefacts);
-            }
-            is_new
-        });
-        self.parts.controller.backups.send_if_modified(|known| {
-            let is_new = known != backups;
-            if is_new {
-                known.clone_from(backups);
-            }
-            is_new
-        });
-        let certificates = &self.fleet_records().certificates;
-        self.parts.controller.certificates.state.send_if_modified(|known| {
-            let is_new = known != certificates;
-            if is_new {
-                known.clone_from(certificates);
-            }
-            is_new
-        });
-        // Without the document it is unknown which tasks must run.
-        let apps = self.is_ready().then(|| Arc::clone(&self.fleet_records().apps));
-        self.parts.controller.apps.records.send_if_modified(|known| {
-            let is_new = apps.is_some() && *known != apps;
-            if is_new {
-                known.clone_from(&apps);
-            }
-            is_new
-        });
-    }
-
     /// Loads the document's secrets and encrypts those that are due and assigned to this member.
     pub(super) fn refresh_secrets(&mut self) {
         let secrets = Arc::clone(&self.document_members().secrets);
@@ -101,7 +65,7 @@ impl Core {
             document.members.contains_key(node) || document.evicted.contains_key(node)
         });
         if let Some(due) = unknown.next_timeout(now) {
-            self.refresh_at = Some(self.refresh_at.map_or(due, |earlier| earlier.min(due)));
+            self.refresh_by(due);
         }
         self.unknown_holders = unknown;
         lost
@@ -168,12 +132,10 @@ impl Core {
         }
         Ok(rewrap::changes(rewrap, rewrapped, wall_clock()))
     }
-}
 
-impl Core {
     /// Replaces the cluster's previous SSH key with the current one. Machines that were added, not created,
     /// get no key: they belong to their owner.
-    pub(super) fn refresh_authorized(&mut self, secrets: &SecretRecords) {
+    fn refresh_authorized(&mut self, secrets: &SecretRecords) {
         let description = &self.parts.file.description;
         let Some(user) = description.ssh_user.clone() else { return };
         // Agents with another home share the computer with somebody.

@@ -15,38 +15,24 @@ use crate::join::{JoinRequest, JoinRequestError, JoinResponse, TicketCheck};
 /// Time limit for joining. It allows several attempts at each address.
 const ENTER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why joining with a ticket failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The ticket is not valid.
     #[error(transparent)]
     Ticket(#[from] InvalidTicket),
-    /// The UDP socket could not be opened.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The system has no randomness.
     #[error(transparent)]
     Random(#[from] RandomError),
     #[error("the network failed")]
     System(#[source] std::io::Error),
-    /// The member refused the request.
     #[error("cluster {cluster} refused: {reason}")]
     Refused { cluster: Name, reason: String },
-    /// The member did not answer.
     #[error("no answer from {host} within {seconds} s at {endpoints}")]
-    NoAnswer {
-        host: String,
-        /// How long it was tried.
-        seconds: u64,
-        /// The addresses that were tried.
-        endpoints: String,
-    },
+    NoAnswer { host: String, seconds: u64, endpoints: String },
 }
 
-/// Requests to join with `ticket`, for the machine with this `key` and preferably as `name`.
-///
-/// # Errors
-/// See [`JoinError`]. A failed request does not use up the ticket.
+/// Requests to join with `ticket`, for the machine with this `key` and preferably as `name`. A failed request
+/// does not use up the ticket.
 pub async fn join_with_ticket(
     ticket: Ticket,
     key: &SecretKey,
@@ -64,9 +50,6 @@ pub async fn join_with_ticket(
 }
 
 /// Checks that `ticket` is valid for a machine, whose key is `newcomer` if it has one.
-///
-/// # Errors
-/// As [`JoinError`] says.
 pub async fn check(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(), JoinError> {
     let question = TicketCheck { newcomer };
     match ask(ticket, &ticket.key, question.write()).await? {

@@ -1,4 +1,5 @@
-//! How a machine joins the cluster with a ticket.
+//! How a machine joins the cluster with a ticket: the join request and its answer. [`client`] sends the
+//! request.
 
 pub mod client;
 pub mod ticket;
@@ -15,19 +16,15 @@ pub use ticket::{InvalidTicket, Ticket};
 /// A machine's join request. It is sent under the ticket's key and also proves the machine's own key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The machine's key.
     pub node: NodeId,
     pub name: Name,
-    /// UDP addresses of the machine.
     pub endpoints: Vec<SocketAddr>,
     /// The machine's signature over the cluster and the ticket (base32).
     proof: String,
 }
 
-/// Why a join request is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinRequestError {
-    /// It cannot be parsed.
     #[error("the join request is not valid")]
     Malformed,
     /// The machine does not have the key that it claims.
@@ -44,15 +41,12 @@ pub struct TicketCheck {
     pub newcomer: Option<NodeId>,
 }
 
-/// The answer to a join request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JoinResponse {
-    /// The machine is admitted.
     Admitted(BootstrapInfo),
     /// The answer to a [`TicketCheck`]: the ticket is valid.
     Holds,
-    /// The request is refused, for this reason.
     Refused(String),
 }
 
@@ -69,7 +63,6 @@ impl JoinRequest {
         Self { node: key.node_id(), name, endpoints, proof: proof.to_text() }
     }
 
-    /// Encodes the request.
     pub fn write(&self) -> Vec<u8> {
         // Encoding cannot fail; an empty request would be refused.
         serde_json::to_vec(self).unwrap_or_default()
@@ -93,24 +86,20 @@ impl JoinRequest {
 }
 
 impl TicketCheck {
-    /// The question's bytes.
     pub fn write(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads a question; none when the bytes are something else.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 }
 
 impl JoinResponse {
-    /// Encodes the answer.
     pub fn write(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Decodes an answer; `None` if it is not valid.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }

@@ -18,18 +18,14 @@ const PREFIX: &str = "raptor1-";
 /// Longest accepted ticket, in bytes.
 const TEXT_LENGTH_MAX: usize = 4096;
 
-/// Limit of endpoints in a ticket.
 pub const ENDPOINTS_MAX: usize = 8;
 
 #[derive(Clone)]
 pub struct Ticket {
-    /// The genesis of its cluster.
     pub genesis: Genesis,
     /// The member that accepts the join request.
     pub host: NodeId,
-    /// The endpoints of that member.
     pub endpoints: Vec<SocketAddr>,
-    /// When it expires.
     pub expires_at: Timestamp,
     /// The secret key for the join request.
     pub key: SecretKey,
@@ -44,10 +40,8 @@ struct TicketBody {
     seed: [u8; 32],
 }
 
-/// Why a ticket is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTicket {
-    /// The text is not a ticket, or is incomplete.
     #[error("this is not a complete ticket: copy all of it, starting with \"raptor1-\"")]
     Malformed,
     /// The ticket was changed after it was signed.
@@ -83,7 +77,6 @@ impl Ticket {
         format!("{PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
     }
 
-    /// Checks that the ticket has not expired.
     pub fn check_time(&self, now: Timestamp) -> Result<(), InvalidTicket> {
         let at = self.expires_at;
         if now > at { Err(InvalidTicket::Expired { at, now }) } else { Ok(()) }

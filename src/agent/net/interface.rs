@@ -21,7 +21,6 @@ pub enum InterfaceChoice {
     On,
     /// If the user has the rights and the machine does not share its computer.
     Auto,
-    /// Never.
     #[default]
     Off,
     /// Never, because the cluster uses an existing network.
@@ -31,7 +30,6 @@ pub enum InterfaceChoice {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InterfaceSettings {
     pub name: String,
-    /// When it is created.
     pub choice: InterfaceChoice,
     /// True to report a firewall that blocks incoming traffic.
     pub checks_firewall: bool,
@@ -59,7 +57,7 @@ struct RunningDevice {
     /// The members' addresses, with the longest packet to each.
     members: BTreeMap<Ipv6Addr, usize>,
     /// The member whose route was checked last.
-    looked_at: Option<Ipv6Addr>,
+    last_checked: Option<Ipv6Addr>,
 }
 
 /// Number of packets of `mtu` bytes that fit into one send after encryption.
@@ -131,7 +129,6 @@ impl Interface {
         }
     }
 
-    /// True if there is an interface.
     pub fn is_up(&self) -> bool {
         self.parts.is_ok()
     }
@@ -172,7 +169,6 @@ impl Interface {
         self.parts.as_ref().ok().map(|parts| parts.device.name())
     }
 
-    /// Current problems.
     pub fn problems(&self) -> Vec<String> {
         let missing = self.parts.as_ref().err().filter(|_| self.is_wanted);
         let missing = missing.map(|why| format!("no network interface: {why}"));
@@ -189,10 +185,10 @@ impl RunningDevice {
             ));
         }
         faults.extend(self.protection.problem().map(str::to_owned));
-        let start = self.looked_at.map_or(Bound::Unbounded, Bound::Excluded);
+        let start = self.last_checked.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.members.range((start, Bound::Unbounded)).chain(&self.members).next();
         let Some((&member, _)) = next else { return faults };
-        self.looked_at = Some(member);
+        self.last_checked = Some(member);
         if !self.leads_to(member) {
             faults.push(format!(
                 "traffic to members does not go through {}, because a routing rule of another network \
@@ -249,6 +245,6 @@ fn make(
     let clock = Arc::new(move || clock.now());
     let pump =
         TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock).map_err(failed)?;
-    let (members, looked_at) = (BTreeMap::new(), None);
-    Ok(RunningDevice { plane, pump, device, protection, inbound, members, looked_at })
+    let (members, last_checked) = (BTreeMap::new(), None);
+    Ok(RunningDevice { plane, pump, device, protection, inbound, members, last_checked })
 }

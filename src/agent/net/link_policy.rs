@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use raptor_model::{LinkMode, Name, NodeId};
 use raptor_store::document::MemberRecord;
 
-/// The link policy from the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LinkPolicy {
     pub link_mode: LinkMode,
@@ -15,7 +14,7 @@ pub struct LinkPolicy {
 
 impl LinkPolicy {
     /// The parent's node id, if there is a parent and it is a member.
-    pub fn parent_among(&self, members: &BTreeMap<NodeId, MemberRecord>) -> Option<NodeId> {
+    pub(crate) fn parent_among(&self, members: &BTreeMap<NodeId, MemberRecord>) -> Option<NodeId> {
         let parent = self.parent.as_ref().filter(|_| self.link_mode == LinkMode::Leaf)?;
         members.iter().find(|(_, admission)| admission.name == *parent).map(|(node, _)| *node)
     }

@@ -1,14 +1,14 @@
 //! The machine in the network: its interface, DNS, peers and the port that its router forwards.
 
 pub mod dns;
-pub mod interface;
-pub mod link_policy;
+pub(crate) mod interface;
+pub(crate) mod link_policy;
 pub mod offline_firewall;
 pub mod peer;
-pub mod peer_table;
-pub mod port_mapping;
+pub(crate) mod peer_table;
+pub(crate) mod port_mapping;
 pub mod tcp_forward;
-pub mod udp_over_stream;
+pub(crate) mod udp_over_stream;
 
 pub use dns::answer::DnsZone;
 pub use dns::{DnsHandle, DnsService, DnsSettings};

@@ -19,9 +19,6 @@ const SILENT: [&str; 3] = ["06", "07", "0A"];
 
 /// Blocks unencrypted traffic to the last known members until the agent runs. Returns their number; 0 if the
 /// agent creates no network interface.
-///
-/// # Errors
-/// When the home cannot be used or the kernel refuses.
 pub fn hold(home: &Home, settings: &InterfaceSettings) -> Result<usize, AgentFailure> {
     let (key, file) = initialise::load(home)?;
     let own = key.node_id().address();
@@ -43,9 +40,6 @@ pub fn hold(home: &Home, settings: &InterfaceSettings) -> Result<usize, AgentFai
 
 /// Removes the protection and returns 0. If programs still have connections to members, which would continue
 /// unencrypted, it stays until the next boot; returns the number of these connections.
-///
-/// # Errors
-/// When the home cannot be used or the kernel refuses.
 pub fn release(home: &Home) -> Result<usize, AgentFailure> {
     // A killed agent leaves the address translation behind. It may also be absent.
     let _ = dns_redirect::release();

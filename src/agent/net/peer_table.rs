@@ -20,14 +20,12 @@ struct PeerEntries {
 }
 
 impl PeerTable {
-    /// Replaces the list.
     pub fn replace(&self, roles: BTreeMap<NodeId, Role>) {
         let addresses = roles.keys().map(|node| (node.address(), *node)).collect();
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
         *members = PeerEntries { roles, addresses };
     }
 
-    /// The members' mesh addresses.
     pub fn addresses(&self) -> Vec<Ipv6Addr> {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         members.addresses.keys().copied().collect()

@@ -1,5 +1,6 @@
 //! Maps a port of the router to the mesh's socket, so that others can always connect to this machine
-//! (`mesh.port_mapping`). The mapping is renewed in time and deleted when the agent stops.
+//! (`mesh.port_mapping`). It tries PCP (RFC 6887), NAT-PMP (RFC 6886) and `UPnP`, in this order. The mapping
+//! is renewed in time and deleted when the agent stops.
 
 mod upnp;
 
@@ -19,9 +20,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::net::port_mapping::upnp::UpnpGateway;
 
-/// The address that the router forwards, or why there is none.
-pub type MappingReport = Result<SocketAddr, String>;
-
 /// Pause after a refusal, because the router's settings may change.
 const RETRY: Duration = Duration::from_secs(300);
 
@@ -29,11 +27,29 @@ const RETRY: Duration = Duration::from_secs(300);
 /// router has forgotten it.
 const RENEW_MAX: Duration = Duration::from_secs(300);
 
-/// Minimum time before a renewal.
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
-/// Time limit for deleting the mapping.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Requested lifetime. Short, so that the mapping of a killed agent expires soon.
+const LIFETIME_SECONDS: u32 = 1_200;
+
+/// Time limits for an answer: one attempt, then two that are twice as long each.
+const ANSWER_TIMES: TimeoutConfig = TimeoutConfig {
+    initial_timeout: Duration::from_millis(250),
+    max_retries: 2,
+    max_retry_timeout: None,
+};
+
+/// The kernel's IPv4 routes (`proc_net(5)`).
+const ROUTE_TABLE: &str = "/proc/net/route";
+
+/// Flags of an active route, and of one through a router (`linux/route.h`).
+const IN_USE: u32 = 0x1;
+const THROUGH_ROUTER: u32 = 0x2;
+
+/// The address that the router forwards, or why there is none.
+pub type MappingReport = Result<SocketAddr, String>;
 
 /// Keeps a port mapping until it is stopped, and reports it to the event loop.
 pub struct PortMapping {
@@ -71,7 +87,6 @@ impl PortMapping {
     }
 }
 
-/// State of the task.
 struct PortMapper {
     port: NonZeroU16,
     held: Option<PortLease>,
@@ -87,37 +102,37 @@ impl PortMapper {
         mut ended: oneshot::Receiver<()>,
     ) {
         loop {
-            let way = find();
+            let route = find();
             let pause = tokio::select! {
                 _ = &mut ended => break,
-                pause = self.ask(way) => pause,
+                pause = self.ask(route) => pause,
             };
             let rest = sleep(pause);
             tokio::pin!(rest);
             loop {
                 tokio::select! {
-                    _ = &mut ended => return self.give_back().await,
+                    _ = &mut ended => return self.release().await,
                     () = &mut rest => break,
                     // Continue only if the router has changed.
-                    () = moved.notified() => if find() != way { break },
+                    () = moved.notified() => if find() != route { break },
                 }
             }
         }
-        self.give_back().await;
+        self.release().await;
     }
 
     /// Requests or renews the mapping. Returns the time until the next renewal.
-    async fn ask(&mut self, way: Option<DefaultGateway>) -> Duration {
+    async fn ask(&mut self, route: Option<DefaultGateway>) -> Duration {
         // A mapping of a previous router cannot be deleted from here; it expires.
-        self.held = self.held.take().filter(|held| Some(held.way) == way);
-        let outcome = match (&mut self.held, way) {
+        self.held = self.held.take().filter(|held| Some(held.route) == route);
+        let outcome = match (&mut self.held, route) {
             (_, None) => Err(MappingError::NoRouter),
             (Some(held), Some(_)) => held.renew().await,
-            (None, Some(way)) => {
-                PortLease::ask(way, self.port).await.map(|held| self.held = Some(held))
+            (None, Some(route)) => {
+                PortLease::ask(route, self.port).await.map(|held| self.held = Some(held))
             }
         };
-        let word = match (outcome, &self.held) {
+        let report = match (outcome, &self.held) {
             (Ok(()), Some(held)) => Ok(held.endpoint),
             (Ok(()), None) => Err(MappingError::NoRouter.to_string()),
             (Err(error), _) => {
@@ -129,35 +144,23 @@ impl PortMapper {
             .held
             .as_ref()
             .map_or(RETRY, |held| (held.lifetime() / 2).clamp(RENEW_MIN, RENEW_MAX));
-        if self.reported.as_ref() != Some(&word) {
-            self.reported = Some(word.clone());
+        if self.reported.as_ref() != Some(&report) {
+            self.reported = Some(report.clone());
             // The receiver is only gone when the agent stops.
-            let _ = self.report.send(word).await;
+            let _ = self.report.send(report).await;
         }
         pause
     }
 
-    async fn give_back(self) {
+    async fn release(self) {
         if let Some(held) = self.held {
-            held.give_back().await;
+            held.release().await;
         }
     }
 }
 
-/// Requested lifetime. Short, so that the mapping of a killed agent expires soon.
-const LIFETIME_SECONDS: u32 = 1_200;
-
-/// Time limits for an answer: one attempt, then two that are twice as long each.
-const ANSWER_TIMES: TimeoutConfig = TimeoutConfig {
-    initial_timeout: Duration::from_millis(250),
-    max_retries: 2,
-    max_retry_timeout: None,
-};
-
-/// Why there is no port mapping.
 #[derive(Debug, thiserror::Error)]
 enum MappingError {
-    /// There is no IPv4 router.
     #[error("this machine has no IPv4 router")]
     NoRouter,
     #[error("router {router} refuses a port mapping: PCP and NAT-PMP: {asked}; UPnP: {upnp}")]
@@ -174,16 +177,16 @@ enum MappingError {
     #[error(
         "the router {router} is behind another one: its external address {endpoint} is not public"
     )]
-    Senseless { router: Ipv4Addr, endpoint: SocketAddr },
+    NotPublic { router: Ipv4Addr, endpoint: SocketAddr },
 }
 
 enum MappingProtocol {
-    Asking(crab_nat::PortMapping),
+    Pcp(crab_nat::PortMapping),
     Upnp { gateway: UpnpGateway, inner: SocketAddr },
 }
 
 struct PortLease {
-    way: DefaultGateway,
+    route: DefaultGateway,
     /// The external address and port.
     endpoint: SocketAddr,
     by: MappingProtocol,
@@ -191,30 +194,27 @@ struct PortLease {
 
 impl PortLease {
     /// Requests a mapping to `port`, with the same external port if it is free.
-    async fn ask(way: DefaultGateway, port: NonZeroU16) -> Result<Self, MappingError> {
-        let asked = match by_asking(way, port).await {
+    async fn ask(route: DefaultGateway, port: NonZeroU16) -> Result<Self, MappingError> {
+        let asked = match by_pcp(route, port).await {
             Ok((mapping, endpoint)) => {
-                return checked(way, endpoint, MappingProtocol::Asking(mapping));
+                return checked(route, endpoint, MappingProtocol::Pcp(mapping));
             }
             Err(error) => error.to_string(),
         };
-        let inner = SocketAddr::new(way.client.into(), port.get());
-        match by_upnp(way, inner).await {
+        let inner = SocketAddr::new(route.client.into(), port.get());
+        match by_upnp(route, inner).await {
             Ok((gateway, endpoint)) => {
-                checked(way, endpoint, MappingProtocol::Upnp { gateway, inner })
+                checked(route, endpoint, MappingProtocol::Upnp { gateway, inner })
             }
-            Err(upnp) => Err(MappingError::Refused { router: way.router, asked, upnp }),
+            Err(upnp) => Err(MappingError::Refused { router: route.router, asked, upnp }),
         }
     }
 
-    /// Renews the mapping. The external port may change.
-    ///
-    /// # Errors
-    /// See [`MappingError`]. The mapping is lost then.
+    /// Renews the mapping. The external port may change. After a failure the mapping is lost.
     async fn renew(&mut self) -> Result<(), MappingError> {
-        let way = self.way;
+        let route = self.route;
         let endpoint = match &mut self.by {
-            MappingProtocol::Asking(mapping) => match mapping.renew().await {
+            MappingProtocol::Pcp(mapping) => match mapping.renew().await {
                 Ok(()) => outer(mapping).await.map_err(|error| error.to_string()),
                 Err(error) => Err(error.to_string()),
             },
@@ -222,24 +222,22 @@ impl PortLease {
                 gateway.hold(*inner, self.endpoint.port(), LIFETIME_SECONDS).await
             }
         };
-        let why = |why| MappingError::Lost { router: way.router, why };
-        self.endpoint = dialable(way, endpoint.map_err(why)?)?;
+        let why = |why| MappingError::Lost { router: route.router, why };
+        self.endpoint = dialable(route, endpoint.map_err(why)?)?;
         Ok(())
     }
 
-    /// How long the mapping is valid.
     fn lifetime(&self) -> Duration {
         match &self.by {
-            MappingProtocol::Asking(mapping) => Duration::from_secs(mapping.lifetime().into()),
+            MappingProtocol::Pcp(mapping) => Duration::from_secs(mapping.lifetime().into()),
             MappingProtocol::Upnp { .. } => Duration::from_secs(LIFETIME_SECONDS.into()),
         }
     }
 
-    /// Deletes the mapping.
-    async fn give_back(self) {
+    async fn release(self) {
         // Errors do not matter, because the mapping expires.
         match self.by {
-            MappingProtocol::Asking(mapping) => drop(mapping.try_drop().await),
+            MappingProtocol::Pcp(mapping) => drop(mapping.try_drop().await),
             MappingProtocol::Upnp { gateway, .. } => {
                 drop(gateway.release(self.endpoint.port()).await);
             }
@@ -248,23 +246,23 @@ impl PortLease {
 }
 
 fn checked(
-    way: DefaultGateway,
+    route: DefaultGateway,
     endpoint: SocketAddr,
     by: MappingProtocol,
 ) -> Result<PortLease, MappingError> {
-    Ok(PortLease { way, endpoint: dialable(way, endpoint)?, by })
+    Ok(PortLease { route, endpoint: dialable(route, endpoint)?, by })
 }
 
-fn dialable(way: DefaultGateway, endpoint: SocketAddr) -> Result<SocketAddr, MappingError> {
-    let senseless = MappingError::Senseless { router: way.router, endpoint };
-    is_dialable(&endpoint).then_some(endpoint).ok_or(senseless)
+fn dialable(route: DefaultGateway, endpoint: SocketAddr) -> Result<SocketAddr, MappingError> {
+    let not_public = MappingError::NotPublic { router: route.router, endpoint };
+    is_dialable(&endpoint).then_some(endpoint).ok_or(not_public)
 }
 
-async fn by_asking(
-    way: DefaultGateway,
+async fn by_pcp(
+    route: DefaultGateway,
     port: NonZeroU16,
 ) -> Result<(crab_nat::PortMapping, SocketAddr), MappingFailure> {
-    let (router, client) = (way.router.into(), way.client.into());
+    let (router, client) = (route.router.into(), route.client.into());
     let options = PortMappingOptions {
         external_port: Some(port),
         lifetime_seconds: Some(LIFETIME_SECONDS),
@@ -292,20 +290,13 @@ async fn outer(mapping: &crab_nat::PortMapping) -> Result<SocketAddr, MappingFai
 }
 
 async fn by_upnp(
-    way: DefaultGateway,
+    route: DefaultGateway,
     inner: SocketAddr,
 ) -> Result<(UpnpGateway, SocketAddr), String> {
-    let gateway = UpnpGateway::find(way).await?;
+    let gateway = UpnpGateway::find(route).await?;
     let endpoint = gateway.hold(inner, inner.port(), LIFETIME_SECONDS).await?;
     Ok((gateway, endpoint))
 }
-
-/// The kernel's IPv4 routes (`proc_net(5)`).
-const TABLE: &str = "/proc/net/route";
-
-/// Flags of an active route, and of one through a router (`linux/route.h`).
-const IN_USE: u32 = 0x1;
-const THROUGH_ROUTER: u32 = 0x2;
 
 /// A router, and this machine's address in its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -317,7 +308,7 @@ struct DefaultGateway {
 impl DefaultGateway {
     /// Finds the router; `None` without an IPv4 default route.
     fn find() -> Option<Self> {
-        let router = router_in(&fs::read_to_string(TABLE).ok()?)?;
+        let router = router_in(&fs::read_to_string(ROUTE_TABLE).ok()?)?;
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
         // This sends nothing: the kernel only selects the source address.
         socket.connect((router, crab_nat::GATEWAY_PORT)).ok()?;
@@ -335,7 +326,7 @@ fn router_in(table: &str) -> Option<Ipv4Addr> {
 }
 
 /// Metric and router of a default route. The columns are: interface, destination, router, flags, two counts,
-/// metric, mask. Addresses are hexadecimal in the processor's byte order.
+/// metric, mask. Addresses are hexadecimal in the machine's byte order.
 fn default_route(line: &str) -> Option<(u32, Ipv4Addr)> {
     let columns: Vec<&str> = line.split_whitespace().collect();
     let number = |column: usize| u32::from_str_radix(columns.get(column)?, 16).ok();

@@ -1,4 +1,4 @@
-//! TCP connections to this machine, and copying bytes between two connections.
+//! TCP connections to this machine and to its services, and copying bytes between two connections.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -12,27 +12,21 @@ use tokio::net::TcpStream;
 /// Buffer size for each direction, in bytes. When a slow reader fills it, the writer has to wait.
 const CARRY_SIZE: usize = 64 * 1024;
 
-/// Why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// Nothing listens on any of the machine's own addresses.
     #[error("nothing listens on port {port}")]
     Refused { port: u16 },
-    /// Another error.
     #[error("cannot connect to {address}")]
     Failed {
         address: SocketAddr,
-        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
 }
 
 /// Connects to `port` of this machine. It tries the loopback addresses first, then the mesh address `own`,
-/// because some services only listen there.
-///
-/// # Errors
-/// [`DialError::Refused`] when nothing listens on any of them.
+/// because some services only listen there. [`DialError::Refused`] means that nothing listens on any of them.
 pub async fn dial(own: Ipv6Addr, port: u16) -> Result<TcpStream, DialError> {
     let addresses: [IpAddr; 3] =
         [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into(), own.into()];
@@ -66,9 +60,6 @@ fn is_absence(error: &io::Error) -> bool {
 
 /// Copies bytes in both directions until both sides have ended their stream. The end of one side is passed
 /// on, and the other side can still send.
-///
-/// # Errors
-/// When one connection breaks.
 pub async fn carry(
     mut left: impl AsyncRead + AsyncWrite + Unpin,
     mut right: impl AsyncRead + AsyncWrite + Unpin,
@@ -86,7 +77,6 @@ impl ServicePorts {
         lock(&self.0).get(port).copied()
     }
 
-    /// Replaces all ports.
     pub fn set(&self, ports: BTreeMap<String, SocketAddr>) {
         *lock(&self.0) = ports;
     }

@@ -27,10 +27,8 @@ const PIPE_SIZE: usize = 64 * 1024;
 /// Interval between introductions. The agent forgets them after a minute.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Opens a stream of datagrams between this agent and the member `far`. The link ends with the stream.
-///
-/// # Errors
-/// `far` is this member, or the agent cannot open a socket.
+/// Opens a stream of datagrams between this agent and the member `far`. The link ends with the stream. Fails
+/// if `far` is this member.
 pub async fn open(handle: AgentHandle, far: NodeId) -> Result<DuplexStream, AgentError> {
     let status = handle.ask(Command::Status).await?;
     if far == status.node {

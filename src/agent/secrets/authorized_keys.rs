@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::exec::process;
 
-/// Time limit for the script.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limit of the script's output in an error message, in bytes.
@@ -35,9 +34,6 @@ mv "$new" "$file"
 "#;
 
 /// Allows the key in `line` to log in as `user`. It replaces an earlier key with the same last word.
-///
-/// # Errors
-/// A message.
 pub async fn keep(user: &str, line: &str) -> Result<(), String> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line].map(str::to_owned);
     match process::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {

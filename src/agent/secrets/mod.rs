@@ -1,4 +1,5 @@
-//! The cluster's secrets and keys as an agent holds them.
+//! The cluster's secrets as an agent holds them. The [`Vault`] decrypts them on demand; [`change`] writes
+//! those that the members create themselves, such as the keys of certificates.
 
 pub(crate) mod authorized_keys;
 pub mod rewrap;
@@ -27,27 +28,22 @@ pub struct Vault {
     records: watch::Sender<Arc<SecretRecords>>,
 }
 
-/// Why a secret cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VaultError {
-    /// The secret does not exist.
     #[error("there is no secret with this name")]
     Unknown,
     /// It is encrypted for others.
     #[error("this machine has no key to decrypt it")]
     NotForUs,
-    /// The encrypted data is damaged.
     #[error("it cannot be decrypted: {0}")]
     Broken(SealError),
 }
 
 impl Vault {
-    /// A vault with these keys and no secrets.
     pub fn new(openers: Vec<Decryptor>) -> Self {
         Self { openers, records: watch::Sender::default() }
     }
 
-    /// Replaces the secrets.
     pub fn replace(&self, records: Arc<SecretRecords>) {
         self.records.send_if_modified(|known| {
             let is_new = *known != records;
@@ -61,7 +57,6 @@ impl Vault {
         self.records.subscribe()
     }
 
-    /// Decrypts a secret.
     pub fn open(&self, name: &str) -> Result<Zeroizing<String>, VaultError> {
         let records = self.records.borrow();
         let record = records.iter().find(|(known, _)| known.as_str() == name);
@@ -142,7 +137,7 @@ mod tests {
         assert_eq!(vault.open("mine"), Err(VaultError::Unknown));
         let mut broken = record(1);
         let value = broken.values.get_mut("a").unwrap();
-        value.sealed = value.sealed.replacen(|letter| letter != 'A', "A", 200);
+        value.sealed = value.sealed.replacen(|character| character != 'A', "A", 200);
         let records =
             [(name("mine"), record(1)), (name("theirs"), record(2)), (name("broken"), broken)];
         vault.replace(Arc::new(records.into()));

@@ -1,4 +1,5 @@
-//! The document changes after a secret was encrypted for new members and evicted ones were removed.
+//! The document changes that encrypt secrets for other recipients: for new members without the evicted ones,
+//! or for a new recovery key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,6 @@ use zeroize::Zeroizing;
 /// A value's key, encrypted for each new recipient.
 #[derive(Debug, Clone, Default)]
 pub struct RewrappedKeys {
-    /// By member.
     pub members: BTreeMap<NodeId, String>,
     /// By public half of the recovery key.
     pub recovery: BTreeMap<String, String>,
@@ -74,9 +74,6 @@ pub fn unreadable<'s>(
 }
 
 /// The changes that let the recovery key `to` read every secret that one of `openers` can read.
-///
-/// # Errors
-/// The system has no randomness, or the key is not valid.
 pub fn for_recovery_key(
     secrets: &SecretRecords,
     openers: &[Decryptor],

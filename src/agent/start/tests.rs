@@ -8,7 +8,7 @@ use raptor_model::identity::testing::key;
 use raptor_model::{NodeId, Role, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::handle::Command;
@@ -26,6 +26,15 @@ struct Machine {
     node: NodeId,
     services: Option<AgentContext>,
     task: Option<JoinHandle<Result<(), AgentFailure>>>,
+}
+
+/// An agent that ran on would take processor time from the next ones, and write into a deleted folder.
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if let Some(task) = &self.task {
+            task.abort();
+        }
+    }
 }
 
 impl Machine {
@@ -80,7 +89,7 @@ impl Machine {
         timeout(LIMIT, self.task.take().unwrap()).await.unwrap().unwrap()
     }
 
-    async fn enter(&self, other: &Self, name: &str) {
+    async fn join_through(&self, other: &Self, name: &str) {
         let request = AdmitRequest {
             node: self.node,
             name: name.parse().unwrap(),
@@ -110,8 +119,13 @@ impl Machine {
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(INTERVAL).await;
+        loop {
+            let begun = Instant::now();
+            if holds().await {
+                return;
+            }
+            // A check runs in the agents' event loops. With a large document it must leave them time to work.
+            tokio::time::sleep(INTERVAL.max(begun.elapsed() * 3)).await;
         }
     };
     timeout(LIMIT, waiting).await.unwrap_or_else(|_| panic!("not within {LIMIT:?}: {what}"));
@@ -124,7 +138,7 @@ async fn cluster(count: usize) -> Vec<Machine> {
     for index in 1..count {
         let name = format!("m{index}");
         let mut machine = Machine::new(&name, false);
-        machine.enter(&machines[0], &name).await;
+        machine.join_through(&machines[0], &name).await;
         machine.start().await;
         machines.push(machine);
     }
@@ -176,7 +190,7 @@ async fn joining_member_receives_a_document_larger_than_one_message() {
         machines[0].set(&format!("config.long{index}"), text).await.unwrap();
     }
     let mut newcomer = Machine::new("new", false);
-    newcomer.enter(&machines[0], "new").await;
+    newcomer.join_through(&machines[0], "new").await;
     newcomer.start().await;
     machines.push(newcomer);
     until_they_agree(&machines).await;
@@ -198,7 +212,7 @@ async fn evicted_member_stops_and_can_join_again() {
     let result = first.handle().ask(|reply| Command::Apply { source, batches, reply }).await;
     assert!(matches!(result, Err(AgentError::Forbidden(_))), "{result:?}");
 
-    second.enter(first, "again").await;
+    second.join_through(first, "again").await;
     second.start().await;
     until("it is back", async || first.alive().await == 2 && second.alive().await == 2).await;
 }
@@ -212,7 +226,7 @@ async fn members_find_each_other_after_the_member_they_joined_through_leaves() {
         let mut others = Vec::new();
         for name in ["m1", "m2", "m3"] {
             let machine = Machine::new(name, false);
-            machine.enter(&first, name).await;
+            machine.join_through(&first, name).await;
             others.push(machine);
         }
         for machine in &mut others {
@@ -246,11 +260,14 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
     assert!(copied.unwrap().success());
     let mut copy = Machine { folder, node: machines[2].node, services: None, task: None };
     // The members only talk to one of the two at a time. The other one must notice soon.
-    let mut hasty = AgentSettings::default();
-    hasty.mesh.ping_interval = Duration::from_millis(100);
-    hasty.mesh.link_timeout = Duration::from_millis(600);
-    machines[2].start_with(hasty.clone()).await;
-    copy.start_with(hasty).await;
+    let mut short_timers = AgentSettings::default();
+    short_timers.mesh.ping_interval = Duration::from_millis(100);
+    short_timers.mesh.link_timeout = Duration::from_millis(600);
+    machines[2].start_with(short_timers.clone()).await;
+    // Both have the same hardware, so the start decides, which is known to the millisecond.
+    let started_at = wall_clock();
+    until("the clock has moved on", async || wall_clock() > started_at).await;
+    copy.start_with(short_timers).await;
     let ended = copy.ended().await;
     assert!(matches!(&ended, Err(AgentFailure::Copied(name)) if name == "m2"), "{ended:?}");
     let again = start(copy.home(), AgentSettings::default()).await;
@@ -268,7 +285,7 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
     let machines = cluster(1).await;
-    let request = TicketRequest { ttl_ms: 60_000, uses: 1 };
+    let request = TicketRequest { ttl_ms: 3_600_000, uses: 1 };
     let again = request.clone();
     let made = machines[0].handle().ask(|reply| Command::CreateTicket(request, reply)).await;
     let ticket: Ticket = made.unwrap().ticket.parse().unwrap();

@@ -1,4 +1,7 @@
-//! What an agent keeps on disk.
+//! What an agent keeps on disk. [`storage`] does all writing.
+//!
+//! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in memory, and a
+//! cluster whose agents all stopped at once could not reconnect.
 
 pub mod storage;
 
@@ -10,11 +13,10 @@ use serde::{Deserialize, Serialize};
 
 pub use storage::{Storage, StorageResult};
 
-/// Version of the file's format.
 const VERSION: u32 = 1;
 
 /// Limit of saved members. Some of so many will still have their old address.
-pub const PEERS_MAX: usize = 1_000;
+pub(crate) const PEERS_MAX: usize = 1_000;
 
 const SIZE_MAX: u64 = 4 * 1024 * 1024;
 
@@ -26,7 +28,7 @@ struct PeersFile {
 
 /// Loads the saved members. The file is optional: if it is missing, damaged or newer than this version, the
 /// result is empty.
-pub fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
+pub(crate) fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
     let path = home.peers_file();
     if !path.exists() {
         return Vec::new();
@@ -41,14 +43,12 @@ pub fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
     file.peers
 }
 
-/// When the file was written.
-pub fn peers_written_at(home: &Home) -> Option<Timestamp> {
+pub(crate) fn peers_written_at(home: &Home) -> Option<Timestamp> {
     let written = std::fs::metadata(home.peers_file()).and_then(|metadata| metadata.modified());
     written.ok().map(Timestamp::from)
 }
 
-/// Writes the file atomically.
-pub fn save_peers(home: &Home, peers: Vec<BootstrapPeer>) -> Result<(), FileError> {
+pub(crate) fn save_peers(home: &Home, peers: Vec<BootstrapPeer>) -> Result<(), FileError> {
     // Encoding cannot fail; an empty file would be ignored.
     let file = PeersFile { version: VERSION, peers };
     write_atomic(&home.peers_file(), &serde_json::to_vec(&file).unwrap_or_default())

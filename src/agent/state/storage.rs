@@ -19,18 +19,20 @@ use crate::state;
 /// Limit of jobs that share one flush.
 const GROUP_MAX: usize = 64;
 
-/// A job for the thread.
 #[derive(Debug)]
 enum StorageJob {
     /// Append these batches and flush. Each job is answered by one [`StorageResult::Appended`], in order.
-    Append { batches: Vec<Batch>, attempt: u64 },
+    Append {
+        batches: Vec<Batch>,
+        attempt: u64,
+    },
     /// Write the document anew. Answered by [`StorageResult::Rewritten`].
-    Rewrite { snapshot: Snapshot, attempt: u64 },
-    /// Append to the history.
+    Rewrite {
+        snapshot: Snapshot,
+        attempt: u64,
+    },
     Record(Vec<HistoryEntry>),
-    /// Write the readable export.
     Export(Json),
-    /// Save the endpoints of the other members.
     Peers(Vec<BootstrapPeer>),
     /// Another member has the same document, so damaged files are not needed.
     ForgetDamage,
@@ -40,12 +42,9 @@ enum StorageJob {
 pub enum StorageResult {
     /// The oldest waiting batches are on disk, or were refused.
     Appended {
-        /// The error.
         outcome: Result<(), String>,
-        /// True if the document should be written anew.
         is_rewrite_due: bool,
     },
-    /// The document was written anew.
     Rewritten(Result<(), String>),
 }
 
@@ -70,9 +69,6 @@ struct QueuedJobs {
 
 impl Storage {
     /// Starts the thread. The receiver returns the results in the order of the jobs.
-    ///
-    /// # Errors
-    /// When the system refuses a thread.
     pub fn start(
         store: DocumentStore,
         home: Home,
@@ -148,7 +144,6 @@ impl Drop for Storage {
     }
 }
 
-/// State of the thread.
 struct StorageWorker {
     store: DocumentStore,
     history: HistoryWriter,

@@ -27,7 +27,6 @@ const LAYER_BYTES_MAX: u64 = 64 << 30;
 
 static NEXT_NEW: AtomicU64 = AtomicU64::new(0);
 
-/// Why a file cannot be stored.
 #[derive(Debug, thiserror::Error)]
 pub enum ArtefactError {
     /// Its name is not a SHA-256.
@@ -38,22 +37,18 @@ pub enum ArtefactError {
     OtherBytes {
         /// The expected digest.
         expected: String,
-        /// The digest of the content.
         found: String,
     },
     /// Larger than a file of the store may be.
     #[error("it is larger than {} MiB", .0 >> 20)]
     TooLong(u64),
-    /// A file operation failed.
     #[error(transparent)]
     File(#[from] FileError),
 }
 
-/// The folder with the artefacts.
 #[derive(Debug, Clone)]
 pub struct ArtefactStore {
     folder: PathBuf,
-    /// Largest file.
     bytes_max: u64,
 }
 
@@ -68,7 +63,6 @@ impl ArtefactStore {
         Self { folder: home.images_folder(), bytes_max: LAYER_BYTES_MAX }
     }
 
-    /// The folder.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -84,7 +78,6 @@ impl ArtefactStore {
         self.open(digest, PART_PREFIX.to_owned() + digest, false)
     }
 
-    /// Starts a new file.
     pub fn begin(&self, digest: &str) -> Result<IncomingArtefact, ArtefactError> {
         let number = NEXT_NEW.fetch_add(1, Ordering::Relaxed);
         let name = format!("{NEW_PREFIX}{}-{number}", std::process::id());
@@ -192,12 +185,10 @@ pub struct IncomingArtefact {
 }
 
 impl IncomingArtefact {
-    /// Number of bytes written so far.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// Appends bytes.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ArtefactError> {
         self.length += bytes.len() as u64;
         if self.length > self.bytes_max {
@@ -208,7 +199,6 @@ impl IncomingArtefact {
         Ok(())
     }
 
-    /// Deletes the unfinished file.
     pub fn discard(&self) {
         // A file that stays is removed later by `prune`.
         let _ = fs::remove_file(&self.path);

@@ -1,4 +1,4 @@
-//! Errors in a configuration: what is wrong, where, and what was probably meant.
+//! Errors in a configuration: what is wrong, at which line, and what was probably meant.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,7 +17,6 @@ pub enum LayerSource {
     File(PathBuf),
     /// A module built into this program.
     Bundled(String),
-    /// The replicated document.
     Document,
     /// All layers together: no single one is wrong.
     Merged,
@@ -52,7 +51,6 @@ pub struct Problem {
     pub source: LayerSource,
     /// The position in its text.
     pub position: Option<Position>,
-    /// Path of the key.
     pub path: FieldPath,
     /// What is wrong and what was expected.
     pub what: String,
@@ -60,7 +58,6 @@ pub struct Problem {
     pub nearest: Option<String>,
     /// The known keys at this place.
     pub known: Vec<String>,
-    /// What it means in the document.
     pub severity: Severity,
     /// The change of the document that fixes it.
     pub mend: Option<FieldChange>,
@@ -68,7 +65,7 @@ pub struct Problem {
 
 impl Problem {
     /// Whether the document's value is ignored.
-    pub fn is_fault(&self) -> bool {
+    pub(crate) fn is_fault(&self) -> bool {
         self.severity == Severity::Fault
     }
 }
@@ -94,16 +91,13 @@ impl fmt::Display for Problem {
     }
 }
 
-/// A configuration that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file cannot be read.
     #[error(transparent)]
     File(#[from] FileError),
     /// The content is wrong; one line for each problem.
     #[error("{}", lines(.0))]
     Invalid(Vec<Problem>),
-    /// A change is not possible.
     #[error(transparent)]
     Change(#[from] raptor_model::FieldChangeError),
 }
@@ -138,7 +132,7 @@ pub struct Position {
 }
 
 impl Position {
-    pub fn of_byte(text: &str, byte: usize) -> Self {
+    pub(crate) fn of_byte(text: &str, byte: usize) -> Self {
         let mut end = byte.min(text.len());
         while !text.is_char_boundary(end) {
             end -= 1;

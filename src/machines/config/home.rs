@@ -37,7 +37,6 @@ impl Home {
         Some(Self::new(state.join("raptor")))
     }
 
-    /// The folder itself.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -52,18 +51,15 @@ impl Home {
         self.root.join("contexts.json")
     }
 
-    /// Accepted SSH host keys.
     pub fn known_hosts_file(&self) -> PathBuf {
         self.root.join("known_hosts")
     }
 
-    /// Installed modules.
     pub fn modules_folder(&self) -> PathBuf {
         self.root.join("modules")
     }
 
-    /// Artefacts: files that all members keep.
-    pub fn artefacts_folder(&self) -> PathBuf {
+    pub(crate) fn artefacts_folder(&self) -> PathBuf {
         self.root.join("artefacts")
     }
 
@@ -77,12 +73,10 @@ impl Home {
         self.root.join("drivers")
     }
 
-    /// Homes of all `local` machines.
     pub fn machines_folder(&self) -> PathBuf {
         self.root.join("machines")
     }
 
-    /// The home of one `local` machine.
     pub fn machine(&self, cluster: &Name, name: &Name) -> Self {
         Self::new(self.machines_folder().join(cluster.as_str()).join(name.as_str()))
     }
@@ -94,12 +88,10 @@ impl Home {
         outer.unwrap_or(&self.root).join("gateway")
     }
 
-    /// Files of the agent.
     pub fn agent_folder(&self) -> PathBuf {
         self.root.join("agent")
     }
 
-    /// The machine's secret key.
     pub fn identity_file(&self) -> PathBuf {
         self.agent_folder().join("identity.key")
     }
@@ -110,22 +102,20 @@ impl Home {
     }
 
     /// The machine's description from the next start of its agent on.
-    pub fn next_description_file(&self) -> PathBuf {
+    pub(crate) fn next_description_file(&self) -> PathBuf {
         self.agent_folder().join("next_description.json")
     }
 
-    /// Records of temporary machines.
     pub fn temporary_machines_folder(&self) -> PathBuf {
         self.root.join("temporary_machines")
     }
 
-    /// The record of one temporary machine.
-    pub fn temporary_machine_file(&self, request_id: RequestId) -> PathBuf {
+    pub(crate) fn temporary_machine_file(&self, request_id: RequestId) -> PathBuf {
         self.temporary_machines_folder().join(format!("{request_id}.json"))
     }
 
     /// The machine requests of a cluster that has no document yet.
-    pub fn founding_file(&self, cluster: &Name) -> PathBuf {
+    pub(crate) fn founding_file(&self, cluster: &Name) -> PathBuf {
         self.root.join("founding").join(format!("{cluster}.json"))
     }
 
@@ -144,7 +134,6 @@ impl Home {
         self.agent_folder().join("peers.json")
     }
 
-    /// The replicated document.
     pub fn document_folder(&self) -> PathBuf {
         self.agent_folder().join("document")
     }
@@ -154,7 +143,6 @@ impl Home {
         self.agent_folder().join("mutable_config.json")
     }
 
-    /// The socket of the agent's API.
     pub fn socket_file(&self) -> PathBuf {
         self.agent_folder().join("agent.sock")
     }
@@ -174,7 +162,6 @@ impl Home {
         self.root.join("volumes")
     }
 
-    /// The agent's log.
     pub fn log_file(&self) -> PathBuf {
         self.agent_folder().join("agent.log")
     }

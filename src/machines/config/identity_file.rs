@@ -16,13 +16,10 @@ const MARK: &str = "raptor-identity-1";
 /// Larger than any key file.
 const SIZE_MAX: u64 = 4096;
 
-/// Why a key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityFileError {
-    /// It cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Other users may read it.
     #[error(
         "other users can read the key {path} (mode {mode:04o}); if nobody did, run: chmod 600 {path}"
     )]
@@ -38,10 +35,7 @@ pub enum IdentityFileError {
     },
 }
 
-/// Reads the key; none when there is no file.
-///
-/// # Errors
-/// [`IdentityFileError`]; refuses a key that other users may read.
+/// Reads the key; none when there is no file. Refuses a key that other users may read.
 pub fn load(path: &Path) -> Result<Option<SecretKey>, IdentityFileError> {
     let Some(content) = read_private(path)? else { return Ok(None) };
     let seed =
@@ -50,10 +44,7 @@ pub fn load(path: &Path) -> Result<Option<SecretKey>, IdentityFileError> {
     SecretKey::from_seed(&seed).map(Some).map_err(unusable)
 }
 
-/// The content of a key file; none when there is no file.
-///
-/// # Errors
-/// [`IdentityFileError`]; refuses a file that other users may read.
+/// The content of a key file; none when there is no file. Refuses a file that other users may read.
 pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityFileError> {
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
@@ -68,7 +59,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityF
 }
 
 /// Reads the key, or generates one from `random` and stores it.
-pub fn load_or_create(
+pub(crate) fn load_or_create(
     path: &Path,
     random: impl FnMut(&mut [u8; 32]),
 ) -> Result<SecretKey, IdentityFileError> {

@@ -7,7 +7,6 @@ use serde_json::Value;
 
 use crate::config::error::{self, LayerSource, Problem, Severity, nearest};
 
-/// Most problems to report about one text.
 const PROBLEMS_MAX: usize = 50;
 
 /// Where a value is, for messages.

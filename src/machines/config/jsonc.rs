@@ -1,4 +1,5 @@
-//! JSON with comments and trailing commas: the syntax of configuration files.
+//! JSON with comments and trailing commas: the syntax of configuration files. It also finds numbers that JSON
+//! parsers would change.
 
 use std::borrow::Cow;
 
@@ -7,7 +8,6 @@ use jsonc_parser::tokens::Token;
 use jsonc_parser::{ParseOptions, Scanner, ScannerOptions};
 use serde_json::{Map, Value};
 
-/// What is allowed besides plain JSON.
 pub(super) const SYNTAX: ParseOptions = ParseOptions {
     allow_comments: true,
     allow_trailing_commas: true,
@@ -22,7 +22,7 @@ pub(super) const SYNTAX: ParseOptions = ParseOptions {
 };
 
 /// Splits JSON text into tokens.
-pub(super) fn scanner(text: &str) -> Scanner<'_> {
+fn scanner(text: &str) -> Scanner<'_> {
     let options = ScannerOptions {
         allow_single_quoted_strings: false,
         allow_hexadecimal_numbers: false,

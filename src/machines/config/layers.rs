@@ -21,7 +21,6 @@ pub enum LayerName {
 }
 
 impl LayerName {
-    /// All layers, weakest first.
     pub const ALL: [Self; 4] = [Self::Bundled, Self::Installed, Self::File, Self::Document];
 
     /// The name as `config show --layer` takes it.
@@ -54,7 +53,6 @@ impl std::str::FromStr for LayerName {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Layer {
     pub name: LayerName,
-    /// Where it comes from.
     pub source: LayerSource,
     /// Its text, if it comes from a file, for line numbers.
     pub text: Option<String>,

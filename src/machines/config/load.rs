@@ -35,10 +35,8 @@ pub struct LoadedConfig {
 /// home's `mutable_config.json` (which may be missing), and `document`, the value of
 /// [`raptor_store::document::Document::config_layer`].
 ///
-/// Problems in the document do not make it fail: see [`crate::config::usable`].
-///
-/// # Errors
-/// [`ConfigError`]: all problems in the files.
+/// Problems in the document do not make it fail: see [`crate::config::usable`]. An error lists all problems
+/// in the files.
 pub fn load(
     home: &Home,
     explicit: Option<&Path>,

@@ -39,10 +39,8 @@ pub(super) struct BaseLayers<'g> {
 }
 
 impl BaseLayers<'_> {
-    /// Merges the document's `layer` into the configuration.
-    ///
-    /// # Errors
-    /// Problems that do not come from the document.
+    /// Merges the document's `layer` into the configuration. The error has the problems that do not come from
+    /// the document.
     pub(super) fn with(self, layer: &Value) -> Result<UsableConfig, Vec<Problem>> {
         let mut layer = layer.clone();
         let mut ignored: Vec<Problem> = Vec::new();
@@ -51,15 +49,15 @@ impl BaseLayers<'_> {
             let is_typed = match config {
                 Some(mut config) if !problems.iter().any(Problem::is_fault) => {
                     settle(&mut config);
-                    ignored.extend(problems.into_iter().map(|problem| mended(&layer, problem)));
+                    ignored.extend(problems.into_iter().map(|problem| with_fix(&layer, problem)));
                     return Ok(UsableConfig { config, problems: ignored });
                 }
                 config => config.is_some(),
             };
-            let is_hopeless = ignored.len() > FAULTS_MAX;
+            let has_too_many_faults = ignored.len() > FAULTS_MAX;
             let before = ignored.len();
             for fault in problems.iter().filter(|problem| problem.is_fault()) {
-                let path = match (is_hopeless, is_typed) {
+                let path = match (has_too_many_faults, is_typed) {
                     (true, _) => section(&layer, fault),
                     // A value of a wrong type is itself the cause.
                     (false, false) => entry(&layer, &fault.path),
@@ -119,14 +117,17 @@ impl BaseLayers<'_> {
 ///
 /// Every member with the same document gets the same result, whatever files it has.
 pub fn of_document(layer: &Value, sections: &[&str]) -> Config {
-    let said = sections.iter().filter_map(|section| Some((*section, layer.get(section)?)));
-    let said: Map<String, Value> =
-        said.map(|(section, value)| (section.to_owned(), value.clone())).collect();
+    let mut selected = Map::new();
+    for section in sections {
+        if let Some(value) = layer.get(section) {
+            selected.insert((*section).to_owned(), value.clone());
+        }
+    }
     // Rules may name compute types that only files define. The default ones must exist.
     let base = serde_json::json!({ "compute_types": { "local": { "driver": "local" } },
         "server_types": { "headless": {} } });
-    let ground = BaseLayers { base: &base, modules: &ModuleVariables::new() };
-    ground.with(&Value::Object(said)).map(|usable| usable.config).unwrap_or_default()
+    let layers = BaseLayers { base: &base, modules: &ModuleVariables::new() };
+    layers.with(&Value::Object(selected)).map(|usable| usable.config).unwrap_or_default()
 }
 
 /// The problems that a write adds: those in `after` that are not in `before`. Each side is a document's layer
@@ -198,7 +199,7 @@ fn remove(layer: &mut Value, path: &FieldPath) {
 }
 
 /// A problem that is not ignored, with the change that fixes it.
-fn mended(layer: &Value, problem: Problem) -> Problem {
+fn with_fix(layer: &Value, problem: Problem) -> Problem {
     let is_selection = problem.path.keys().last().is_some_and(|key| key == "select");
     let unset = || {
         // A rule without its selector would count every machine.

@@ -1,4 +1,5 @@
-//! Checks what types alone cannot express: that names exist and numbers make sense.
+//! Checks what types alone cannot express: that names exist, that numbers make sense, and that rules do not
+//! contradict each other or the fleet's limits.
 
 use raptor_model::{FieldChange, FieldPath, LinkMode, Name, ScalingRule, UNSELECTABLE_WORDS};
 use rustls::pki_types::CertificateDer;
@@ -19,6 +20,11 @@ use crate::config::module::{ModuleVariables, VariableValues};
 use crate::config::schema::{
     ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, CONFIG_VERSION, Config, MeshEngine, is_digest,
 };
+
+const MACHINES_MAX: u32 = 100_000;
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// All problems in `config`. `modules` are the existing provisioning modules. The problems have no source
 /// yet: the caller knows which layer sets each path.
@@ -121,7 +127,7 @@ impl Validator {
     }
 
     /// Checks a name that may be defined later.
-    pub(super) fn reference<'n>(
+    fn reference<'n>(
         &mut self,
         path: &[&str],
         noun: &str,
@@ -251,16 +257,7 @@ impl Validator {
         self.range(["provision", "step_timeout_ms"], provision.step_timeout_ms, 1000, 7 * DAY_MS);
         self.range(["provision", "clock_skew_ms"], provision.clock_skew_ms, 1000, DAY_MS);
     }
-}
 
-/// Most machines that a rule or the fleet may have.
-const MACHINES_MAX: u32 = 100_000;
-
-const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
-
-impl Validator {
-    /// Checks that every hook has a command and a valid time limit.
     pub(super) fn hooks(&mut self, config: &Config) {
         for (name, hook) in &config.hooks {
             if let Err(error) = name.parse::<Name>() {
@@ -276,13 +273,13 @@ impl Validator {
         }
     }
 
-    /// Checks the settings for certificates.
     pub(super) fn certificates(&mut self, config: &Config) {
         let settings = &config.certificates;
         let refuse = |check: &mut Self, key: &str, what: String| {
             check.refuse(&["certificates", key], what);
         };
-        let is_url = settings.directory.strip_prefix("https://").is_some_and(|it| !it.is_empty());
+        let is_url =
+            settings.directory.strip_prefix("https://").is_some_and(|rest| !rest.is_empty());
         if !is_url || settings.directory.contains(char::is_whitespace) {
             let what = format!("{:?} is no https:// address", settings.directory);
             refuse(self, "directory", what);
@@ -374,7 +371,6 @@ impl Validator {
         }
     }
 
-    /// Checks the limits of the fleet.
     pub(super) fn fleet(&mut self, config: &Config) {
         let fleet = &config.fleet;
         self.range(["fleet", "max"], fleet.max.into(), 1, MACHINES_MAX.into());
@@ -418,20 +414,20 @@ mod tests {
     fn hook_without_a_command_or_with_invalid_settings_is_refused() {
         let hook = json!({"event": "after_mesh", "command": "true", "timeout_ms": 5});
         assert_eq!(problems(&json!({"hooks": {"tell": hook}})), "");
-        for (hook, words) in [
+        for (hook, expected) in [
             (json!({"event": "after_mesh"}), "a hook needs a command"),
             (json!({"command": "true", "timeout_ms": 0}), "0 is not between"),
             (json!({"command": "true", "event": "never"}), "never"),
         ] {
             let problems = problems(&json!({"hooks": {"tell": hook}}));
-            assert!(problems.contains(words), "{problems}");
+            assert!(problems.contains(expected), "{problems}");
         }
     }
 
     #[test]
     fn invalid_settings_for_certificates_are_refused_with_a_reason() {
-        let sound = json!({"contact": "me@example.org", "issuer": "internal", "https_port": 8443});
-        assert_eq!(problems(&json!({"certificates": sound})), "");
+        let valid = json!({"contact": "me@example.org", "issuer": "internal", "https_port": 8443});
+        assert_eq!(problems(&json!({"certificates": valid})), "");
         for (settings, expected) in [
             (json!({"directory": "http://acme.lan/dir"}), "is no https:// address"),
             (json!({"directory_root": "-----BEGIN"}), "no certificate in PEM format"),
@@ -447,9 +443,9 @@ mod tests {
 
     #[test]
     fn valid_rule_is_accepted_and_invalid_one_refused_with_a_reason() {
-        let sound = json!({"rules": {"web": {"select": "zone=home", "min": 2, "max": 3,
+        let valid = json!({"rules": {"web": {"select": "zone=home", "min": 2, "max": 3,
             "compute_types": ["docker", "local"], "ttl_ms": 60_000}}, "fleet": {"max": 9}});
-        assert_eq!(problems(&sound), "");
+        assert_eq!(problems(&valid), "");
         for (rule, expected) in [
             (json!({"mni": 3}), "did you mean \"min\"?"),
             (json!({"min": 3, "max": 2}), "2 is less than min, which is 3"),

@@ -80,7 +80,7 @@ pub(super) async fn out_of_reach(host: &dyn Host) -> anyhow::Error {
 mod tests {
     use std::sync::Mutex;
 
-    use futures_util::future::BoxFuture;
+    use async_trait::async_trait;
     use raptor_sys::process::ProcessStat;
     use tokio::time::{Instant, timeout};
 
@@ -134,24 +134,25 @@ mod tests {
         HostError::new("m", "asking", cause)
     }
 
+    #[async_trait]
     impl Host for UnresponsiveHost {
         fn name(&self) -> &'static str {
             "m"
         }
-        fn run(&self, _: Command) -> BoxFuture<'_, Result<CommandOutput, HostError>> {
-            Box::pin(async { Err(unreachable()) })
+        async fn run(&self, _: Command) -> Result<CommandOutput, HostError> {
+            Err(unreachable())
         }
-        fn reconnect(&self) -> BoxFuture<'_, Result<(), HostError>> {
+        async fn reconnect(&self) -> Result<(), HostError> {
             let lets_in = self.0.lock().unwrap().remove(0);
-            Box::pin(async move { if lets_in { Ok(()) } else { Err(unreachable()) } })
+            if lets_in { Ok(()) } else { Err(unreachable()) }
         }
-        fn script(&self, _: Script) -> BoxFuture<'_, Result<CommandOutput, HostError>> {
+        async fn script(&self, _: Script) -> Result<CommandOutput, HostError> {
             unimplemented!()
         }
-        fn upload(&self, _: Upload) -> BoxFuture<'_, Result<Uploaded, HostError>> {
+        async fn upload(&self, _: Upload) -> Result<Uploaded, HostError> {
             unimplemented!()
         }
-        fn bridge(&self, _: Vec<String>, _: bool) -> BoxFuture<'_, Result<BoxedStream, HostError>> {
+        async fn bridge(&self, _: Vec<String>, _: bool) -> Result<BoxedStream, HostError> {
             unimplemented!()
         }
     }

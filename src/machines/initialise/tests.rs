@@ -61,7 +61,7 @@ fn new_machine_description_takes_effect_when_the_agent_restarts() {
     assert_eq!(before.description, request(None).description, "the agent's own file");
     drop(lock);
     let (_, mut file) = load(&home).unwrap();
-    take_up(&home, &mut file);
+    apply_next_description(&home, &mut file);
     assert_eq!(file.description.labels, changed.description.labels);
     assert_eq!(file.description.name.as_str(), "box", "the cluster gives the name");
     assert_eq!(load(&home).unwrap().1, file);

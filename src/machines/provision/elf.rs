@@ -1,6 +1,5 @@
 //! Reads from a program's ELF header which machines can run it (System V ABI, "Object Files"). Pure.
 
-/// The relevant fields of an ELF header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElfHeader {
     /// The architecture, as `uname -m` prints it; `None` if unknown.

@@ -5,7 +5,6 @@ use crate::provision::script::ScriptError;
 use crate::provision::steps::UnsupportedHostError;
 use crate::ssh::{Host, HostError, SshCause};
 
-/// Provisioning a machine failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{machine}: {step} failed")]
 pub struct ProvisionError {
@@ -13,9 +12,7 @@ pub struct ProvisionError {
     pub machine: String,
     /// The failed step: `connecting`, `headless/hosts`, `install`, ...
     pub step: String,
-    /// The exit status, if a command failed.
     pub exit_status: Option<i32>,
-    /// The last lines of its output.
     pub last_lines: Vec<String>,
     /// The log on the machine, if there is one.
     pub log_path: Option<String>,
@@ -23,34 +20,27 @@ pub struct ProvisionError {
     pub cause: ProvisionCause,
 }
 
-/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProvisionCause {
-    /// A session or an upload failed.
     #[error(transparent)]
     Host(#[from] HostError),
     /// The login cannot run programs, or not as root.
     #[error(transparent)]
     Login(SshCause),
-    /// The answer to the probe is not valid.
     #[error(transparent)]
     Probe(#[from] ProbeError),
-    /// The machine does not meet the requirements.
     #[error("{}", listed(.0))]
     Unfit(Vec<HostProblem>),
-    /// A module does not support the machine.
     #[error(transparent)]
     Steps(#[from] UnsupportedHostError),
     /// A module cannot be sent.
     #[error(transparent)]
     Script(#[from] ScriptError),
-    /// A command failed.
     #[error("it ended with status {0}")]
     Status(i32),
     /// The agent printed an error instead of starting.
-    #[error("the agent does not start: {said}")]
-    AgentFault { said: String },
-    /// A step exceeded its time limit.
+    #[error("the agent does not start: {message}")]
+    AgentFault { message: String },
     #[error("it took too long and was stopped")]
     TimedOut,
     /// Another run of raptor has locked the machine.
@@ -58,7 +48,6 @@ pub enum ProvisionCause {
     Busy,
     #[error("the script on the machine ended early, with status {0}")]
     CutShort(i32),
-    /// The agent's answer is not valid.
     #[error("unexpected answer of the agent: {answer:?}")]
     BadReply {
         /// The start of the answer.
@@ -79,7 +68,7 @@ impl ProvisionError {
     }
 
     /// The machine's architecture, if raptor's program is for another one.
-    pub fn other_architecture(&self) -> Option<&str> {
+    pub(crate) fn other_architecture(&self) -> Option<&str> {
         let ProvisionCause::Unfit(problems) = &self.cause else { return None };
         problems.iter().find_map(|problem| match problem {
             HostProblem::UnsupportedArchitecture { found, .. } => Some(found.as_str()),
@@ -87,7 +76,6 @@ impl ProvisionError {
         })
     }
 
-    /// What the user can do next.
     pub fn hint(&self) -> String {
         match &self.cause {
             ProvisionCause::Host(error) => error.hint(),

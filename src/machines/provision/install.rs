@@ -1,5 +1,7 @@
-//! Installs raptor's program. Releases are installed side by side, and the link `current` selects the active
-//! one. Pure.
+//! Shell text that installs raptor's program, starts the agent, and rolls a failed run back. Pure.
+//!
+//! Releases are installed side by side, and the link `current` selects the active one. A running agent is
+//! stopped as late as possible, and started again however the script ends.
 
 use std::time::Duration;
 
@@ -15,14 +17,17 @@ use crate::ssh::InstallPaths;
 use crate::ssh::quote::quote;
 
 /// The name of a release: the version and the start of the program's SHA-256.
-pub fn release_name(version: &str, sha256: &str) -> String {
-    let version: String =
-        version
-            .chars()
-            .map(|letter| {
-                if letter.is_ascii_alphanumeric() || ".-+".contains(letter) { letter } else { '_' }
-            })
-            .collect();
+pub(crate) fn release_name(version: &str, sha256: &str) -> String {
+    let version: String = version
+        .chars()
+        .map(|character| {
+            if character.is_ascii_alphanumeric() || ".-+".contains(character) {
+                character
+            } else {
+                '_'
+            }
+        })
+        .collect();
     format!("{version}-{}", sha256.chars().take(8).collect::<String>())
 }
 
@@ -59,7 +64,6 @@ pub(super) const ANSWERS: &str = "\"$program\" --home \"$home\" agent status -o 
 /// Key of the value with which a script reports why the agent does not start.
 pub(super) const FAULT: &str = "fault";
 
-/// The input for installing the agent on one machine.
 pub(super) struct AgentSetup<'a> {
     pub(super) layout: &'a InstallPaths,
     pub(super) service: &'a Service,
@@ -178,24 +182,19 @@ pub struct Checkpoint {
     pub release: Option<String>,
     /// Indices of the steps whose `apply` started.
     pub applied: Vec<usize>,
-    /// True if the first script started.
     pub installing: bool,
-    /// True if the second script started.
     pub starting: bool,
 }
 
-/// The result of a rollback, for people.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rollback {
-    /// What was rolled back.
     pub undone: Vec<String>,
-    /// What could not be rolled back.
     pub left: Vec<String>,
 }
 
 /// The actions of a rollback, in order: a description and shell text. The log stays, because it explains the
 /// failure.
-pub fn rollback_script(
+pub(crate) fn rollback_script(
     probe: &HostFacts,
     reached: &Checkpoint,
     steps: &[ProvisionStep],

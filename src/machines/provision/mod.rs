@@ -1,8 +1,7 @@
-//! Provisions machines. Pure code turns a server type into steps; a `Host` runs them.
+//! Provisions machines. This file has the input and the result.
 //!
-//! `probe` and `check` decide whether a machine can be used. `steps`, `service`, `install`, `setup` and
-//! `rollback` are pure and produce shell text. `script` combines it for one session. `runner` runs the whole
-//! sequence.
+//! `probe` decides whether a machine can be used. `steps`, `service` and `install` are pure and produce shell
+//! text, which `script` combines for one session. `runner` runs the whole sequence on a `Host`.
 
 pub mod elf;
 pub mod error;
@@ -31,25 +30,20 @@ pub use probe::Requirements;
 pub use runner::ProvisionRun;
 pub use service::NOT_INSTALLED;
 
-/// Default time limit for the agent's first answer.
 pub const HEALTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// raptor's program for a machine.
 #[derive(Debug, Clone)]
 pub struct RaptorBinary {
-    /// Path of the file.
     pub path: PathBuf,
     /// Its SHA-256 in hexadecimal.
     pub sha256: String,
     pub version: String,
 }
 
-/// What to provision on a machine.
 #[derive(Debug, Clone)]
 pub struct ProvisionSpec {
-    /// Where the files go.
     pub layout: InstallPaths,
-    /// What the machine must have.
     pub requirements: Requirements,
     /// True if the login is root. The upload can then start before the probe.
     pub is_root: bool,
@@ -63,7 +57,7 @@ pub struct ProvisionSpec {
 
 impl ProvisionSpec {
     /// The same with raptor's `program` for the machine's `architecture`.
-    pub fn with_program(mut self, architecture: &str, program: RaptorBinary) -> Self {
+    pub(crate) fn with_program(mut self, architecture: &str, program: RaptorBinary) -> Self {
         architecture.clone_into(&mut self.requirements.architecture);
         if let Some(join) = &mut self.join {
             join.program = program;
@@ -79,14 +73,12 @@ pub struct AgentSpec {
     /// The input of `agent init`. Without `name` the machine keeps its own; `found` is added
     /// for the machine that bootstraps the cluster.
     pub init: Map<String, Value>,
-    /// Time limit for the agent's first answer.
     pub health_timeout: Duration,
 }
 
 /// The answer of `agent init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
-    /// The machine's public key.
     pub node_id: NodeId,
     /// The cluster that it bootstrapped or belongs to.
     #[serde(default)]
@@ -94,7 +86,6 @@ pub struct InitResponse {
     /// The genesis of the cluster that it bootstrapped.
     #[serde(default)]
     pub genesis: Option<Genesis>,
-    /// The UDP addresses of its agent.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
     /// Its signature over the challenge in the input.
@@ -105,7 +96,6 @@ pub struct InitResponse {
     pub rest: Map<String, Value>,
 }
 
-/// A machine that was provisioned.
 #[derive(Debug, Clone)]
 pub struct Provisioned {
     /// Warnings for the user, as sentences.
@@ -113,7 +103,6 @@ pub struct Provisioned {
     pub name: Name,
 }
 
-/// A provisioning module.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ModuleInput {
     pub name: String,
@@ -124,7 +113,6 @@ pub struct ModuleInput {
     pub reconnect: bool,
     /// The environment of its scripts: valid names, values without NUL.
     pub variables: Vec<(String, String)>,
-    /// Its steps, in order.
     pub steps: Vec<StepSpec>,
     /// Additional files for its scripts, in `$RAPTOR_MODULE`: relative path and content.
     pub files: Vec<(String, Vec<u8>)>,
@@ -139,27 +127,22 @@ pub struct StepSpec {
     pub check: Option<String>,
     /// Packages to install, by package manager.
     pub packages: BTreeMap<String, Vec<String>>,
-    /// Files to install.
     pub files: Vec<FileSpec>,
-    /// The script that does the step.
     pub apply: Option<String>,
     /// The script that undoes the step if a later one fails.
     pub undo: Option<String>,
-    /// Time limit for each script.
     pub timeout: Duration,
     /// The machines that need the step, by os-release `ID` or `ID_LIKE`, init system, package manager or
     /// architecture. One match is enough; empty means all.
     pub when: Vec<String>,
 }
 
-/// A file to install.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSpec {
     /// Its path in the module's folder.
     pub source: String,
     /// Its absolute path on the machine.
     pub path: String,
-    /// Its permissions.
     pub mode: u32,
     /// `USER` or `USER:GROUP`.
     pub owner: Option<String>,

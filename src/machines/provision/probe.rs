@@ -1,4 +1,5 @@
-//! Probes a machine before anything is changed: a script collects the facts, a pure parser reads them.
+//! Checks a machine before anything is changed: a script collects the facts, a parser reads them, and they
+//! are compared with the requirements. Pure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use raptor_model::{ClusterId, Genesis, Timestamp};
 use serde_json::Value;
 
-use crate::provision::service::{InitSystem, files_of_every_kind};
+use crate::provision::service::{InitSystem, all_service_files};
 use crate::ssh::InstallPaths;
 use crate::ssh::quote::quote;
 
@@ -15,14 +16,18 @@ use crate::ssh::quote::quote;
 const VALUE_LENGTH_MAX: usize = 64 * 1024;
 
 /// A probe that takes longer points to a slow sudo.
-const SLOW_LOOK: Duration = Duration::from_secs(4);
+const SLOW_PROBE: Duration = Duration::from_secs(4);
+
+/// A larger clock difference, in seconds, causes a warning.
+const SKEW_WARNING_S: u64 = 30;
+
+/// Minimum free space for the agent's document and log, in bytes.
+const STATE_BYTES_MIN: u64 = 8 << 20;
 
 /// How the login user becomes root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privilege {
-    /// The user is root.
     Root,
-    /// With `sudo`, without a password.
     Sudo,
     /// With `sudo` and a password.
     SudoWithPassword,
@@ -30,13 +35,10 @@ pub enum Privilege {
     None,
 }
 
-/// The facts about a machine.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent observation")]
 pub struct HostFacts {
-    /// Its host name.
     pub hostname: String,
-    /// The login user.
     pub user: String,
     /// True if `/etc/hosts` has its name. Otherwise `sudo` asks a name server at each call.
     pub names_itself: bool,
@@ -46,7 +48,6 @@ pub struct HostFacts {
     pub architecture: String,
     /// Its clock, in seconds since 1970.
     pub clock_s: Option<u64>,
-    /// How the login user becomes root.
     pub privilege: Privilege,
     /// `ID` of os-release: `debian`.
     pub os_id: String,
@@ -92,8 +93,8 @@ pub struct ProbeError {
 }
 
 /// The probe script. [`parse`] reads its output.
-pub fn probe_script(layout: &InstallPaths) -> String {
-    let services: Vec<String> = files_of_every_kind(layout);
+pub(crate) fn probe_script(layout: &InstallPaths) -> String {
+    let services: Vec<String> = all_service_files(layout);
     format!(
         "library={}\nhome={}\ncommand={}\nprogram={}\nservice_files={}\n{}",
         quote(&layout.library()),
@@ -106,9 +107,6 @@ pub fn probe_script(layout: &InstallPaths) -> String {
 }
 
 /// Parses the output. Other lines, such as a login message, are ignored. Missing keys mean unknown.
-///
-/// # Errors
-/// [`ProbeError`] when the first or the last line is missing.
 pub fn parse(answer: &[u8]) -> Result<HostFacts, ProbeError> {
     let text = String::from_utf8_lossy(answer);
     let values: BTreeMap<&str, &str> = text
@@ -172,10 +170,10 @@ fn membership(file: &str) -> Option<String> {
 
 impl HostFacts {
     /// Explains a slow probe: sudo is slow on machines that cannot resolve their own name.
-    pub fn slowness(&self, look: Duration) -> Option<String> {
-        let is_slow = look >= SLOW_LOOK && !self.names_itself;
+    pub(crate) fn slow_sudo_hint(&self, took: Duration) -> Option<String> {
+        let is_slow = took >= SLOW_PROBE && !self.names_itself;
         is_slow.then(|| {
-            let (name, seconds) = (&self.hostname, look.as_secs());
+            let (name, seconds) = (&self.hostname, took.as_secs());
             format!(
                 "sudo takes {seconds} s there, because /etc/hosts lacks the machine's name, {name}"
             )
@@ -188,35 +186,25 @@ impl HostFacts {
         running.or(self.membership.as_deref())
     }
 
-    /// The words that match a step's `when`.
-    pub fn words(&self) -> Vec<&str> {
-        let mut words = vec![self.os_id.as_str(), self.architecture.as_str(), self.init.as_str()];
-        words.extend(self.os_like.iter().map(String::as_str));
-        words.extend(self.package_manager.as_deref());
-        words
+    pub fn tags(&self) -> Vec<&str> {
+        let mut tags = vec![self.os_id.as_str(), self.architecture.as_str(), self.init.as_str()];
+        tags.extend(self.os_like.iter().map(String::as_str));
+        tags.extend(self.package_manager.as_deref());
+        tags
     }
 }
 
-/// A larger clock difference, in seconds, causes a warning.
-pub const SKEW_WARNING_S: u64 = 30;
-
-/// Minimum free space for the agent's document and log, in bytes.
-const STATE_BYTES_MIN: u64 = 8 << 20;
-
-/// What a machine must have.
 #[derive(Debug, Clone)]
 pub struct Requirements {
     /// The architecture of raptor's program, as `uname -m` prints it.
     pub architecture: String,
     /// Minimum free space for the program, in bytes.
     pub free_bytes: u64,
-    /// The current time.
     pub now: Timestamp,
     /// A larger clock difference is refused, because signatures and tickets contain times.
     pub clock_skew_max: Duration,
     /// The cluster to join; `None` if the machine bootstraps one.
     pub cluster: Option<ClusterId>,
-    /// True if there is a sudo password.
     pub has_sudo_password: bool,
     /// True to take the machine from another cluster.
     pub force: bool,
@@ -227,50 +215,47 @@ pub struct Requirements {
 pub enum HostProblem {
     /// The login is not root and there is no sudo.
     NoRoot {
-        /// The login user.
         user: String,
     },
     /// sudo asks for a password.
     SudoNeedsPassword {
-        /// The login user.
         user: String,
     },
-    /// The machine does not run Linux.
-    UnsupportedSystem { kernel: String },
+    UnsupportedSystem {
+        kernel: String,
+    },
     /// raptor's program is for another architecture.
     UnsupportedArchitecture {
-        /// The machine's architecture.
         found: String,
-        /// The program's architecture.
         needed: String,
     },
-    /// Not enough space for the program.
-    DiskTooFull { free_bytes: u64, needed_bytes: u64 },
+    DiskTooFull {
+        free_bytes: u64,
+        needed_bytes: u64,
+    },
     /// Not enough space for the agent's state.
-    StateFull { free_bytes: u64 },
+    StateFull {
+        free_bytes: u64,
+    },
     /// The file system for raptor's program is mounted with `noexec`.
     NoExec,
-    /// The clocks differ.
     ClockSkew {
-        /// The difference in seconds.
         skew_s: u64,
         /// True if the difference is too large to continue.
         is_refused: bool,
     },
     /// The machine belongs to another cluster.
     OtherCluster {
-        /// That cluster's id.
         cluster: String,
     },
 }
 
 impl HostProblem {
     /// True if the machine can be used anyway.
-    pub fn is_warning(&self) -> bool {
+    fn is_warning(&self) -> bool {
         matches!(self, Self::ClockSkew { is_refused: false, .. })
     }
 
-    /// What the user can do about it.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::NoRoot { .. } => "log in as root, or install sudo and allow it for this user",
@@ -328,10 +313,8 @@ impl fmt::Display for HostProblem {
     }
 }
 
-/// Compares a machine with the requirements and returns the warnings.
-///
-/// # Errors
-/// All problems, including warnings, if at least one is not a warning.
+/// Compares a machine with the requirements and returns the warnings. If one problem is more than a warning,
+/// the error has all of them.
 pub fn check(
     probe: &HostFacts,
     needed: &Requirements,

@@ -1,5 +1,8 @@
 //! Provisions a machine: probe, upload, first script, second script. The machine joins the cluster between
 //! the scripts.
+//!
+//! The upload takes most of the time, so it starts during the probe. A new machine may have to wait for
+//! cloud-init first, which still runs after the first login.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,7 +46,6 @@ pub struct ProvisionRun<'a> {
     sudo: bool,
     name: Name,
     reached: Checkpoint,
-    /// Warnings for the user.
     notes: Vec<String>,
     /// The result of the upload that ran during the probe.
     copied: Option<Result<Uploaded, HostError>>,
@@ -71,8 +73,10 @@ async fn preflight(
     let output = host.script(script).await;
     let output = output.map_err(|error| failed(ProvisionCause::Login(error.cause)))?;
     let probe = parse(&output.stdout).map_err(|error| match output.stderr_summary() {
-        said if said.is_empty() => failed(error.into()),
-        said => failed(ProvisionCause::Login(SshCause::Ended { status: output.status, said })),
+        message if message.is_empty() => failed(error.into()),
+        message => {
+            failed(ProvisionCause::Login(SshCause::Ended { status: output.status, message }))
+        }
     })?;
     match check(&probe, &spec.requirements) {
         Ok(warnings) => Ok((probe, warnings)),
@@ -88,9 +92,7 @@ fn needs_sudo(spec: &ProvisionSpec) -> bool {
 
 impl<'a> ProvisionRun<'a> {
     /// Checks whether the machine can be used. Raptor's program may be copied to a new machine meanwhile.
-    ///
-    /// # Errors
-    /// The machine cannot be reached or used. There is nothing to roll back then.
+    /// After a failure there is nothing to roll back.
     pub async fn begin(
         host: &'a dyn Host,
         spec: &'a ProvisionSpec,
@@ -102,9 +104,9 @@ impl<'a> ProvisionRun<'a> {
         }
         let (mut copy, begun) = (SpeculativeUpload::new(host, spec), Instant::now());
         let (probe, warnings) = copy.beside(preflight(host, spec, progress.as_ref())).await?;
-        let slowness = probe.slowness(begun.elapsed()).filter(|_| needs_sudo(spec));
+        let slow_sudo_hint = probe.slow_sudo_hint(begun.elapsed()).filter(|_| needs_sudo(spec));
         let progress = Arc::clone(progress);
-        let progress = match slowness {
+        let progress = match slow_sudo_hint {
             Some(note) => Arc::new(AnnotatedProgress { progress, note }) as Arc<dyn Progress>,
             None => progress,
         };
@@ -135,15 +137,11 @@ impl<'a> ProvisionRun<'a> {
         Ok(run)
     }
 
-    /// The machine's name.
     pub fn name(&self) -> &Name {
         &self.name
     }
 
     /// Copies raptor's program, unless the machine has it already.
-    ///
-    /// # Errors
-    /// The program cannot be copied.
     pub async fn upload(&mut self) -> Result<(), ProvisionError> {
         let Some(AgentSpec { program, .. }) = &self.spec.join else { return Ok(()) };
         if self.copied.is_none() && self.is_there(program) {
@@ -163,9 +161,6 @@ impl<'a> ProvisionRun<'a> {
 
     /// Runs the modules, and creates the agent's key. `found` is the cluster that the machine bootstraps, if
     /// there is none yet. Returns the agent's answer, or `None` if the machine gets no agent.
-    ///
-    /// # Errors
-    /// A step failed.
     pub async fn install(
         &mut self,
         found: Option<Value>,
@@ -190,9 +185,6 @@ impl<'a> ProvisionRun<'a> {
     }
 
     /// Starts the agent with the cluster's answer to its join request.
-    ///
-    /// # Errors
-    /// It does not start.
     pub async fn start(&mut self, bootstrap: &Value) -> Result<(), ProvisionError> {
         let Some(join) = &self.spec.join else { return Ok(()) };
         let mut composer = ScriptBuilder::new(&self.spec.layout);
@@ -201,7 +193,6 @@ impl<'a> ProvisionRun<'a> {
         self.script("starting", composer.finish()).await.map(drop)
     }
 
-    /// The result of a run without failures.
     pub fn finish(self) -> Provisioned {
         let (machine, steps) = (self.host.name(), self.applied());
         tracing::debug!(machine, uploaded = self.uploaded, ?steps, "provisioned");
@@ -274,7 +265,6 @@ impl<'a> ProvisionRun<'a> {
         })
     }
 
-    /// True if the machine already has this program.
     fn is_there(&self, program: &RaptorBinary) -> bool {
         let release = release_name(&program.version, &program.sha256);
         self.probe.sha256.as_ref() == Some(&program.sha256)
@@ -342,9 +332,9 @@ fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause
         // The statuses with which `timeout` of coreutils and busybox reports a timeout.
         (_, Some(124 | 137)) => Some(ProvisionCause::TimedOut),
         (_, Some(status)) => {
-            let said = report.value(FAULT).map(str::trim).filter(|said| !said.is_empty());
-            Some(said.map_or(ProvisionCause::Status(status), |said| ProvisionCause::AgentFault {
-                said: said.to_owned(),
+            let message = report.value(FAULT).map(str::trim).filter(|message| !message.is_empty());
+            Some(message.map_or(ProvisionCause::Status(status), |message| {
+                ProvisionCause::AgentFault { message: message.to_owned() }
             }))
         }
         (_, None) if !report.ended => Some(ProvisionCause::CutShort(output.status)),
@@ -352,7 +342,6 @@ fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause
     }
 }
 
-/// The result of the upload; `None` if there was none.
 type UploadResult = Option<Result<Uploaded, HostError>>;
 
 /// On a new machine the upload starts at once; on others only the connection is prepared.
@@ -388,7 +377,6 @@ impl<'a> SpeculativeUpload<'a> {
         }
     }
 
-    /// Waits until the upload is complete.
     pub(super) async fn take(self) -> UploadResult {
         self.permission.notify_one();
         match self.copied {
@@ -413,7 +401,7 @@ pub(super) fn copy(spec: &ProvisionSpec, program: &RaptorBinary, sudo: bool) -> 
 
 /// Waits for cloud-init if it is installed. Its status 2 means "done, with warnings". The script then makes
 /// all later uses of apt wait for the lock.
-pub const SCRIPT: &str = r#"set -eu
+const CLOUD_INIT_SCRIPT: &str = r#"set -eu
 if command -v cloud-init >/dev/null 2>&1; then
     status=0
     cloud-init status --wait >/dev/null 2>&1 || status=$?
@@ -431,16 +419,13 @@ if [ -d /etc/apt/apt.conf.d ]; then
 fi
 "#;
 
-/// Waits until a new machine is ready.
-///
-/// # Errors
-/// When cloud-init fails or takes longer than `timeout`.
-pub async fn wait_for_cloud_init(
+/// Waits until a new machine is ready. Fails if cloud-init does.
+pub(crate) async fn wait_for_cloud_init(
     host: &dyn Host,
     needs_sudo: bool,
     timeout: Duration,
 ) -> Result<(), HostError> {
-    let mut script = Script::new("waiting for cloud-init", SCRIPT);
+    let mut script = Script::new("waiting for cloud-init", CLOUD_INIT_SCRIPT);
     script.sudo = needs_sudo;
     script.timeout = timeout;
     host.script(script).await.map(|_| ())
@@ -460,7 +445,7 @@ mod tests {
         let program = folder.path().join("cloud-init");
         fs::write(&program, format!("#!/bin/sh\necho \"$@\" >&2\nexit {status}\n")).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        let only_ours = SCRIPT.replace("/etc/apt", "/nowhere");
+        let only_ours = CLOUD_INIT_SCRIPT.replace("/etc/apt", "/nowhere");
         let path = format!("{}:/usr/bin:/bin", folder.path().display());
         let output =
             Command::new("/bin/sh").args(["-c", &only_ours]).env("PATH", path).output().unwrap();
@@ -471,8 +456,8 @@ mod tests {
     fn cloud_init_warnings_are_accepted_and_failures_are_reported() {
         assert_eq!(run(0), (true, String::new()));
         assert_eq!(run(2), (true, String::new()));
-        let (done, said) = run(1);
-        assert!(!done && said.contains("status --long"), "{said}");
-        assert!(said.contains("cloud-init failed with status 1"), "{said}");
+        let (done, message) = run(1);
+        assert!(!done && message.contains("status --long"), "{message}");
+        assert!(message.contains("cloud-init failed with status 1"), "{message}");
     }
 }

@@ -16,7 +16,6 @@ const LAST_LINES_MAX: usize = 20;
 /// Prefix of the lines that raptor reads.
 const MARK: &str = "@raptor ";
 
-/// Why a module cannot be sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScriptError {
     #[error("the files of module {module} are larger than 4 MiB")]
@@ -26,7 +25,6 @@ pub enum ScriptError {
     BadPath { module: String, path: String },
 }
 
-/// Builds a script.
 #[derive(Debug, Clone)]
 pub struct ScriptBuilder {
     text: String,
@@ -62,11 +60,9 @@ impl ScriptBuilder {
         ));
     }
 
-    /// Adds the files and steps of all modules.
-    ///
-    /// # Errors
-    /// [`ScriptError`] when a module's files are too large or have invalid paths.
-    pub fn add_steps(
+    /// Adds the files and steps of all modules. Fails if a module's files are too large or have invalid
+    /// paths.
+    pub(crate) fn add_steps(
         &mut self,
         modules: &[ModuleInput],
         steps: &[ProvisionStep],
@@ -102,7 +98,8 @@ impl ScriptBuilder {
     fn begin_module(&mut self, name: &str, module: Option<&ModuleInput>, steps: &[ProvisionStep]) {
         let folder = format!("\"$work\"/modules/{}", quote(name));
         self.add(&format!("RAPTOR_MODULE={folder}; export RAPTOR_MODULE; mkdir -p {folder}"));
-        let Some((module, text)) = module.and_then(|it| Some((it, it.check.as_ref()?))) else {
+        let Some((module, text)) = module.and_then(|module| Some((module, module.check.as_ref()?)))
+        else {
             return;
         };
         let text = steps::script(module, &format!(". \"$RAPTOR_TOOLS\"\n{text}"));
@@ -153,7 +150,6 @@ impl ScriptBuilder {
     }
 }
 
-/// The parsed output of a script.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScriptReport {
     /// The step that started last.
@@ -164,11 +160,9 @@ pub struct ScriptReport {
     pub values: Vec<(String, String)>,
     /// The exit status of the failed command.
     pub failed: Option<i32>,
-    /// The last lines of its output.
     pub last_lines: Vec<String>,
     /// True if another run has locked the machine.
     pub busy: bool,
-    /// True if the script ran to its end.
     pub ended: bool,
 }
 
@@ -177,7 +171,6 @@ impl ScriptReport {
         self.values.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// The warnings for the user.
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         self.values.iter().filter(|(name, _)| name == "note").map(|(_, value)| value.clone())
     }
@@ -216,7 +209,7 @@ pub fn parse(stdout: &[u8]) -> ScriptReport {
 }
 
 /// Builds a script that tries each undo action and reports which ones worked.
-pub fn undo_script(layout: &InstallPaths, actions: &[(String, String)]) -> String {
+pub(crate) fn undo_script(layout: &InstallPaths, actions: &[(String, String)]) -> String {
     let mut text = format!(
         "root={}; library={}; home={}; command={}; program={}\nPATH=$PATH:/usr/sbin:/sbin\n\
          export RAPTOR_ROOT=\"$root\" RAPTOR_STATE=\"$home/steps\"\n\

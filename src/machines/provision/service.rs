@@ -6,11 +6,9 @@
 use crate::ssh::InstallPaths;
 use crate::ssh::quote::quote;
 
-/// The init system of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitSystem {
     Systemd,
-    /// OpenRC.
     OpenRc,
     Runit,
     /// Another one, or none, as in a container.
@@ -33,7 +31,6 @@ impl InitSystem {
 pub struct ServiceFile {
     pub path: String,
     pub mode: u32,
-    /// Its content.
     pub text: String,
 }
 
@@ -69,7 +66,7 @@ pub fn service(init: InitSystem, layout: &InstallPaths) -> Service {
 }
 
 /// The files of all kinds of service. The probe looks for them.
-pub fn files_of_every_kind(layout: &InstallPaths) -> Vec<String> {
+pub(crate) fn all_service_files(layout: &InstallPaths) -> Vec<String> {
     [systemd(layout), openrc(layout), runit(layout), supervised(layout)]
         .into_iter()
         .flat_map(|service| service.files)
@@ -78,7 +75,7 @@ pub fn files_of_every_kind(layout: &InstallPaths) -> Vec<String> {
 }
 
 /// Shell text that stops and removes every installed kind of service. Below a test root there is none.
-pub fn removal_of_every_kind(layout: &InstallPaths) -> String {
+pub(crate) fn remove_all_services(layout: &InstallPaths) -> String {
     let mut kinds = vec![supervised(layout)];
     if layout.is_real() {
         kinds.extend([systemd(layout), openrc(layout), runit(layout)]);
@@ -131,8 +128,8 @@ fn systemd(layout: &InstallPaths) -> Service {
     let path = layout.path("/etc/systemd/system/raptor.service");
     let early = protection(layout);
     Service {
-        prepare: tighten(layout),
-        help: relax(layout),
+        prepare: tighten_sandbox(layout),
+        help: relax_sandbox(layout),
         // Between two attempts to start, systemd itself writes several lines.
         why: "systemctl status --no-pager --lines=0 raptor.service; \
               journalctl --no-pager --quiet --since=-2min --lines=15 --output=cat \
@@ -152,8 +149,8 @@ fn systemd(layout: &InstallPaths) -> Service {
              systemctl daemon-reload; systemctl reset-failed raptor.service || true",
             quote(&path),
             quote(&early.path),
-            quote(&file(layout)),
-            quote(&folder(layout))
+            quote(&drop_in_file(layout)),
+            quote(&drop_in_folder(layout))
         ),
         files: vec![ServiceFile { path, mode: 0o644, text }, early],
     }
@@ -320,7 +317,7 @@ fn supervised(layout: &InstallPaths) -> Service {
 
 /// The full sandbox. The agent can only access its home, its sockets, its terminals, its network device and
 /// the list of name servers.
-pub(super) const CONFINEMENT: &str = "\
+const CONFINEMENT: &str = "\
     NoNewPrivileges=yes\n\
     CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_BIND_SERVICE\n\
     ProtectSystem=strict\n\
@@ -383,22 +380,22 @@ const WITHOUT_NAMESPACES: &str = "\
     BindReadOnlyPaths=\n";
 
 /// The note for the user if the sandbox is weaker.
-const NOTICE: &str = "systemd cannot fully sandbox the agent here (226/NAMESPACE); in \
+const WEAK_SANDBOX_NOTE: &str = "systemd cannot fully sandbox the agent here (226/NAMESPACE); in \
                     a Proxmox or LXC container, set `nesting=1` and run `raptor slave` again";
 
 /// The folder of the service's drop-ins.
-pub(super) fn folder(layout: &InstallPaths) -> String {
+fn drop_in_folder(layout: &InstallPaths) -> String {
     layout.path("/etc/systemd/system/raptor.service.d")
 }
 
 /// The drop-in file. Its name sorts last, so it overrides the others.
-pub(super) fn file(layout: &InstallPaths) -> String {
-    format!("{}/zz-raptor.conf", folder(layout))
+fn drop_in_file(layout: &InstallPaths) -> String {
+    format!("{}/zz-raptor.conf", drop_in_folder(layout))
 }
 
 /// Shell text that restores the full sandbox if the machine can create namespaces.
-pub(super) fn tighten(layout: &InstallPaths) -> String {
-    let file = quote(&file(layout));
+fn tighten_sandbox(layout: &InstallPaths) -> String {
+    let file = quote(&drop_in_file(layout));
     format!(
         "if [ -e {file} ] && systemd-run --quiet --wait --collect -p PrivateTmp=yes \
          -p ProtectSystem=strict true >/dev/null 2>&1 </dev/null 8>&-; then\n\
@@ -407,14 +404,14 @@ pub(super) fn tighten(layout: &InstallPaths) -> String {
 }
 
 /// Shell text that weakens the sandbox if the agent failed because of it.
-pub(super) fn relax(layout: &InstallPaths) -> String {
-    let (file, text) = (quote(&file(layout)), quote(WITHOUT_NAMESPACES));
+fn relax_sandbox(layout: &InstallPaths) -> String {
+    let (file, text) = (quote(&drop_in_file(layout)), quote(WITHOUT_NAMESPACES));
     format!(
         "if [ ! -e {file} ] && systemctl show -p ExecMainStatus raptor.service | grep -qx \
          ExecMainStatus=226; then\n\
          printf %s {text} | write {file} 644\n\
          note {}\n\
          must systemctl daemon-reload\nmust systemctl restart raptor.service\nfi",
-        quote(NOTICE)
+        quote(WEAK_SANDBOX_NOTE)
     )
 }

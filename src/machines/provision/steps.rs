@@ -1,4 +1,5 @@
-//! Selects the steps of a server type's modules for one machine. Pure.
+//! Selects the steps of a server type's modules for one machine, and builds their shell text: packages first,
+//! then files, then the step's own scripts. Pure.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,18 +10,17 @@ use crate::provision::probe::HostFacts;
 use crate::provision::{FileSpec, ModuleInput, StepSpec};
 use crate::ssh::quote::{quote, quote_all};
 
-/// One step for one machine.
+/// Shell functions for the scripts of modules.
+pub const TOOLS: &str = include_str!("tools.sh");
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProvisionStep {
     pub module: String,
     pub name: String,
     /// The script that succeeds if the step is done.
     pub check: Option<String>,
-    /// The script that does the step.
     pub apply: String,
-    /// The script that undoes it.
     pub undo: Option<String>,
-    /// Time limit for each script.
     pub timeout: Duration,
     /// A hash that changes when the step or its module's files change.
     pub stamp: String,
@@ -33,20 +33,18 @@ impl ProvisionStep {
     }
 }
 
-/// The steps of `modules` for this machine, in order.
-///
-/// # Errors
-/// [`UnsupportedHostError`] when a step has packages, but none for this machine's package manager.
+/// The steps of `modules` for this machine, in order. Fails if a step has packages, but none for this
+/// machine's package manager.
 pub fn steps(
     modules: &[ModuleInput],
     probe: &HostFacts,
 ) -> Result<Vec<ProvisionStep>, UnsupportedHostError> {
-    let words = probe.words();
+    let tags = probe.tags();
     let manager = probe.package_manager.as_deref().unwrap_or_default();
     let mut steps = Vec::new();
     for module in modules {
         for spec in &module.steps {
-            if !spec.when.is_empty() && !spec.when.iter().any(|it| words.contains(&it.as_str())) {
+            if !spec.when.is_empty() && !spec.when.iter().any(|tag| tags.contains(&tag.as_str())) {
                 continue;
             }
             if !spec.packages.is_empty() && !spec.packages.contains_key(manager) {
@@ -72,10 +70,8 @@ pub fn steps(
     Ok(steps)
 }
 
-/// A module does not support a machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedHostError {
-    /// It has no packages for the machine's package manager.
     #[error("{step} has no packages for {system}, only for {}", known.join(", "))]
     NoPackages {
         /// `module/step`.
@@ -86,7 +82,7 @@ pub enum UnsupportedHostError {
 }
 
 /// A hash over all steps of a module for this machine.
-pub fn module_stamp(module: &ModuleInput, steps: &[ProvisionStep]) -> String {
+pub(crate) fn module_stamp(module: &ModuleInput, steps: &[ProvisionStep]) -> String {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 module");
     for part in steps.iter().filter(|step| step.module == module.name).map(|step| &step.stamp) {
@@ -115,9 +111,6 @@ fn stamp(module: &ModuleInput, step: &ProvisionStep) -> String {
     }
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
-
-/// Shell functions for the scripts of modules.
-pub const TOOLS: &str = include_str!("tools.sh");
 
 /// Exports a module's variables; every script of the module starts with this.
 fn environment(module: &ModuleInput) -> String {
@@ -152,7 +145,6 @@ pub fn check(module: &ModuleInput, step: &StepSpec, manager: &str) -> Option<Str
     Some(script(module, &text))
 }
 
-/// The script that applies a step.
 pub fn apply(module: &ModuleInput, step: &StepSpec, manager: &str) -> String {
     let mut text = ". \"$RAPTOR_TOOLS\"\n".to_owned();
     if let Some(packages) = step.packages.get(manager).filter(|packages| !packages.is_empty()) {

@@ -2,7 +2,7 @@
 
 use raptor_sys::docker::HOME_LABEL;
 
-use crate::provision::service::{files_of_every_kind, removal_of_every_kind};
+use crate::provision::service::{all_service_files, remove_all_services};
 use crate::ssh::InstallPaths;
 use crate::ssh::quote::quote;
 
@@ -21,7 +21,7 @@ const OF_THE_AGENT: [&str; 2] = ["known_hosts", "known_hosts.lock"];
 /// All paths that raptor may create on a machine, except the command, which is only ours if it links to our
 /// program.
 pub fn traces(layout: &InstallPaths) -> Vec<String> {
-    let mut traces = files_of_every_kind(layout);
+    let mut traces = all_service_files(layout);
     let library = format!("{}/", layout.library());
     traces.retain(|path| !path.starts_with(&library));
     traces.extend([layout.library(), log_folder(layout), layout.path(JOURNAL_LIMIT)]);
@@ -60,7 +60,7 @@ pub fn uninstall_script(layout: &InstallPaths) -> String {
          if [ -e \"$path\" ] || [ -L \"$path\" ]; then printf '{LEFT}%s\\n' \"$path\"; fi\n\
          done\n\
          echo '@raptor end'\n",
-        services = removal_of_every_kind(layout),
+        services = remove_all_services(layout),
         program = quote(&layout.program()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
         command = quote(&layout.command()),

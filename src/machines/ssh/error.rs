@@ -8,7 +8,6 @@ use raptor_model::SshDestination;
 
 use crate::ssh::quote::quote;
 
-/// A step on a host failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{machine}: {step} failed")]
 pub struct HostError {
@@ -16,13 +15,11 @@ pub struct HostError {
     pub machine: String,
     /// The step: `connecting`, `running apt-get`, `copying to /usr/...`.
     pub step: String,
-    /// Why it failed.
     #[source]
     pub cause: SshCause,
 }
 
 impl HostError {
-    /// Adds the machine and the step to a cause.
     pub fn new(machine: &str, step: impl Into<String>, cause: SshCause) -> Self {
         Self { machine: machine.to_owned(), step: step.into(), cause }
     }
@@ -33,7 +30,6 @@ impl HostError {
     }
 }
 
-/// Why a step on a host failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SshCause {
     /// Nothing listens on the port.
@@ -45,7 +41,6 @@ pub enum SshCause {
     /// No route, or the network is down.
     #[error("cannot reach the host ({detail})")]
     Unreachable { detail: String },
-    /// No answer in time.
     #[error("no answer within {} s", after.as_secs())]
     ConnectTimeout { after: Duration },
     /// No answer in time, from the jump host or the host behind it.
@@ -53,10 +48,7 @@ pub enum SshCause {
     SilentBehind { jump: String, after: Duration },
     /// The host accepts none of our keys.
     #[error("the login was refused; the host accepts: {methods}")]
-    LoginRefused {
-        /// The login methods that the host accepts.
-        methods: String,
-    },
+    LoginRefused { methods: String },
     /// The host has another key than the known one.
     #[error("the host key has changed: {file} line {line} has another {key_type} key")]
     HostKeyChanged {
@@ -84,21 +76,16 @@ pub enum SshCause {
     Client { detail: String },
     /// The folder for the connections' sockets is not private.
     #[error("cannot use the folder {} for SSH connections: {detail}", folder.display())]
-    ControlFolder {
-        folder: PathBuf,
-        /// What is wrong with it.
-        detail: String,
-    },
-    /// The connection broke.
+    ControlFolder { folder: PathBuf, detail: String },
     #[error("the connection was lost ({detail})")]
     Disconnected { detail: String },
     /// The host drops connections before the login: there are too many, or it blocks this computer.
     #[error("the host's sshd temporarily refuses connections ({detail})")]
     TurnedAway { detail: String },
-    #[error("the server on this port is not an SSH server: it sent {said:?}")]
+    #[error("the server on this port is not an SSH server: it sent {message:?}")]
     NotSsh {
         /// The first line that it sent.
-        said: String,
+        message: String,
     },
     /// The host does not allow another session on this connection.
     #[error("the host's sshd allows no session (MaxSessions)")]
@@ -118,65 +105,50 @@ pub enum SshCause {
     #[error("the user's password on the host has expired")]
     PasswordExpired,
     /// The session ended before raptor's command started.
-    #[error("the login cannot run commands: it ended with status {status}{}", and_said(said))]
-    NoShell { status: i32, said: String },
+    #[error(
+        "the login cannot run commands: it ended with status {status}{}",
+        with_message(message)
+    )]
+    NoShell { status: i32, message: String },
     /// The login shell does not start raptor's command.
-    #[error("the login shell does not start a command within {} s{}", after.as_secs(), and_said(said))]
+    #[error("the login shell does not start a command within {} s{}", after.as_secs(), with_message(message))]
     ShellStuck {
         after: Duration,
         /// The first line that it printed.
-        said: String,
+        message: String,
     },
     /// The program behind a stream failed.
-    #[error("it ended with status {status}{}", and_said(said))]
+    #[error("it ended with status {status}{}", with_message(message))]
     Ended {
         status: i32,
         /// The end of its error output.
-        said: String,
+        message: String,
     },
-    /// `sudo` is missing, and the login is not root.
     #[error("the login is not root and sudo is not installed")]
     SudoMissing,
-    /// `sudo` needs a password, and none was given.
     #[error("sudo needs a password ({detail})")]
     SudoNeedsPassword { detail: String },
-    /// `sudo` did not accept the password.
     #[error("sudo refused the password")]
     SudoRefused,
-    /// `sudo` only works on a terminal.
     #[error("sudo requires a terminal (requiretty)")]
     SudoNeedsTerminal,
     /// The login may not use `sudo` for this.
     #[error("sudo does not allow the login to become root: {detail}")]
     SudoForbidden { detail: String },
-    /// `sudo` failed for another reason.
     #[error("sudo failed: {detail}")]
     SudoFailed { detail: String },
     /// The command took too long and was stopped on the host.
     #[error("stopped after the time limit of {} s", after.as_secs())]
     CommandTimeout { after: Duration },
-    /// The command printed too much.
     #[error("the output is longer than {limit} bytes")]
     OutputTooLong { limit: usize },
-    /// No space left for a file.
     #[error("the disk is full: cannot write {path}")]
-    DiskFull {
-        /// The file on the host.
-        path: String,
-    },
-    /// A file cannot be written.
+    DiskFull { path: String },
     #[error("cannot write {path}: {detail}")]
-    NotWritable {
-        /// The file on the host.
-        path: String,
-        detail: String,
-    },
+    NotWritable { path: String, detail: String },
     /// The file on the host differs from the sent one.
     #[error("{path} was damaged during the transfer")]
-    Damaged {
-        /// The file on the host.
-        path: String,
-    },
+    Damaged { path: String },
     /// The request is invalid for any host.
     #[error("{detail}")]
     Invalid { detail: String },
@@ -187,14 +159,13 @@ pub enum SshCause {
         #[source]
         source: io::Error,
     },
-    /// Another error, with ssh's or the host's message.
     #[error("{detail}")]
     Other { detail: String },
 }
 
 /// The host's message as the end of a sentence; empty if there is none.
-fn and_said(said: &str) -> String {
-    if said.is_empty() { String::new() } else { format!(", and said: {said}") }
+fn with_message(message: &str) -> String {
+    if message.is_empty() { String::new() } else { format!(", and said: {message}") }
 }
 
 impl SshCause {
@@ -229,24 +200,21 @@ impl SshCause {
     }
 
     /// Whether another try may succeed: the host or a jump host was temporarily busy.
-    pub fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         match self {
             Self::TurnedAway { .. } => true,
             Self::JumpHost { cause, .. } => cause.is_temporary(),
             _ => false,
         }
     }
-}
 
-impl SshCause {
     /// What to do about it; `machine` is the user's name for the host.
     pub fn hint(&self, machine: &str) -> String {
-        let hint = self.hint_of_way(machine).or_else(|| self.hint_of_key(machine));
+        let hint = self.hint_of_connection(machine).or_else(|| self.hint_of_key(machine));
         hint.or_else(|| self.hint_of_login(machine)).unwrap_or_default()
     }
 
-    /// Hints for connection problems.
-    fn hint_of_way(&self, machine: &str) -> Option<String> {
+    fn hint_of_connection(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::Refused { .. } => format!(
                 "check that sshd runs on {machine} and that the port is right (user@host:port)"
@@ -285,7 +253,6 @@ impl SshCause {
         })
     }
 
-    /// Hints for key problems.
     fn hint_of_key(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::LoginRefused { .. } => format!(
@@ -318,7 +285,6 @@ impl SshCause {
         })
     }
 
-    /// Hints for problems with the login's permissions.
     fn hint_of_login(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::PasswordExpired => {

@@ -1,11 +1,11 @@
-//! The interface of a host.
+//! The interface of a host, and what its calls take and return.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use zeroize::Zeroizing;
@@ -13,12 +13,12 @@ use zeroize::Zeroizing;
 use crate::ssh::error::HostError;
 use crate::ssh::stderr_parser::last_lines;
 
-/// Default time limit of a command.
-pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
 /// A host that can run commands. Every error names the machine and the step.
 ///
 /// Dropping a call, or its time limit, also ends what it started on the host.
+#[async_trait]
 pub trait Host: Send + Sync {
     /// The user's name for the machine.
     fn name(&self) -> &str;
@@ -27,25 +27,21 @@ pub trait Host: Send + Sync {
     fn prewarm(&self, _sessions: usize) {}
 
     /// Runs one program. A status other than 0 is not an error: it is in the output.
-    fn run(&self, command: Command) -> BoxFuture<'_, Result<CommandOutput, HostError>>;
+    async fn run(&self, command: Command) -> Result<CommandOutput, HostError>;
 
     /// Runs a shell script in one session. It starts only after all of it has arrived.
-    fn script(&self, script: Script) -> BoxFuture<'_, Result<CommandOutput, HostError>>;
+    async fn script(&self, script: Script) -> Result<CommandOutput, HostError>;
 
     /// Opens a second, completely new connection and closes it: tests whether a new login would work.
-    fn reconnect(&self) -> BoxFuture<'_, Result<(), HostError>> {
-        Box::pin(async { Ok(()) })
+    async fn reconnect(&self) -> Result<(), HostError> {
+        Ok(())
     }
 
     /// Copies a file to the host: writes it under another name, verifies it, then renames it.
-    fn upload(&self, upload: Upload) -> BoxFuture<'_, Result<Uploaded, HostError>>;
+    async fn upload(&self, upload: Upload) -> Result<Uploaded, HostError>;
 
     /// Runs one program and connects its standard input and output to the returned stream.
-    fn bridge(
-        &self,
-        argv: Vec<String>,
-        sudo: bool,
-    ) -> BoxFuture<'_, Result<BoxedStream, HostError>>;
+    async fn bridge(&self, argv: Vec<String>, sudo: bool) -> Result<BoxedStream, HostError>;
 }
 
 /// A stream to a program on the host.
@@ -56,16 +52,13 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<Any: AsyncRead + AsyncWrite + Send + Unpin> Stream for Any {}
 
-/// One program to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command {
     /// The program and its arguments; they are quoted automatically.
     pub argv: Vec<String>,
     /// Its input; no NUL bytes.
     pub stdin: Vec<u8>,
-    /// Whether it must run as root.
     pub sudo: bool,
-    /// Its time limit.
     pub timeout: Duration,
 }
 
@@ -84,18 +77,14 @@ impl Command {
 /// Called with every line of a script's standard output, as it arrives.
 pub type LineObserver = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// A shell script to run.
 #[derive(Clone)]
 pub struct Script {
     /// What it does, for messages: `probing`.
     pub name: String,
     /// Its text, for the POSIX shell; no NUL bytes.
     pub text: String,
-    /// Whether it must run as root.
     pub sudo: bool,
-    /// Its time limit.
     pub timeout: Duration,
-    /// Receives its output.
     pub observer: Option<LineObserver>,
 }
 
@@ -112,14 +101,11 @@ impl Script {
     }
 }
 
-/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CommandOutput {
     /// Exit status; 128 + N when signal N ended it.
     pub status: i32,
-    /// Standard output.
     pub stdout: Vec<u8>,
-    /// Standard error.
     pub stderr: Vec<u8>,
 }
 
@@ -130,22 +116,17 @@ impl CommandOutput {
     }
 }
 
-/// The source of a file's bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileContent {
-    /// A file on this computer.
     File(PathBuf),
-    /// Bytes in memory.
     Bytes(Arc<[u8]>),
 }
 
 /// Called with the number of bytes sent so far.
 pub type ProgressObserver = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// A file to copy to a host.
 #[derive(Clone)]
 pub struct Upload {
-    /// Its bytes.
     pub source: FileContent,
     /// Its absolute path on the host.
     pub destination: String,
@@ -155,14 +136,12 @@ pub struct Upload {
     pub sha256: Option<String>,
     /// Whether only root may write there.
     pub sudo: bool,
-    /// Receives the progress.
     pub observer: Option<ProgressObserver>,
     /// If set, nothing changes on the host before it is notified. Until then, the call can be dropped without
     /// effect.
     pub permission: Option<Arc<Notify>>,
 }
 
-/// The result of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Uploaded {
     /// The host had the same file already; nothing was sent.
@@ -174,10 +153,7 @@ pub struct Uploaded {
 pub struct SudoPassword(Zeroizing<String>);
 
 impl SudoPassword {
-    /// Wraps a password without its line end.
-    ///
-    /// # Errors
-    /// The reason, if the password contains a line end or a NUL, which `sudo` cannot read.
+    /// Wraps a password without its line end. Refuses line ends and NUL, which `sudo` cannot read.
     pub fn new(password: Zeroizing<String>) -> Result<Self, &'static str> {
         if password.contains(['\n', '\r', '\0']) {
             return Err("a sudo password cannot contain line ends or NUL");

@@ -16,7 +16,7 @@ impl InstallPaths {
     }
 
     /// True if these are the real paths, which init systems read.
-    pub fn is_real(&self) -> bool {
+    pub(crate) fn is_real(&self) -> bool {
         self.root.is_empty()
     }
 

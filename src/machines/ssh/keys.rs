@@ -1,4 +1,6 @@
-//! A secret key as an in-memory file that `ssh` can read: it is never written to a disk.
+//! The user's secret keys. Without a terminal, ssh skips a locked key without a message, so this module finds
+//! such keys, asks once for each passphrase, and keeps the unlocked key in a file that is never written to a
+//! disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,6 +18,18 @@ use crate::ssh::error::SshCause;
 use crate::ssh::known_hosts::configured_keys;
 use crate::ssh::target::SshTarget;
 
+const TRIES_MAX: usize = 3;
+
+const KEY_LENGTH_MAX: u64 = 64 * 1024;
+
+/// Set if there is a person at the terminal.
+static ANNOUNCE: OnceLock<PassphraseCallback> = OnceLock::new();
+
+/// The keys asked for; none if nobody knew the passphrase.
+static KEYS: Mutex<BTreeMap<PathBuf, Option<Arc<SecretFile>>>> = Mutex::const_new(BTreeMap::new());
+
+const KEYS_MAX: usize = 8;
+
 /// The file, which exists as long as this value.
 #[derive(Debug)]
 pub struct SecretFile {
@@ -24,9 +38,6 @@ pub struct SecretFile {
 
 impl SecretFile {
     /// Stores `text`, readable only for this user.
-    ///
-    /// # Errors
-    /// The system cannot create the file.
     pub fn new(text: &str) -> io::Result<Self> {
         let mut file = File::from(rustix::fs::memfd_create("raptor-key", MemfdFlags::CLOEXEC)?);
         // ssh refuses a key that other users can read.
@@ -41,20 +52,8 @@ impl SecretFile {
     }
 }
 
-/// Most tries to enter a passphrase.
-const TRIES_MAX: usize = 3;
-
-/// Longest key file.
-const KEY_LENGTH_MAX: u64 = 64 * 1024;
-
 /// Called before a key's passphrase is asked for.
 pub type PassphraseCallback = fn(&Path);
-
-/// Set if there is a person at the terminal.
-static ANNOUNCE: OnceLock<PassphraseCallback> = OnceLock::new();
-
-/// The keys asked for; none if nobody knew the passphrase.
-static KEYS: Mutex<BTreeMap<PathBuf, Option<Arc<SecretFile>>>> = Mutex::const_new(BTreeMap::new());
 
 /// Allows asking for passphrases at this program's terminal.
 pub fn ask_at_terminal(announce: PassphraseCallback) {
@@ -110,9 +109,6 @@ async fn open(file: &Path) -> Option<SecretFile> {
     None
 }
 
-/// Most keys to check.
-const KEYS_MAX: usize = 8;
-
 /// The first key of this target that is locked and not in an ssh-agent.
 pub(crate) async fn fault_of_key(target: &SshTarget) -> Option<SshCause> {
     for file in files(target).await {
@@ -124,7 +120,7 @@ pub(crate) async fn fault_of_key(target: &SshTarget) -> Option<SshCause> {
 }
 
 /// The first key of this target, if all of its keys are locked.
-pub(crate) async fn only_locked_key(target: &SshTarget) -> Option<PathBuf> {
+async fn only_locked_key(target: &SshTarget) -> Option<PathBuf> {
     let mut locked = None;
     for file in files(target).await {
         if !is_locked(&file).await || is_in_agent(&file).await {
@@ -148,9 +144,9 @@ async fn files(target: &SshTarget) -> Vec<PathBuf> {
 
 /// Whether it has a passphrase.
 async fn is_locked(file: &Path) -> bool {
-    let (opens, said) =
+    let (opens, message) =
         run(Command::new("ssh-keygen").args(["-y", "-P", "", "-f"]).arg(file)).await;
-    !opens && said.contains("passphrase")
+    !opens && message.contains("passphrase")
 }
 
 /// Whether the user's ssh-agent has it: then it was offered.
@@ -166,6 +162,6 @@ async fn run(command: &mut Command) -> (bool, String) {
     let Ok(output) = command.stdin(Stdio::null()).kill_on_drop(true).output().await else {
         return (false, String::new());
     };
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+    let message = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&message).into_owned())
 }

@@ -1,7 +1,7 @@
-//! raptor's own file of known host keys, in addition to the user's.
+//! Known host keys: raptor's own file, and what ssh knows from the user's configuration.
 //!
-//! ssh adds keys to it (`accept-new`). This module adds keys that are known beforehand, reads keys for the
-//! document, and removes those of destroyed machines.
+//! ssh adds keys to raptor's file (`accept-new`). This module adds keys that are known beforehand, reads keys
+//! for the document, and removes those of destroyed machines.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +14,15 @@ use tokio::process::Command;
 
 use crate::ssh::target::SshTarget;
 
-/// The file of known host keys.
+/// Most keys of one host: a host has one of each type.
+const KEYS_MAX: usize = 16;
+
+const JUMPS_MAX: usize = 8;
+
+/// Default values of `UserKnownHostsFile` and `GlobalKnownHostsFile` in `ssh_config(5)`.
+const USERS_FILES: [&str; 2] = [".ssh/known_hosts", ".ssh/known_hosts2"];
+const GLOBAL_FILES: [&str; 2] = ["/etc/ssh/ssh_known_hosts", "/etc/ssh/ssh_known_hosts2"];
+
 #[derive(Debug, Clone)]
 pub struct KnownHosts {
     path: PathBuf,
@@ -26,18 +34,12 @@ impl KnownHosts {
         Self { path: path.into() }
     }
 
-    /// The keys (`TYPE BASE64`) known under `name`.
-    ///
-    /// # Errors
-    /// The file cannot be read; a missing file counts as empty.
+    /// The keys (`TYPE BASE64`) known under `name`. A missing file counts as empty.
     pub fn keys(&self, name: &str) -> io::Result<Vec<String>> {
         Ok(keys_in(&self.read()?, name))
     }
 
     /// Makes `keys` the only ones known under `name`.
-    ///
-    /// # Errors
-    /// The file cannot be read or written.
     pub fn set(&self, name: &str, keys: &[String]) -> io::Result<()> {
         self.change(|text| {
             if keys_in(text, name) == keys {
@@ -52,17 +54,11 @@ impl KnownHosts {
     }
 
     /// Removes every key known under `name`.
-    ///
-    /// # Errors
-    /// The file cannot be read or written.
     pub fn forget(&self, name: &str) -> io::Result<()> {
         self.change(|text| without(text, name))
     }
 
     /// Creates the file and its folder if needed, so that ssh can add to it.
-    ///
-    /// # Errors
-    /// They cannot be created.
     pub fn prepare(&self) -> io::Result<()> {
         if let Some(folder) = self.path.parent() {
             create_folder(folder).map_err(|error| error.source)?;
@@ -123,16 +119,6 @@ fn without(text: &str, name: &str) -> String {
     let kept = text.lines().filter(|line| !names(line, name));
     kept.flat_map(|line| [line, "\n"]).collect()
 }
-
-/// Most keys of one host: a host has one of each type.
-const KEYS_MAX: usize = 16;
-
-/// Most jump hosts on the way to one host.
-const JUMPS_MAX: usize = 8;
-
-/// Default values of `UserKnownHostsFile` and `GlobalKnownHostsFile` in `ssh_config(5)`.
-const USERS_FILES: [&str; 2] = [".ssh/known_hosts", ".ssh/known_hosts2"];
-const GLOBAL_FILES: [&str; 2] = ["/etc/ssh/ssh_known_hosts", "/etc/ssh/ssh_known_hosts2"];
 
 /// The keys (`TYPE BASE64`) of a connected host; empty if ssh verified it by a certificate authority, or
 /// cannot be asked.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use tokio::process;
 
 use crate::ssh::error::SshCause;
@@ -12,7 +12,6 @@ use crate::ssh::session::lost;
 use crate::ssh::session_runner::{SessionHost, SessionRunner};
 use crate::ssh::transport::{Channel, Input, Transport};
 
-/// This computer.
 #[derive(Debug, Clone)]
 pub struct LocalHost {
     name: String,
@@ -32,16 +31,18 @@ impl LocalHost {
         }
     }
 
-    /// Sets an environment variable for all commands.
     #[cfg(test)]
-    pub fn with_variable(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+    pub(crate) fn with_variable(
+        mut self,
+        name: impl Into<String>,
+        value: impl Into<String>,
+    ) -> Self {
         self.environment.push((name.into(), value.into()));
         self
     }
 
-    /// Sets the password for sudo.
     #[cfg(test)]
-    pub fn with_sudo_password(mut self, password: SudoPassword) -> Self {
+    pub(crate) fn with_sudo_password(mut self, password: SudoPassword) -> Self {
         self.sudo_password = Some(password);
         self
     }
@@ -57,34 +58,33 @@ impl SessionHost for LocalHost {
     }
 }
 
+#[async_trait]
 impl Transport for LocalHost {
-    fn open(&self, command_line: String) -> BoxFuture<'_, Result<Channel, SshCause>> {
-        Box::pin(async move {
-            let mut child = process::Command::new("sh")
-                .arg("-c")
-                .arg(command_line)
-                .current_dir(&self.folder)
-                .envs(self.environment.iter().map(|(name, value)| (name, value)))
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped())
-                .spawn()
-                .map_err(|source| SshCause::LocalFile { path: self.folder.clone(), source })?;
-            let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-            let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
-                return Err(SshCause::Other { detail: "the shell has no streams".to_owned() });
-            };
-            let status = async move {
-                use std::os::unix::process::ExitStatusExt;
-                let status = child.wait().await.map_err(lost)?;
-                Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()))
-            };
-            Ok(Channel {
-                stdin: Input::Other(Box::new(stdin)),
-                stdout: Box::new(stdout),
-                stderr: Box::new(stderr),
-                status: Box::pin(status),
-            })
+    async fn open(&self, command_line: String) -> Result<Channel, SshCause> {
+        let mut child = process::Command::new("sh")
+            .arg("-c")
+            .arg(command_line)
+            .current_dir(&self.folder)
+            .envs(self.environment.iter().map(|(name, value)| (name, value)))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(|source| SshCause::LocalFile { path: self.folder.clone(), source })?;
+        let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
+            return Err(SshCause::Other { detail: "the shell has no streams".to_owned() });
+        };
+        let status = async move {
+            use std::os::unix::process::ExitStatusExt;
+            let status = child.wait().await.map_err(lost)?;
+            Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()))
+        };
+        Ok(Channel {
+            stdin: Input::Other(Box::new(stdin)),
+            stdout: Box::new(stdout),
+            stderr: Box::new(stderr),
+            status: Box::pin(status),
         })
     }
 }

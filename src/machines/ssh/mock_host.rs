@@ -1,9 +1,9 @@
 //! A fake host for tests: it records all calls and returns prepared answers.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use raptor_sys::sync::lock;
 
 use crate::ssh::error::{HostError, SshCause};
@@ -11,41 +11,21 @@ use crate::ssh::host::{
     BoxedStream, Command, CommandOutput, FileContent, Host, Script, Upload, Uploaded,
 };
 
-/// A recorded call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostCall {
-    /// A program.
     Run(Command),
-    Script {
-        name: String,
-        text: String,
-        /// Whether it runs as root.
-        sudo: bool,
-    },
-    /// A file.
-    Upload {
-        /// Its bytes.
-        source: FileContent,
-        /// Its path on the host.
-        destination: String,
-        mode: u32,
-    },
-    /// A stream.
+    Script { name: String, text: String, sudo: bool },
+    Upload { source: FileContent, destination: String, mode: u32 },
     Bridge(Vec<String>),
 }
 
-/// A prepared answer.
 #[derive(Debug)]
 pub enum HostAnswer {
-    /// For a program or a script.
     Output(CommandOutput),
-    /// For a file.
     Uploaded(Uploaded),
-    /// For anything: the call fails.
     Fails(SshCause),
 }
 
-/// The fake host.
 #[derive(Debug)]
 pub struct MockHost {
     name: String,
@@ -63,15 +43,14 @@ impl MockHost {
         }
     }
 
-    /// All calls so far.
     pub fn calls(&self) -> Vec<HostCall> {
-        locked(&self.calls).clone()
+        lock(&self.calls).clone()
     }
 
     fn answer(&self, call: HostCall, step: &str) -> Result<HostAnswer, HostError> {
-        locked(&self.calls).push(call);
+        lock(&self.calls).push(call);
         let failed = |cause| Err(HostError::new(&self.name, step, cause));
-        match locked(&self.answers).pop_front() {
+        match lock(&self.answers).pop_front() {
             Some(HostAnswer::Fails(cause)) => failed(cause),
             Some(answer) => Ok(answer),
             None => failed(SshCause::Other { detail: "no answer is left".to_owned() }),
@@ -91,60 +70,44 @@ impl MockHost {
     }
 }
 
-fn locked<Inner>(mutex: &Mutex<Inner>) -> MutexGuard<'_, Inner> {
-    lock(&mutex)
-}
-
+#[async_trait]
 impl Host for MockHost {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn run(&self, command: Command) -> BoxFuture<'_, Result<CommandOutput, HostError>> {
-        Box::pin(async move { self.output(HostCall::Run(command), "running") })
+    async fn run(&self, command: Command) -> Result<CommandOutput, HostError> {
+        self.output(HostCall::Run(command), "running")
     }
 
-    fn script(&self, script: Script) -> BoxFuture<'_, Result<CommandOutput, HostError>> {
-        Box::pin(async move {
-            let call = HostCall::Script {
-                name: script.name.clone(),
-                text: script.text,
-                sudo: script.sudo,
-            };
-            let output = self.output(call, &script.name)?;
-            if let Some(observer) = &script.observer {
-                String::from_utf8_lossy(&output.stdout).lines().for_each(|line| observer(line));
-            }
-            Ok(output)
-        })
+    async fn script(&self, script: Script) -> Result<CommandOutput, HostError> {
+        let call =
+            HostCall::Script { name: script.name.clone(), text: script.text, sudo: script.sudo };
+        let output = self.output(call, &script.name)?;
+        if let Some(observer) = &script.observer {
+            String::from_utf8_lossy(&output.stdout).lines().for_each(|line| observer(line));
+        }
+        Ok(output)
     }
 
-    fn upload(&self, upload: Upload) -> BoxFuture<'_, Result<Uploaded, HostError>> {
-        Box::pin(async move {
-            if let Some(permission) = &upload.permission {
-                permission.notified().await;
-            }
-            let call = HostCall::Upload {
-                source: upload.source,
-                destination: upload.destination,
-                mode: upload.mode,
-            };
-            match self.answer(call, "copying")? {
-                HostAnswer::Uploaded(uploaded) => Ok(uploaded),
-                _ => Err(self.mismatch("copying")),
-            }
-        })
+    async fn upload(&self, upload: Upload) -> Result<Uploaded, HostError> {
+        if let Some(permission) = &upload.permission {
+            permission.notified().await;
+        }
+        let call = HostCall::Upload {
+            source: upload.source,
+            destination: upload.destination,
+            mode: upload.mode,
+        };
+        match self.answer(call, "copying")? {
+            HostAnswer::Uploaded(uploaded) => Ok(uploaded),
+            _ => Err(self.mismatch("copying")),
+        }
     }
 
-    fn bridge(
-        &self,
-        argv: Vec<String>,
-        _sudo: bool,
-    ) -> BoxFuture<'_, Result<BoxedStream, HostError>> {
-        Box::pin(async move {
-            self.answer(HostCall::Bridge(argv), "bridging")?;
-            let (near, _far) = tokio::io::duplex(1024);
-            Ok(Box::new(near) as BoxedStream)
-        })
+    async fn bridge(&self, argv: Vec<String>, _sudo: bool) -> Result<BoxedStream, HostError> {
+        self.answer(HostCall::Bridge(argv), "bridging")?;
+        let (near, _far) = tokio::io::duplex(1024);
+        Ok(Box::new(near) as BoxedStream)
     }
 }

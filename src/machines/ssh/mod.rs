@@ -1,22 +1,21 @@
-//! Runs commands on hosts and copies files to them, through OpenSSH or on this computer; tests use
-//! `mock_host`.
+//! Runs commands on hosts and copies files to them, through OpenSSH or on this computer.
 //!
-//! `host` is the interface, `session_runner` implements it for any [`transport::Transport`], and `shell`
-//! contains the shell text that runs on the other side; `openssh` and `local` are the transports.
+//! `host` is the interface, and `session_runner` implements it for any transport: `openssh` or `local`.
+//! `shell` has the shell text that runs on the other side. Tests use `mock_host`.
 
 pub mod control_path;
 pub mod error;
 pub mod host;
-pub mod install_paths;
+pub(crate) mod install_paths;
 pub mod keys;
-pub mod known_hosts;
-pub mod local;
+pub(crate) mod known_hosts;
+pub(crate) mod local;
 #[cfg(test)]
 pub mod mock_host;
-pub mod openssh;
+pub(crate) mod openssh;
 pub mod quote;
 pub mod session_runner;
-pub mod stderr_parser;
+pub(crate) mod stderr_parser;
 pub mod target;
 pub mod upload;
 
@@ -26,8 +25,7 @@ mod shell;
 mod transport;
 
 pub use error::{HostError, SshCause};
-pub use host::SudoPassword;
-pub use host::{Command, CommandOutput, FileContent, Host, Script, Upload, Uploaded};
+pub use host::{Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, Uploaded};
 pub use install_paths::InstallPaths;
 pub use keys::SecretFile;
 pub use known_hosts::{KnownHosts, configured_login};

@@ -1,4 +1,5 @@
-//! A host through the system's `ssh`, with the user's configuration, keys, agent and jump hosts.
+//! A host through the system's `ssh`, with the user's configuration, keys, agent and jump hosts. One master
+//! process keeps the connection open for all sessions.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -7,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use openssh::Session;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -27,6 +28,22 @@ use crate::ssh::stderr_parser::{SshAttempt, classify, detail_of, names_the_pipe}
 use crate::ssh::target::SshTarget;
 use crate::ssh::transport::{self, Channel, Input, Transport};
 
+const TRIES_MAX: u32 = 5;
+
+/// The longest pause before the second try; it grows by this for each further one.
+const PAUSE: Duration = Duration::from_millis(800);
+
+/// How often to check for the socket while connecting.
+const POLL_INTERVAL: Duration = Duration::from_millis(4);
+
+/// Time for the login, in addition to ssh's own limit for connecting.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long to wait for the last output of a process that has ended.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+const STDERR_BYTES_MAX: usize = 16 * 1024;
+
 /// A connected host. Dropping it (and its streams) closes the connection and ends its commands.
 pub struct OpenSshHost {
     target: SshTarget,
@@ -35,9 +52,6 @@ pub struct OpenSshHost {
 
 impl OpenSshHost {
     /// Connects. Waits while too many connections are being made.
-    ///
-    /// # Errors
-    /// [`HostError`] with the cause that ssh reported.
     pub async fn connect(mut target: SshTarget) -> Result<Self, HostError> {
         let mut tries = 0;
         if target.secret_key.is_none() {
@@ -80,6 +94,7 @@ impl OpenSshHost {
     }
 }
 
+#[async_trait]
 impl SessionHost for OpenSshHost {
     fn runner(&self) -> SessionRunner<'_> {
         SessionRunner {
@@ -89,16 +104,10 @@ impl SessionHost for OpenSshHost {
         }
     }
 
-    fn connect_anew(&self) -> BoxFuture<'_, Result<(), HostError>> {
-        Box::pin(async { Self::connect(self.target.clone()).await.map(drop) })
+    async fn connect_anew(&self) -> Result<(), HostError> {
+        Self::connect(self.target.clone()).await.map(drop)
     }
 }
-
-/// Most tries when a host is temporarily busy.
-const TRIES_MAX: u32 = 5;
-
-/// The longest pause before the second try; it grows by this for each further one.
-const PAUSE: Duration = Duration::from_millis(800);
 
 /// The pause before the next try. It is random, since other connections were refused at the same moment.
 fn pause(tries: u32) -> Duration {
@@ -163,7 +172,7 @@ impl Connection {
 
 /// Logs in as soon as the limits allow it.
 async fn connected(target: &SshTarget) -> Result<Master, SshCause> {
-    let _turn = handshake(&target.via).await;
+    let _permit = handshake(&target.via).await;
     Master::start(target).await
 }
 
@@ -196,8 +205,8 @@ impl SessionFactory {
     }
 
     async fn open_here(self, command_line: String) -> Result<Channel, SshCause> {
-        let turn = self.sessions.acquire().await;
-        let (pipe, reader) = transport::new().map_err(lost)?;
+        let permit = self.sessions.acquire().await;
+        let (pipe, reader) = transport::input_pipe().map_err(lost)?;
         let mut command = Arc::clone(&self.session).arc_raw_command(command_line);
         command
             .stdin(openssh::Stdio::from(reader))
@@ -213,7 +222,7 @@ impl SessionFactory {
         // The master must live as long as any stream of its sessions.
         let master = self.master;
         let status = async move {
-            let _turn = turn;
+            let _permit = permit;
             match child.wait().await {
                 Ok(status) => Ok(status.code().unwrap_or(255)),
                 // The crate's error for status 127.
@@ -230,17 +239,16 @@ impl SessionFactory {
     }
 }
 
+#[async_trait]
 impl Transport for Connection {
-    fn open(&self, command_line: String) -> BoxFuture<'_, Result<Channel, SshCause>> {
-        Box::pin(async move {
-            let Some(line) = line_for_waiting(&command_line) else {
-                return self.opener.clone().open(command_line).await;
-            };
-            let mut channel = self.any_session().await?;
-            // A shell that has ended already reports the reason on its outputs.
-            let _ended = channel.stdin.write_all(line.as_bytes()).await;
-            Ok(channel)
-        })
+    async fn open(&self, command_line: String) -> Result<Channel, SshCause> {
+        let Some(line) = line_for_waiting(&command_line) else {
+            return self.opener.clone().open(command_line).await;
+        };
+        let mut channel = self.any_session().await?;
+        // A shell that has ended already reports the reason on its outputs.
+        let _ended = channel.stdin.write_all(line.as_bytes()).await;
+        Ok(channel)
     }
 
     fn prewarm(&self, sessions: usize) {
@@ -266,34 +274,22 @@ async fn failure(master: &Master, error: openssh::Error) -> SshCause {
     }
 }
 
-/// How often to check for the socket while connecting.
-const POLL: Duration = Duration::from_millis(4);
-
-/// Time for the login, in addition to ssh's own limit for connecting.
-const AUTHENTICATION: Duration = Duration::from_secs(30);
-
-/// How long to wait for the last output of a process that has ended.
-const LAST_WORDS: Duration = Duration::from_millis(500);
-
-/// Most output to keep.
-const WORDS_MAX: usize = 16 * 1024;
-
 /// A running master process. Dropping it ends the process and every session.
-pub(crate) struct Master {
+struct Master {
     child: Mutex<Child>,
     socket: PathBuf,
-    words: Arc<Mutex<Vec<u8>>>,
-    listener: Mutex<Option<JoinHandle<()>>>,
+    stderr: Arc<Mutex<Vec<u8>>>,
+    collector: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Master {
     /// Connects and waits until sessions can be opened.
-    pub(crate) async fn start(target: &SshTarget) -> Result<Self, SshCause> {
-        let limit = target.connect_timeout + AUTHENTICATION;
+    async fn start(target: &SshTarget) -> Result<Self, SshCause> {
+        let limit = target.connect_timeout + LOGIN_TIMEOUT;
         let started = Self::launch(target).await?;
         match timeout(limit, started.wait_for_socket()).await {
             Ok(true) => Ok(started),
-            Ok(false) => Err(why(target, &started.stderr_summary().await).await),
+            Ok(false) => Err(connect_failure(target, &started.collected_stderr().await).await),
             Err(_) => Err(SshCause::ConnectTimeout { after: limit }),
         }
     }
@@ -308,39 +304,36 @@ impl Master {
             .stderr(Stdio::piped());
         let client = |error: std::io::Error| SshCause::Client { detail: error.to_string() };
         let mut child = spawn_tied(command).await.map_err(client)?;
-        let words = Arc::new(Mutex::new(Vec::new()));
-        let listener = child.stderr.take().map(|stderr| {
-            let pipe = Receiver::from_owned_fd(OwnedFd::from(stderr));
-            tokio::spawn(listen(pipe, Arc::clone(&words)))
+        let stderr = Arc::new(Mutex::new(Vec::new()));
+        let collector = child.stderr.take().map(|pipe| {
+            let pipe = Receiver::from_owned_fd(OwnedFd::from(pipe));
+            tokio::spawn(collect_stderr(pipe, Arc::clone(&stderr)))
         });
-        let (child, listener) = (Mutex::new(child), Mutex::new(listener));
-        Ok(Self { child, socket, words, listener })
+        let (child, collector) = (Mutex::new(child), Mutex::new(collector));
+        Ok(Self { child, socket, stderr, collector })
     }
 
-    /// The socket on which sessions are opened.
-    pub(crate) fn socket(&self) -> &Path {
+    fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Whether the process runs.
-    pub(crate) fn is_alive(&self) -> bool {
-        matches!(locked(&self.child).try_wait(), Ok(None))
+    fn is_alive(&self) -> bool {
+        matches!(lock(&self.child).try_wait(), Ok(None))
     }
 
     /// Whether the process runs and keeps running: when a connection breaks, its sessions end a moment before
     /// the process does.
-    pub(crate) async fn stays_alive(&self) -> bool {
+    async fn stays_alive(&self) -> bool {
         let ended = async {
             while self.is_alive() {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(LAST_WORDS, ended).await.is_err()
+        timeout(EXIT_TIMEOUT, ended).await.is_err()
     }
 
-    /// Why the connection broke.
-    pub(crate) async fn disconnected(&self) -> SshCause {
-        SshCause::Disconnected { detail: detail_of(&self.stderr_summary().await) }
+    async fn disconnected(&self) -> SshCause {
+        SshCause::Disconnected { detail: detail_of(&self.collected_stderr().await) }
     }
 
     /// Waits for the socket; false if the process ends first.
@@ -352,27 +345,27 @@ impl Master {
             if !self.is_alive() {
                 return false;
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn stderr_summary(&self) -> String {
-        let listener = locked(&self.listener).take();
-        if let (Some(listener), false) = (listener, self.is_alive()) {
-            let _too_late = timeout(LAST_WORDS, listener).await;
+    async fn collected_stderr(&self) -> String {
+        let collector = lock(&self.collector).take();
+        if let (Some(collector), false) = (collector, self.is_alive()) {
+            let _too_late = timeout(EXIT_TIMEOUT, collector).await;
         }
-        String::from_utf8_lossy(&locked(&self.words)).into_owned()
+        String::from_utf8_lossy(&lock(&self.stderr)).into_owned()
     }
 }
 
 /// Finds the cause from the output of an `ssh` that ended before it was connected.
-async fn why(target: &SshTarget, words: &str) -> SshCause {
+async fn connect_failure(target: &SshTarget, stderr: &str) -> SshCause {
     let mut jumps: Vec<String> = target.via.iter().map(ToString::to_string).collect();
-    if jumps.is_empty() && names_the_pipe(words) {
+    if jumps.is_empty() && names_the_pipe(stderr) {
         jumps = configured_jumps(target).await;
     }
     let attempt = SshAttempt { jumps, connect_timeout: target.connect_timeout };
-    match classify(words, &attempt) {
+    match classify(stderr, &attempt) {
         // A key that was not offered is the more likely cause.
         cause if cause.is_refusal() && target.secret_key.is_none() => {
             fault_of_key(target).await.unwrap_or(cause)
@@ -383,7 +376,7 @@ async fn why(target: &SshTarget, words: &str) -> SshCause {
 
 impl Drop for Master {
     fn drop(&mut self) {
-        let mut child = locked(&self.child);
+        let mut child = lock(&self.child);
         let _ended_before = child.kill();
         // After SIGKILL, this only waits for the kernel.
         let _reaped = child.wait();
@@ -391,17 +384,13 @@ impl Drop for Master {
     }
 }
 
-async fn listen(pipe: std::io::Result<Receiver>, words: Arc<Mutex<Vec<u8>>>) {
+async fn collect_stderr(pipe: std::io::Result<Receiver>, stderr: Arc<Mutex<Vec<u8>>>) {
     let Ok(mut pipe) = pipe else { return };
     let mut buffer = [0u8; 1024];
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
-        let mut words = locked(&words);
-        words.extend_from_slice(&buffer[..length]);
-        let surplus = words.len().saturating_sub(WORDS_MAX);
-        words.drain(..surplus);
+        let mut stderr = lock(&stderr);
+        stderr.extend_from_slice(&buffer[..length]);
+        let surplus = stderr.len().saturating_sub(STDERR_BYTES_MAX);
+        stderr.drain(..surplus);
     }
-}
-
-fn locked<Inner>(mutex: &Mutex<Inner>) -> MutexGuard<'_, Inner> {
-    lock(&mutex)
 }

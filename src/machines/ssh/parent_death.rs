@@ -11,16 +11,12 @@ use std::{io, thread};
 
 use raptor_sys::sync::lock;
 
-/// A command to start, and where to send the child.
 struct ForkRequest {
     command: Command,
     reply: tokio::sync::oneshot::Sender<io::Result<Child>>,
 }
 
 /// Starts `command` so that it gets SIGKILL when this process ends for any reason.
-///
-/// # Errors
-/// The command, or the thread that starts it, cannot be started.
 pub(crate) async fn spawn_tied(command: Command) -> io::Result<Child> {
     let (reply, started) = tokio::sync::oneshot::channel();
     let gone = || io::Error::other("the thread that starts processes is gone");

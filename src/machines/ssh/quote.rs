@@ -1,8 +1,8 @@
 //! Quoting for the POSIX shell (POSIX.1-2024, XCU 2.2). All data in shell text must go through it.
 
 /// Characters without a special meaning for a shell.
-fn is_plain(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || "_-./:,+@".contains(letter)
+fn is_plain(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "_-./:,+@".contains(character)
 }
 
 /// Quotes `text` as one shell word. A shell word cannot contain NUL; callers refuse it beforehand.

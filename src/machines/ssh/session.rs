@@ -17,7 +17,6 @@ use crate::ssh::shell::{Elevation, OutputMark};
 use crate::ssh::stderr_parser::{FailedLogin, first_line, refusal};
 use crate::ssh::transport::{Channel, Input};
 
-/// Most bytes to keep of either output.
 const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Most bytes to keep of the text before the mark: its beginning and its end.
@@ -34,14 +33,11 @@ pub(crate) const SUDO_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes to read at once until the mark is found.
 const READ_BYTES: usize = 8 * 1024;
 
-/// A running program.
 pub(crate) struct Session {
-    /// Its standard input.
     pub(crate) stdin: Input,
-    /// Its standard output.
     pub(crate) stdout: MarkedOutput,
     errors: StderrReader,
-    said: Option<SessionOutput>,
+    stderr: Option<SessionOutput>,
     status: BoxFuture<'static, Result<i32, SshCause>>,
     elevation: Elevation,
 }
@@ -73,7 +69,7 @@ impl Session {
         let mut stdout = MarkedOutput::new(channel.stdout, mark);
         stdout.deadline = Some((Box::pin(tokio::time::sleep(begin_timeout)), begin_timeout));
         let (stdin, status) = (channel.stdin, channel.status);
-        Self { stdin, stdout, errors, said: None, status, elevation }
+        Self { stdin, stdout, errors, stderr: None, status, elevation }
     }
 
     /// Reads both outputs to their end, then the status.
@@ -97,19 +93,19 @@ impl Session {
         context: &mut Context<'_>,
     ) -> Poll<Result<CommandOutput, SshCause>> {
         // Kept between two calls: the status may arrive later.
-        if self.said.is_none() {
-            let said = match std::task::ready!(self.errors.poll_join_next(context)) {
-                Some(Ok(said)) => said?,
+        if self.stderr.is_none() {
+            let stderr = match std::task::ready!(self.errors.poll_join_next(context)) {
+                Some(Ok(stderr)) => stderr?,
                 _ => SessionOutput::default(),
             };
-            self.said = Some(said);
+            self.stderr = Some(stderr);
         }
         let status = std::task::ready!(self.status.as_mut().poll(context))?;
-        let said = self.said.take().unwrap_or_default();
+        let stderr = self.stderr.take().unwrap_or_default();
         if !self.stdout.has_begun {
-            return Poll::Ready(Err(refused(&self.stdout, &said, status, self.elevation)));
+            return Poll::Ready(Err(refused(&self.stdout, &stderr, status, self.elevation)));
         }
-        Poll::Ready(Ok(CommandOutput { status, stdout: Vec::new(), stderr: said.own }))
+        Poll::Ready(Ok(CommandOutput { status, stdout: Vec::new(), stderr: stderr.own }))
     }
 }
 
@@ -131,7 +127,7 @@ fn refused(
 
 async fn all_of(errors: &mut StderrReader) -> Result<SessionOutput, SshCause> {
     match errors.join_next().await {
-        Some(Ok(said)) => said,
+        Some(Ok(stderr)) => stderr,
         _ => Ok(SessionOutput::default()),
     }
 }
@@ -196,7 +192,7 @@ impl MarkedOutput {
     }
 
     /// Searches the mark in new bytes, and keeps some of the text before it.
-    fn look_through(&mut self, bytes: &[u8]) {
+    fn find_mark(&mut self, bytes: &[u8]) {
         let length = self.mark.len();
         let start = self.before.len().saturating_sub(length);
         self.before.extend_from_slice(bytes);
@@ -223,14 +219,14 @@ impl AsyncRead for MarkedOutput {
             let read = Pin::new(&mut self.source).poll_read(context, &mut chunk);
             if read.is_pending() && self.is_late(context) {
                 let after = self.deadline.as_ref().map_or(BEGIN_TIMEOUT, |(_, after)| *after);
-                let said = first_line(&String::from_utf8_lossy(&self.before));
-                return Poll::Ready(Err(io::Error::other(SshCause::ShellStuck { after, said })));
+                let message = first_line(&String::from_utf8_lossy(&self.before));
+                return Poll::Ready(Err(io::Error::other(SshCause::ShellStuck { after, message })));
             }
             std::task::ready!(read)?;
             if chunk.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            self.look_through(chunk.filled());
+            self.find_mark(chunk.filled());
         }
         let rest = &self.first[self.handed_on..];
         if rest.is_empty() {
@@ -261,8 +257,8 @@ mod tests {
                 tokio::io::AsyncWriteExt::write_all(&mut far, piece).await.unwrap();
             }
         };
-        let (own_words, ()) = tokio::join!(read_bounded(&mut own, None), write);
-        (own.has_begun, own_words.unwrap(), own.before.len())
+        let (output, ()) = tokio::join!(read_bounded(&mut own, None), write);
+        (own.has_begun, output.unwrap(), own.before.len())
     }
 
     #[tokio::test]

@@ -1,5 +1,5 @@
-//! Implements [`Host`](crate::ssh::host::Host) for any transport: runs programs and scripts, and connects
-//! streams.
+//! Implements [`Host`] for any transport: runs programs and scripts, and connects streams. It also has the
+//! limits for simultaneous handshakes and sessions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use raptor_model::SshDestination;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -30,63 +30,74 @@ use crate::ssh::upload::upload;
 /// Time limit for starting a stream's program. Callers give up after ten seconds, and would not know why.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Simultaneous handshakes. Each takes about 65 ms of processor time (OpenSSH 9.2's default key exchange),
+/// and more at once only slow each other down.
+pub const HANDSHAKES_MAX: usize = 32;
+
+/// Simultaneous sessions on one connection: below sshd's default `MaxSessions` of 10, which refuses the
+/// eleventh.
+pub const SESSIONS_MAX: usize = 8;
+
+static HANDSHAKES: Semaphore = Semaphore::const_new(HANDSHAKES_MAX);
+
+/// Simultaneous handshakes through one jump host. With the default `MaxStartups`, sshd randomly drops
+/// connections from the tenth on, and others log in there, too.
+pub(crate) const JUMPS_MAX: usize = 4;
+
+/// The semaphores of the jump hosts, by name. A program uses few of them.
+static JUMPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+
 /// A host, as the helpers in this module use it.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionRunner<'a> {
-    /// The user's name for the machine.
     pub(crate) machine: &'a str,
-    /// Opens sessions.
     pub(crate) transport: &'a dyn Transport,
-    /// The password for sudo, if it asks.
     pub(crate) sudo_password: Option<&'a SudoPassword>,
 }
 
 /// Everything with a runner is a [`Host`].
+#[async_trait]
 pub(crate) trait SessionHost: Send + Sync {
     fn runner(&self) -> SessionRunner<'_>;
 
     /// See [`Host::reconnect`]; without a connection there is nothing to do.
-    fn connect_anew(&self) -> BoxFuture<'_, Result<(), HostError>> {
-        Box::pin(async { Ok(()) })
+    async fn connect_anew(&self) -> Result<(), HostError> {
+        Ok(())
     }
 }
 
+#[async_trait]
 impl<T: SessionHost> Host for T {
     fn name(&self) -> &str {
         self.runner().machine
     }
 
-    fn run(&self, command: Command) -> BoxFuture<'_, Result<CommandOutput, HostError>> {
-        Box::pin(self.runner().run(command))
+    async fn run(&self, command: Command) -> Result<CommandOutput, HostError> {
+        self.runner().run(command).await
     }
 
-    fn script(&self, script: Script) -> BoxFuture<'_, Result<CommandOutput, HostError>> {
-        Box::pin(self.runner().script(script))
+    async fn script(&self, script: Script) -> Result<CommandOutput, HostError> {
+        self.runner().script(script).await
     }
 
     fn prewarm(&self, sessions: usize) {
         self.runner().transport.prewarm(sessions);
     }
 
-    fn reconnect(&self) -> BoxFuture<'_, Result<(), HostError>> {
-        self.connect_anew()
+    async fn reconnect(&self) -> Result<(), HostError> {
+        self.connect_anew().await
     }
 
-    fn upload(&self, file: Upload) -> BoxFuture<'_, Result<Uploaded, HostError>> {
-        Box::pin(upload(self.runner(), file))
+    async fn upload(&self, file: Upload) -> Result<Uploaded, HostError> {
+        upload(self.runner(), file).await
     }
 
-    fn bridge(
-        &self,
-        argv: Vec<String>,
-        sudo: bool,
-    ) -> BoxFuture<'_, Result<BoxedStream, HostError>> {
-        Box::pin(self.runner().bridge(argv, sudo))
+    async fn bridge(&self, argv: Vec<String>, sudo: bool) -> Result<BoxedStream, HostError> {
+        self.runner().bridge(argv, sudo).await
     }
 }
 
 impl SessionRunner<'_> {
-    /// Runs one program.
     pub(crate) async fn run(self, command: Command) -> Result<CommandOutput, HostError> {
         let step = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
         let work = async {
@@ -96,7 +107,6 @@ impl SessionRunner<'_> {
         work.await.map_err(|cause| HostError::new(self.machine, step, cause))
     }
 
-    /// Runs one script.
     pub(crate) async fn script(self, script: Script) -> Result<CommandOutput, HostError> {
         let work = async {
             let program = Zeroizing::new(program_of_script(&script.text)?);
@@ -145,7 +155,6 @@ impl SessionRunner<'_> {
         Ok(session)
     }
 
-    /// How to become root on this host.
     pub(crate) fn elevation(self, sudo: bool) -> Elevation {
         match (sudo, self.sudo_password) {
             (false, _) => Elevation::None,
@@ -209,10 +218,12 @@ impl SessionStream {
         let cause = match ended {
             Ok(output) if output.status == 0 => None,
             Ok(output) => {
-                let said = output.stderr_summary();
+                let message = output.stderr_summary();
                 // When the shell cannot run a program, its message begins with the mark.
-                let said = said.rsplit_once(": exec: ").map_or(said.as_str(), |(_, said)| said);
-                Some(SshCause::Ended { status: output.status, said: said.to_owned() })
+                let message = message
+                    .rsplit_once(": exec: ")
+                    .map_or(message.as_str(), |(_, message)| message);
+                Some(SshCause::Ended { status: output.status, message: message.to_owned() })
             }
             Err(cause) => Some(cause),
         };
@@ -241,23 +252,6 @@ impl AsyncWrite for SessionStream {
     }
 }
 
-/// Simultaneous handshakes. Each takes about 65 ms of processor time (OpenSSH 9.2's default key exchange),
-/// and more at once only slow each other down.
-pub const HANDSHAKES_MAX: usize = 32;
-
-/// Simultaneous sessions on one connection: below sshd's default `MaxSessions` of 10, which refuses the
-/// eleventh.
-pub const SESSIONS_MAX: usize = 8;
-
-static HANDSHAKES: Semaphore = Semaphore::const_new(HANDSHAKES_MAX);
-
-/// Simultaneous handshakes through one jump host. With the default `MaxStartups`, sshd randomly drops
-/// connections from the tenth on, and others log in there, too.
-pub const JUMPS_MAX: usize = 4;
-
-/// The semaphores of the jump hosts, by name. A program uses few of them.
-static JUMPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
-
 /// Permission for a handshake; dropping it frees the slot.
 pub(crate) struct HandshakePermit {
     _jump: Option<OwnedSemaphorePermit>,
@@ -267,25 +261,24 @@ pub(crate) struct HandshakePermit {
 /// Waits for permission to start a handshake through the hosts of `via`.
 pub(crate) async fn handshake(via: &[SshDestination]) -> HandshakePermit {
     // No semaphore is ever closed, so this always gets a permit.
-    let jump = match via.first().map(|first| turns_at(&first.to_string())) {
-        Some(turns) => turns.acquire_owned().await.ok(),
+    let jump = match via.first().map(|first| semaphore_of(&first.to_string())) {
+        Some(semaphore) => semaphore.acquire_owned().await.ok(),
         None => None,
     };
     HandshakePermit { _jump: jump, _own: HANDSHAKES.acquire().await.ok() }
 }
 
-fn turns_at(jump: &str) -> Arc<Semaphore> {
+fn semaphore_of(jump: &str) -> Arc<Semaphore> {
     let mut jumps = lock(&JUMPS);
-    let turns = jumps.entry(jump.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(JUMPS_MAX)));
-    Arc::clone(turns)
+    let semaphore =
+        jumps.entry(jump.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(JUMPS_MAX)));
+    Arc::clone(semaphore)
 }
 
-/// The sessions of one connection.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionLimit(Arc<Semaphore>);
 
 impl SessionLimit {
-    /// All sessions are free.
     pub(crate) fn new() -> Self {
         Self(Arc::new(Semaphore::new(SESSIONS_MAX)))
     }

@@ -115,7 +115,6 @@ const PASS_OVER: &str = "while IFS= read -r q; do test \"$q\" = \"$0\" && break;
 /// How a command becomes root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Elevation {
-    /// Not at all.
     None,
     /// As root, or through sudo without a password.
     Sudo,
@@ -152,7 +151,6 @@ pub(crate) fn program_of_script(text: &str) -> Result<String, SshCause> {
 pub(crate) struct OutputMark(String);
 
 impl OutputMark {
-    /// The mark of these random bytes.
     pub(crate) fn new(random: [u8; 8]) -> Self {
         Self(format!("raptor-{}", data_encoding::HEXLOWER.encode(&random)))
     }
@@ -189,7 +187,6 @@ pub(crate) fn bridged(argv: &[String]) -> Result<MarkedProgram, SshCause> {
 }
 
 impl MarkedProgram {
-    /// The command line that runs it.
     pub(crate) fn command_line(&self, mark: &OutputMark, elevation: Elevation) -> String {
         let text = match elevation {
             Elevation::SudoWithPassword => format!("{PASS_OVER}{}", self.text),

@@ -1,7 +1,7 @@
-//! Turns the error output of `ssh` into a [`SshCause`]. Pure.
+//! Turns the error output of `ssh`, of a login shell or of `sudo` into a [`SshCause`]. Pure.
 //!
-//! The messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`); unknown ones are
-//! shown unchanged.
+//! The messages of `ssh` are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`); unknown
+//! ones are shown unchanged.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,11 +11,13 @@ use raptor_model::SshDestination;
 use crate::ssh::error::SshCause;
 use crate::ssh::shell::Elevation;
 
-/// Longest part of ssh's message in an error.
 const DETAIL_LENGTH_MAX: usize = 600;
 
-/// Longest greeting of another server to show.
 const GREETING_LENGTH_MAX: usize = 100;
+
+const LINES_MAX: usize = 3;
+
+const LINE_LENGTH_MAX: usize = 200;
 
 /// The parts of the connection attempt that matter for the meaning of a message.
 #[derive(Debug, Clone)]
@@ -34,7 +36,7 @@ pub fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
         if stderr.contains("open failed: administratively prohibited") {
             return SshCause::ForwardingForbidden { jump: last.clone() };
         }
-        let inner = words_of_jumps(stderr);
+        let inner = text_about_jumps(stderr);
         if inner.is_empty() && stderr.contains("timed out") {
             let (jump, after) = (last.clone(), attempt.connect_timeout);
             return SshCause::SilentBehind { jump, after };
@@ -50,11 +52,13 @@ pub fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
 
 /// Whether the message is about a host behind a pipe.
 pub(crate) fn names_the_pipe(stderr: &str) -> bool {
-    ["by UNKNOWN", "to UNKNOWN", "exchange_identification:"].iter().any(|it| stderr.contains(it))
+    ["by UNKNOWN", "to UNKNOWN", "exchange_identification:"]
+        .iter()
+        .any(|part| stderr.contains(part))
 }
 
 /// The message without the lines about the end of the pipe.
-fn words_of_jumps(stderr: &str) -> String {
+fn text_about_jumps(stderr: &str) -> String {
     let mut lines: Vec<&str> =
         meaningful_lines(stderr).filter(|line| !line.contains(" UNKNOWN port")).collect();
     let is_of_pipe = |line: &&str| {
@@ -66,9 +70,9 @@ fn words_of_jumps(stderr: &str) -> String {
 }
 
 /// Whether the message names this host, ignoring login and port.
-fn is_named(jump: &str, words: &str) -> bool {
+fn is_named(jump: &str, text: &str) -> bool {
     let host = jump.parse().map_or_else(|_| jump.to_owned(), |jump: SshDestination| jump.host);
-    words.split([' ', ':', '@', '\n']).any(|word| word == host)
+    text.split([' ', ':', '@', '\n']).any(|word| word == host)
 }
 
 /// The lines that describe a failure.
@@ -81,13 +85,13 @@ fn meaningful_lines(stderr: &str) -> impl Iterator<Item = &str> {
 
 fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     let greeting = between(stderr, "banner line 0: ", "\n").map(str::trim);
-    let words = meaningful_lines(stderr).collect::<Vec<_>>().join("\n");
-    let has = |part: &str| words.contains(part);
-    let detail = || detail_of(&words);
-    if let Some(cause) = refusal_of_key(&words) {
+    let text = meaningful_lines(stderr).collect::<Vec<_>>().join("\n");
+    let has = |part: &str| text.contains(part);
+    let detail = || detail_of(&text);
+    if let Some(cause) = refusal_of_key(&text) {
         return cause;
     }
-    if let Some(host) = between(&words, "Could not resolve hostname ", ":") {
+    if let Some(host) = between(&text, "Could not resolve hostname ", ":") {
         return SshCause::UnknownHost { host: host.to_owned() };
     }
     if has("Name or service not known") {
@@ -114,12 +118,12 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     if has("exchange_identification:") || is_closed {
         // sshd's messages for connections that it drops, in all its versions.
         let is_sshds =
-            |said: &&str| ["Not allowed at this time", "Exceeded MaxStartups"].contains(said);
-        return match greeting.filter(|said| !is_sshds(said)) {
-            Some(said) => {
-                SshCause::NotSsh { said: said.chars().take(GREETING_LENGTH_MAX).collect() }
+            |message: &&str| ["Not allowed at this time", "Exceeded MaxStartups"].contains(message);
+        return match greeting.filter(|message| !is_sshds(message)) {
+            Some(message) => {
+                SshCause::NotSsh { message: message.chars().take(GREETING_LENGTH_MAX).collect() }
             }
-            None if has("invalid characters") => SshCause::NotSsh { said: String::new() },
+            None if has("invalid characters") => SshCause::NotSsh { message: String::new() },
             None => SshCause::TurnedAway { detail: detail() },
         };
     }
@@ -130,24 +134,24 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
 }
 
 /// What is wrong with a key of the host or the user.
-fn refusal_of_key(words: &str) -> Option<SshCause> {
-    if words.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
-        return Some(changed_key(words));
+fn refusal_of_key(text: &str) -> Option<SshCause> {
+    if text.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
+        return Some(changed_key(text));
     }
-    if words.contains("Host key verification failed") || words.contains("host key is known for") {
+    if text.contains("Host key verification failed") || text.contains("host key is known for") {
         return Some(SshCause::HostKeyUnknown);
     }
-    if words.contains("Too many authentication failures") {
+    if text.contains("Too many authentication failures") {
         return Some(SshCause::TooManyKeys);
     }
     // "Permissions 0644 for '/home/me/key' are too open."
-    let file = || between(words, " for '", "' are too open").map(PathBuf::from);
-    if words.contains("UNPROTECTED PRIVATE KEY FILE")
+    let file = || between(text, " for '", "' are too open").map(PathBuf::from);
+    if text.contains("UNPROTECTED PRIVATE KEY FILE")
         && let Some(file) = file()
     {
         return Some(SshCause::KeyUnprotected { file });
     }
-    let methods = between(words, "Permission denied (", ")")?;
+    let methods = between(text, "Permission denied (", ")")?;
     Some(SshCause::LoginRefused { methods: methods.to_owned() })
 }
 
@@ -180,28 +184,18 @@ pub(crate) fn detail_of(stderr: &str) -> String {
     }
 }
 
-/// Most lines of the host's message in an error.
-const LINES_MAX: usize = 3;
-
-/// Longest of these lines.
-const LINE_LENGTH_MAX: usize = 200;
-
 /// The result of a session whose command never started.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedLogin<'a> {
-    /// Its standard output.
     pub(crate) stdout: &'a str,
-    /// Its standard error.
     pub(crate) stderr: &'a str,
-    /// The session's exit status.
     pub(crate) status: i32,
-    /// How the command should become root.
     pub(crate) elevation: Elevation,
 }
 
 /// Why the command did not start.
 pub(crate) fn refusal(login: &FailedLogin<'_>) -> SshCause {
-    let has = |words: &str| login.stderr.contains(words) || login.stdout.contains(words);
+    let has = |text: &str| login.stderr.contains(text) || login.stdout.contains(text);
     if has("password has expired") || has("change your password") || has("Password change required")
     {
         return SshCause::PasswordExpired;
@@ -212,13 +206,13 @@ pub(crate) fn refusal(login: &FailedLogin<'_>) -> SshCause {
         return cause;
     }
     let errors = last_lines(login.stderr);
-    let said = if errors.is_empty() { first_line(login.stdout) } else { errors };
-    SshCause::NoShell { status: login.status, said }
+    let message = if errors.is_empty() { first_line(login.stdout) } else { errors };
+    SshCause::NoShell { status: login.status, message }
 }
 
 /// The meaning of sudo's message; none if it is not sudo's.
-pub(crate) fn sudo_refusal(stderr: &str, elevation: Elevation) -> Option<SshCause> {
-    let has = |words: &str| stderr.contains(words);
+fn sudo_refusal(stderr: &str, elevation: Elevation) -> Option<SshCause> {
+    let has = |text: &str| stderr.contains(text);
     if has("raptor:no-sudo") {
         return Some(SshCause::SudoMissing);
     }
@@ -256,7 +250,7 @@ pub(crate) fn first_line(text: &str) -> String {
 fn printable_lines(text: &str) -> impl Iterator<Item = String> {
     let lines = text.split(['\n', '\r']).map(|line| {
         let line = without_colours(line);
-        let plain = line.chars().filter(|letter| !letter.is_control()).take(LINE_LENGTH_MAX);
+        let plain = line.chars().filter(|character| !character.is_control()).take(LINE_LENGTH_MAX);
         plain.collect::<String>().trim().to_owned()
     });
     lines.filter(|line| !line.is_empty())
@@ -267,7 +261,7 @@ fn without_colours(line: &str) -> String {
     let mut parts = line.split('\u{1b}');
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let order = part.trim_start_matches(|letter: char| !letter.is_ascii_alphabetic());
+        let order = part.trim_start_matches(|character: char| !character.is_ascii_alphabetic());
         plain.push_str(order.get(1..).unwrap_or_default());
     }
     plain
@@ -446,7 +440,7 @@ mod tests {
     fn sudo_error_messages_are_mapped_to_causes() {
         let slow = "sudo: unable to resolve host pi: Name or service not known\n";
         let of =
-            |words: &str, elevation| sudo_refusal(&format!("{slow}{words}\n"), elevation).unwrap();
+            |text: &str, elevation| sudo_refusal(&format!("{slow}{text}\n"), elevation).unwrap();
         let with = Elevation::SudoWithPassword;
         assert!(matches!(
             of("sudo: sorry, you must have a tty to run sudo", with),

@@ -11,19 +11,16 @@ use crate::ssh::host::SudoPassword;
 use crate::ssh::keys::SecretFile;
 use crate::ssh::quote::quote_all;
 
-/// Default time limit for connecting.
-pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
 /// A host to connect to. The user's `ssh_config`, agent and keys apply, too.
 #[derive(Debug, Clone)]
 pub struct SshTarget {
     /// The user's name for the machine, for all messages.
     pub name: String,
-    /// Login, host and port.
     pub destination: SshDestination,
     /// Jump hosts, the first one first.
     pub via: Vec<SshDestination>,
-    /// The secret key to use.
     pub identity_file: Option<PathBuf>,
     /// Another secret key, which exists only in memory.
     pub secret_key: Option<Arc<SecretFile>>,
@@ -38,7 +35,6 @@ pub struct SshTarget {
     pub host_key_alias: Option<String>,
     /// Keys (`TYPE BASE64`) known beforehand: if there are any, no other is accepted.
     pub host_keys: Vec<String>,
-    /// Time limit for connecting.
     pub connect_timeout: Duration,
     pub sudo_password: Option<SudoPassword>,
     /// Whether ssh prints the messages of a host that refuses the login.
@@ -76,7 +72,7 @@ impl SshTarget {
     }
 
     /// Arguments of the `ssh` that keeps the connection open and serves sessions on `socket`.
-    pub fn master_arguments(&self, socket: &Path) -> Vec<OsString> {
+    pub(crate) fn master_arguments(&self, socket: &Path) -> Vec<OsString> {
         let mut arguments = vec!["-M".into(), "-N".into(), "-T".into(), "-S".into()];
         // ssh expands percent signs in the path of a socket.
         arguments.push(OsString::from(escape_percent(&socket.to_string_lossy())));

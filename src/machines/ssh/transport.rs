@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use rustix::pipe::{SpliceFlags, fcntl_setpipe_size, splice};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -13,23 +14,22 @@ use tokio::net::unix::pipe;
 
 use crate::ssh::error::SshCause;
 
+/// Most bytes in the pipe, if the system allows it (`pipe-max-size`, `pipe(7)`).
+const PIPE_BYTES: usize = 1024 * 1024;
+
 /// A running command line.
 pub(crate) struct Channel {
     /// Its standard input. Closing it tells the host that nobody waits any more.
     pub(crate) stdin: Input,
-    /// Its standard output.
     pub(crate) stdout: Box<dyn AsyncRead + Send + Unpin>,
-    /// Its standard error.
     pub(crate) stderr: Box<dyn AsyncRead + Send + Unpin>,
     /// Its exit status; 128 + N for signal N. Resolves after both outputs ended.
     pub(crate) status: BoxFuture<'static, Result<i32, SshCause>>,
 }
 
-/// The input of a command line.
 pub(crate) enum Input {
     /// A pipe that the system can fill from files.
     Pipe(pipe::Sender),
-    /// Anything else.
     Other(Box<dyn AsyncWrite + Send + Unpin>),
 }
 
@@ -61,22 +61,19 @@ impl AsyncWrite for Input {
 }
 
 /// Starts command lines on a host.
+#[async_trait]
 pub(crate) trait Transport: Send + Sync {
     /// Starts `command_line` in the login shell.
-    fn open(&self, command_line: String) -> BoxFuture<'_, Result<Channel, SshCause>>;
+    async fn open(&self, command_line: String) -> Result<Channel, SshCause>;
 
-    /// See [`Host::prewarm`](crate::ssh::host::Host::prewarm).
     fn prewarm(&self, _sessions: usize) {}
 }
 
-/// Most bytes in the pipe, if the system allows it (`pipe-max-size`, `pipe(7)`).
-const SIZE: usize = 1024 * 1024;
-
 /// The end to write to, and the end for another process.
-pub(crate) fn new() -> io::Result<(pipe::Sender, OwnedFd)> {
+pub(crate) fn input_pipe() -> io::Result<(pipe::Sender, OwnedFd)> {
     let (sender, receiver) = pipe::pipe()?;
     // A smaller pipe only takes more steps.
-    let _as_it_was = fcntl_setpipe_size(&sender, SIZE);
+    let _as_it_was = fcntl_setpipe_size(&sender, PIPE_BYTES);
     Ok((sender, receiver.into_blocking_fd()?))
 }
 
@@ -89,12 +86,11 @@ pub(crate) async fn move_into(
 ) -> io::Result<usize> {
     loop {
         pipe.writable().await?;
-        let moved = pipe.try_io(|| Ok(splice(file, None, &*pipe, None, length, FLAGS)?));
+        let moved =
+            pipe.try_io(|| Ok(splice(file, None, &*pipe, None, length, SpliceFlags::NONBLOCK)?));
         match moved {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             moved => return moved,
         }
     }
 }
-
-const FLAGS: SpliceFlags = SpliceFlags::NONBLOCK;

@@ -21,38 +21,31 @@ use crate::ssh::transport::{self, Input};
 /// Time limit of the host for one chunk, or for its answer.
 const STALL: Duration = Duration::from_secs(60);
 
-/// Bytes to send in one chunk.
 const PIECE: usize = 64 * 1024;
 
 /// Bytes of a file to move in one step.
 const MOVE: usize = 1024 * 1024;
 
-/// Longest first answer of the host.
 const ANSWER_LENGTH_MAX: usize = 64;
 
 /// Tells the host to accept the following bytes.
 const GO: &[u8] = b"go\n";
 
-/// The bytes to send.
 enum UploadSource {
     Memory(Arc<[u8]>),
     File(File),
 }
 
 /// SHA-256 of `bytes` in hexadecimal.
-pub fn sha256_of_bytes(bytes: &[u8]) -> String {
+fn sha256_of_bytes(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(bytes))
 }
 
 /// SHA-256 of a file in hexadecimal.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn sha256_of_file(path: &Path) -> io::Result<String> {
+pub(crate) fn sha256_of_file(path: &Path) -> io::Result<String> {
     sha256(File::open(path)?)
 }
 
-/// Copies a file to a host.
 pub(crate) async fn upload(
     runner: SessionRunner<'_>,
     upload: Upload,
@@ -88,11 +81,11 @@ async fn first_line(stdout: &mut MarkedOutput) -> Result<String, SshCause> {
     let mut answer = String::new();
     // Without a buffered reader: the rest belongs to others.
     while answer.len() < ANSWER_LENGTH_MAX {
-        let mut letter = [0];
-        if stdout.read(&mut letter).await.map_err(lost)? == 0 || letter[0] == b'\n' {
+        let mut character = [0];
+        if stdout.read(&mut character).await.map_err(lost)? == 0 || character[0] == b'\n' {
             break;
         }
-        answer.push(char::from(letter[0]));
+        answer.push(char::from(character[0]));
     }
     Ok(answer)
 }
@@ -131,7 +124,6 @@ async fn stream(
     Ok(())
 }
 
-/// Result of moving a file without copying.
 enum SpliceResult {
     /// Everything was moved, or the host ended.
     All,

@@ -1,7 +1,7 @@
 //! The program of a process task: its command, environment and process group.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
@@ -14,7 +14,7 @@ use raptor_sys::process_group::{KILL_TIMEOUT, ProcessGroup};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::process::folder::{ProgramRecord, TaskFolder};
 

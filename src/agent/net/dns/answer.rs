@@ -1,4 +1,5 @@
-//! Answers one DNS message from the zone (RFC 1035, RFC 2308). Pure.
+//! The zone, and the answer to one DNS message from it (RFC 1035, RFC 2308). The event loop writes the zone,
+//! the server reads it. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -14,7 +15,7 @@ use raptor_model::Name;
 pub const DOMAIN: &str = "raptor";
 
 /// The reverse domain of the mesh addresses, `fc00::/8` (RFC 3596, section 2.5).
-pub const REVERSE_DOMAIN: &str = "c.f.ip6.arpa";
+pub(crate) const REVERSE_DOMAIN: &str = "c.f.ip6.arpa";
 
 /// Number of labels of a full address below `ip6.arpa`, including the two of that domain.
 const REVERSE_LABELS: usize = 34;
@@ -28,22 +29,53 @@ const UDP_LENGTH: usize = 512;
 /// Longest UDP answer that is never fragmented, in bytes (RFC 9715).
 const EDNS_LENGTH: u16 = 1232;
 
-/// Length of a message's header.
 const HEADER_LENGTH: usize = 12;
+
+/// One version of the names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsZone {
+    pub cluster: Name,
+    /// Version number; increases when the members change.
+    pub serial: u32,
+    pub members: BTreeMap<String, Vec<IpAddr>>,
+    /// The member of each address: mesh addresses and others.
+    pub addresses: BTreeMap<IpAddr, Name>,
+    /// The services of each app, in lower case.
+    pub services: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl DnsZone {
+    pub fn new(cluster: Name) -> Self {
+        Self {
+            cluster,
+            serial: 0,
+            members: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            services: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a member that is reachable at `at`; `address` is its mesh address. A mesh address always belongs
+    /// to its key. If two members claim another address, the first one gets it.
+    pub fn add(&mut self, name: &Name, address: Ipv6Addr, at: Vec<IpAddr>) {
+        for outer in &at {
+            self.addresses.entry(*outer).or_insert_with(|| name.clone());
+        }
+        self.addresses.insert(address.into(), name.clone());
+        self.members.insert(name.to_string(), at);
+    }
+}
 
 /// How the message arrived. It limits the length of the answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// In a datagram.
     Udp,
-    /// On a TCP connection.
     Tcp,
 }
 
 /// What to do with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DnsAction {
-    /// Answer with these bytes.
     Answer(Vec<u8>),
     /// The name is not ours: ask another server, or answer with this refusal.
     Foreign(Vec<u8>),
@@ -51,7 +83,6 @@ pub enum DnsAction {
     Drop,
 }
 
-/// The result of a lookup.
 enum Lookup {
     /// The name exists, with these records of the requested kind.
     Records(Vec<RData>),
@@ -63,7 +94,6 @@ enum Lookup {
     Foreign,
 }
 
-/// Answers one message.
 pub fn answer(zone: &DnsZone, bytes: &[u8], transport: Transport) -> DnsAction {
     let Ok(request) = Message::from_vec(bytes) else { return malformed(bytes) };
     if request.metadata.message_type != MessageType::Query {
@@ -78,7 +108,7 @@ pub fn answer(zone: &DnsZone, bytes: &[u8], transport: Transport) -> DnsAction {
         response.set_edns(edns);
         if asked.version() > 0 {
             response.metadata.response_code = ResponseCode::BADVERS;
-            return DnsAction::Answer(written(&response, &request, transport));
+            return DnsAction::Answer(encode(&response, &request, transport));
         }
     }
     let mut refused = None;
@@ -87,14 +117,13 @@ pub fn answer(zone: &DnsZone, bytes: &[u8], transport: Transport) -> DnsAction {
         (OpCode::Query, _) => response.metadata.response_code = ResponseCode::FormErr,
         _ => response.metadata.response_code = ResponseCode::NotImp,
     }
-    let bytes = written(&response, &request, transport);
+    let bytes = encode(&response, &request, transport);
     if refused.is_some() { DnsAction::Foreign(bytes) } else { DnsAction::Answer(bytes) }
 }
 
 /// The label in `SERVICE.APP.svc.raptor`.
 const SERVICES: &str = "svc";
 
-/// The question is not for our zone.
 struct NotInZone;
 
 fn fill(zone: &DnsZone, query: &Query, response: &mut Message) -> Option<NotInZone> {
@@ -234,7 +263,7 @@ fn soa(zone: &DnsZone, domain: &str) -> Option<RData> {
 }
 
 /// Encodes the answer, shortened to the client's limit.
-fn written(response: &Message, request: &Message, transport: Transport) -> Vec<u8> {
+fn encode(response: &Message, request: &Message, transport: Transport) -> Vec<u8> {
     let limit = match (transport, &request.edns) {
         (Transport::Tcp, _) => usize::from(u16::MAX),
         (Transport::Udp, None) => UDP_LENGTH,
@@ -262,49 +291,11 @@ fn malformed(bytes: &[u8]) -> DnsAction {
     refusal.to_vec().map_or(DnsAction::Drop, DnsAction::Answer)
 }
 
-/// One version of the names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DnsZone {
-    pub cluster: Name,
-    /// Version number; increases when the members change.
-    pub serial: u32,
-    /// Addresses of each member, by name.
-    pub members: BTreeMap<String, Vec<IpAddr>>,
-    /// The member of each address: mesh addresses and others.
-    pub addresses: BTreeMap<IpAddr, Name>,
-    /// The services of each app, in lower case.
-    pub services: BTreeMap<String, BTreeSet<String>>,
-}
-
-impl DnsZone {
-    /// A zone without members.
-    pub fn new(cluster: Name) -> Self {
-        Self {
-            cluster,
-            serial: 0,
-            members: BTreeMap::new(),
-            addresses: BTreeMap::new(),
-            services: BTreeMap::new(),
-        }
-    }
-
-    /// Adds a member that is reachable at `at`; `address` is its mesh address. A mesh address always belongs
-    /// to its key. If two members claim another address, the first one gets it.
-    pub fn add(&mut self, name: &Name, address: Ipv6Addr, at: Vec<IpAddr>) {
-        for outer in &at {
-            self.addresses.entry(*outer).or_insert_with(|| name.clone());
-        }
-        self.addresses.insert(address.into(), name.clone());
-        self.members.insert(name.to_string(), at);
-    }
-}
-
 /// A zone that readers see either old or new, never mixed.
 #[derive(Debug)]
 pub struct SharedZone(RwLock<DnsZone>);
 
 impl SharedZone {
-    /// Shares `zone`.
     pub fn new(zone: DnsZone) -> Self {
         Self(RwLock::new(zone))
     }
@@ -319,9 +310,8 @@ impl SharedZone {
         }
     }
 
-    /// Reads the zone.
-    pub fn with<T>(&self, look: impl FnOnce(&DnsZone) -> T) -> T {
-        look(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn with<T>(&self, read: impl FnOnce(&DnsZone) -> T) -> T {
+        read(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

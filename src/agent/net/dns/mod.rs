@@ -1,4 +1,5 @@
-//! The DNS server for the members' names: `NODE.raptor` and `NODE.CLUSTER.raptor`.
+//! The DNS server for the members' names, `NODE.raptor` and `NODE.CLUSTER.raptor`. This file runs it from the
+//! agent's start to its end, and keeps the system's resolver configured.
 
 pub mod answer;
 pub mod resolv_conf;
@@ -23,22 +24,18 @@ use crate::net::dns::server::DnsServer;
 use crate::net::dns::system_resolver::{ResolverConfig, Upstreams};
 
 /// How often to check that the system's resolver still uses the agent.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often another program may replace `resolv.conf` within [`REWRITES_WINDOW`] before raptor gives up. A
 /// DHCP client writes now and then; a program that manages the file writes at once.
 const REWRITES_MAX: usize = 5;
 
-/// See [`REWRITES_MAX`].
 const REWRITES_WINDOW: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DnsSettings {
-    /// When the server runs.
     pub mode: DnsMode,
-    /// The address to listen on.
     pub listen: SocketAddr,
-    /// How the system's resolver is configured.
     pub resolver: DnsResolver,
 }
 
@@ -52,7 +49,6 @@ impl Default for DnsSettings {
 /// The parts that the rest of the agent uses.
 #[derive(Debug, Clone)]
 pub struct DnsHandle {
-    /// The names and addresses.
     pub zone: Arc<SharedZone>,
     report: Arc<Mutex<DnsReport>>,
 }
@@ -62,12 +58,10 @@ pub struct DnsHandle {
 pub struct DnsReport {
     /// How names are answered, or why not, in one line.
     pub summary: String,
-    /// A problem, if there is one.
     pub problem: Option<String>,
 }
 
 impl DnsHandle {
-    /// The current state.
     pub fn report(&self) -> DnsReport {
         lock(&self.report).clone()
     }
@@ -82,7 +76,7 @@ impl DnsHandle {
 #[derive(Debug, Default)]
 pub struct DnsService {
     server: Option<DnsServer>,
-    wiring: Option<Arc<Mutex<ResolverConfig>>>,
+    resolver: Option<Arc<Mutex<ResolverConfig>>>,
     keeper: Option<AbortHandle>,
 }
 
@@ -116,7 +110,7 @@ impl DnsService {
         }
         let may_write = settings.resolver == DnsResolver::Auto && is_reachable;
         // In `resolv.conf` the agent gets all questions and must forward the others.
-        let is_asked_for_all = may_write && !system_resolver::is_resolved_there();
+        let is_asked_for_all = may_write && !system_resolver::is_resolved_running();
         let upstreams = if is_asked_for_all {
             resolv_conf::upstreams(settings.listen.ip())
         } else {
@@ -141,31 +135,31 @@ impl DnsService {
             handle: handle.clone(),
             rewrites: Vec::new(),
         };
-        let wiring = match (settings.resolver, is_reachable) {
+        let resolver = match (settings.resolver, is_reachable) {
             (DnsResolver::Off, _) => {
                 ResolverConfig::Nothing { why: "switched off (dns.resolver)".to_owned() }
             }
             (_, false) => ResolverConfig::Nothing {
                 why: "without a network interface programs cannot reach the addresses".to_owned(),
             },
-            (_, true) => keeper.wire(),
+            (_, true) => keeper.configure(),
         };
-        handle.set_report(keeper.summary(&wiring), problem);
+        handle.set_report(keeper.summary(&resolver), problem);
         let is_kept = settings.resolver != DnsResolver::Off && is_reachable;
-        let wiring = Arc::new(Mutex::new(wiring));
+        let resolver = Arc::new(Mutex::new(resolver));
         let keeping =
-            is_kept.then(|| tokio::spawn(keeper.keep(Arc::clone(&wiring))).abort_handle());
-        (Self { server: Some(server), wiring: Some(wiring), keeper: keeping }, handle)
+            is_kept.then(|| tokio::spawn(keeper.keep(Arc::clone(&resolver))).abort_handle());
+        (Self { server: Some(server), resolver: Some(resolver), keeper: keeping }, handle)
     }
 
     /// Stops the server and restores the system's configuration.
     pub fn close(self) {
         self.keeper.iter().for_each(AbortHandle::abort);
-        let Some(wiring) = self.wiring else { return };
-        let mut wiring = lock(&wiring);
+        let Some(resolver) = self.resolver else { return };
+        let mut resolver = lock(&resolver);
         let closed = ResolverConfig::Nothing { why: String::new() };
         if let Err(error) =
-            system_resolver::restore_resolver(std::mem::replace(&mut wiring, closed))
+            system_resolver::restore_resolver(std::mem::replace(&mut resolver, closed))
         {
             tracing::error!(%error, "the original resolv.conf could not be restored");
         }
@@ -190,7 +184,7 @@ struct ResolverKeeper {
 }
 
 impl ResolverKeeper {
-    fn wire(&self) -> ResolverConfig {
+    fn configure(&self) -> ResolverConfig {
         system_resolver::configure_resolver(
             self.local,
             self.interface.as_deref(),
@@ -199,41 +193,41 @@ impl ResolverKeeper {
         )
     }
 
-    fn summary(&self, wiring: &ResolverConfig) -> String {
-        format!("{}; {}", self.local, describe(wiring))
+    fn summary(&self, resolver: &ResolverConfig) -> String {
+        format!("{}; {}", self.local, describe(resolver))
     }
 
-    async fn keep(mut self, wiring: Arc<Mutex<ResolverConfig>>) {
+    async fn keep(mut self, resolver: Arc<Mutex<ResolverConfig>>) {
         let mut run = system_resolver::systemd_resolved_id();
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            let mut wiring = lock(&wiring);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let mut resolver = lock(&resolver);
             let now = system_resolver::systemd_resolved_id();
             if now != run {
                 run = now;
-                self.rewire(&mut wiring);
-            } else if let ResolverConfig::ResolvConf(taken) = &*wiring
+                self.reconfigure(&mut resolver);
+            } else if let ResolverConfig::ResolvConf(taken) = &*resolver
                 && let Some(text) = taken.rewritten()
                 && let Some(why) = self.take_again(taken, &text)
             {
-                *wiring = ResolverConfig::Nothing { why: why.clone() };
-                self.handle.set_report(self.summary(&wiring), Some(why));
+                *resolver = ResolverConfig::Nothing { why: why.clone() };
+                self.handle.set_report(self.summary(&resolver), Some(why));
             }
         }
     }
 
     /// Configures the resolver again after systemd-resolved started, stopped or restarted.
-    fn rewire(&self, wiring: &mut ResolverConfig) {
+    fn reconfigure(&self, resolver: &mut ResolverConfig) {
         let before = ResolverConfig::Nothing { why: String::new() };
-        if let Err(error) = system_resolver::restore_resolver(std::mem::replace(wiring, before)) {
+        if let Err(error) = system_resolver::restore_resolver(std::mem::replace(resolver, before)) {
             tracing::warn!(%error, "the original resolv.conf could not be restored");
         }
         // Read them before the file names only the agent.
         let upstreams = resolv_conf::upstreams(self.local.ip());
-        *wiring = self.wire();
-        let is_asked_for_all = matches!(wiring, ResolverConfig::ResolvConf(_));
+        *resolver = self.configure();
+        let is_asked_for_all = matches!(resolver, ResolverConfig::ResolvConf(_));
         self.upstreams.replace(if is_asked_for_all { upstreams } else { Vec::new() });
-        self.handle.set_report(self.summary(wiring), None);
+        self.handle.set_report(self.summary(resolver), None);
     }
 
     /// Makes the agent the server in `resolv.conf` again. Returns a problem if another program keeps
@@ -283,8 +277,8 @@ async fn serve(
     DnsServer::start(listen, Arc::clone(zone), upstreams.clone()).await
 }
 
-fn describe(wiring: &ResolverConfig) -> String {
-    match wiring {
+fn describe(resolver: &ResolverConfig) -> String {
+    match resolver {
         ResolverConfig::Resolved { interface } => {
             format!("used by systemd-resolved on {interface}")
         }

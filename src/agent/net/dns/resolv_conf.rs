@@ -11,11 +11,10 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
-/// Path of the system's resolver configuration.
-pub const RESOLV_CONF: &str = "/etc/resolv.conf";
+pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// The only port that `resolv.conf` supports.
-pub const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// Start of a `resolv.conf` that raptor wrote.
 const MARK: &str = "# by raptor: the original is restored when the agent stops; a copy is in ";
@@ -43,9 +42,13 @@ pub struct ResolvConf {
     _guard: Option<Child>,
 }
 
-/// The copy of the original `resolv.conf` in the agent's folder.
-pub fn backup_file(agent_folder: &Path) -> PathBuf {
+pub(crate) fn backup_file(agent_folder: &Path) -> PathBuf {
     agent_folder.join("resolv.conf.original")
+}
+
+/// The name servers that programs on this machine ask. One may be the agent.
+pub(crate) fn name_servers() -> Vec<SocketAddr> {
+    upstreams(Ipv4Addr::UNSPECIFIED.into())
 }
 
 /// The system's name servers, without the agent, which listens at `own`.
@@ -64,20 +67,23 @@ fn upstreams_in(text: &str, own: IpAddr) -> Vec<SocketAddr> {
 }
 
 fn servers(text: &str) -> Vec<IpAddr> {
-    let words = text.lines().map(str::split_whitespace);
-    words
-        .filter_map(|mut words| (words.next()? == "nameserver").then(|| words.next()).flatten())
+    let mut servers = Vec::new();
+    for line in text.lines() {
+        let mut fields = line.split_whitespace();
         // An address with a zone, such as `fe80::1%eth0`, cannot be parsed.
-        .filter_map(|word| word.parse().ok())
-        .collect()
+        if fields.next() == Some("nameserver")
+            && let Some(Ok(address)) = fields.next().map(str::parse)
+        {
+            servers.push(address);
+        }
+    }
+    servers
 }
 
 impl ResolvConf {
     /// Makes `server` the only name server, after saving the original in `agent_folder`. Set `is_guarded` if
-    /// nothing else restores the file after the agent was killed.
-    ///
-    /// # Errors
-    /// When the file cannot be written or belongs to another program.
+    /// nothing else restores the file after the agent was killed. Fails if the file belongs to another
+    /// program.
     pub fn take(server: IpAddr, agent_folder: &Path, is_guarded: bool) -> io::Result<Self> {
         let backup = backup_file(agent_folder);
         let taken = Self { server, backup, _guard: None };
@@ -100,26 +106,27 @@ impl ResolvConf {
         };
         keep(&self.backup, original.as_bytes())?;
         // Written in place: in containers the file is a mount and cannot be replaced.
-        fs::write(RESOLV_CONF, led(&original, self.server, &self.backup, std::process::id()))
+        fs::write(
+            RESOLV_CONF,
+            with_server(&original, self.server, &self.backup, std::process::id()),
+        )
     }
 
     /// The new content if another program has replaced the file; `None` if it is still ours.
-    pub fn rewritten(&self) -> Option<String> {
+    pub(crate) fn rewritten(&self) -> Option<String> {
         let found = fs::read_to_string(RESOLV_CONF).ok()?;
         (!found.starts_with(&mark(&self.backup))).then_some(found)
     }
 
     /// Makes the agent the only server again. Returns the servers that the other program had set.
-    pub fn take_again(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
+    pub(crate) fn take_again(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
         self.write()?;
         Ok(upstreams_in(text, self.server))
     }
 
-    /// Restores the original, unless another program has replaced the file.
-    ///
-    /// # Errors
-    /// When the file cannot be written. The next start tries again.
-    pub fn give_back(self) -> io::Result<()> {
+    /// Restores the original, unless another program has replaced the file. If that fails, the next start
+    /// tries again.
+    pub fn release(self) -> io::Result<()> {
         restore(&self.backup)
     }
 }
@@ -129,7 +136,7 @@ fn mark(backup: &Path) -> String {
 }
 
 /// The file's new content.
-fn led(original: &str, server: IpAddr, backup: &Path, process: u32) -> String {
+fn with_server(original: &str, server: IpAddr, backup: &Path, process: u32) -> String {
     let mut text = format!("{}# agent {process}\nnameserver {server}\n", mark(backup));
     for line in original.lines() {
         if line.split_whitespace().next() == Some("nameserver") {
@@ -161,9 +168,6 @@ fn keep(backup: &Path, original: &[u8]) -> io::Result<()> {
 }
 
 /// Restores the original from `backup`, if there is one.
-///
-/// # Errors
-/// When a file cannot be read or written.
 pub fn restore(backup: &Path) -> io::Result<()> {
     let original = match fs::read(backup) {
         Ok(original) => original,
@@ -210,7 +214,7 @@ mod tests {
     #[test]
     fn resolv_conf_lists_only_the_agent_and_can_be_restored() {
         let backup = Path::new("/gone/backup");
-        let text = led(ORIGINAL, "127.0.0.153".parse().unwrap(), backup, 7);
+        let text = with_server(ORIGINAL, "127.0.0.153".parse().unwrap(), backup, 7);
         assert_eq!(servers(&text), ["127.0.0.153".parse::<IpAddr>().unwrap()]);
         assert!(text.contains("\nsearch lan\n") && text.contains("\noptions x\n"), "{text}");
         assert_eq!(original(&text, |_| false).as_deref(), Some(ORIGINAL));
@@ -226,7 +230,8 @@ mod tests {
         // A process id that nobody has: it is above the limit.
         let process = 0x7fff_fff0;
         let run = |process: u32| {
-            let text = led(ORIGINAL, "127.0.0.153".parse().unwrap(), Path::new("/b"), 0x7fff_fff0);
+            let text =
+                with_server(ORIGINAL, "127.0.0.153".parse().unwrap(), Path::new("/b"), 0x7fff_fff0);
             fs::write(&file, text).unwrap();
             let guard = GUARD.replace("sleep 3", "true");
             let mut shell = std::process::Command::new("sh");

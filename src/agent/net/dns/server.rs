@@ -20,17 +20,14 @@ pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
 /// Limit of parallel forwarded questions and connections.
 const CONCURRENT_MAX: usize = 256;
 
-/// Pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long a connection may be idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A DNS server. It answers until it is dropped.
 #[derive(Debug)]
 pub struct DnsServer {
     tasks: Vec<AbortHandle>,
-    /// The address it listens on.
     pub local: SocketAddr,
 }
 
@@ -48,9 +45,6 @@ impl Drop for DnsServer {
 
 impl DnsServer {
     /// Starts the server at `listen`, for UDP and TCP.
-    ///
-    /// # Errors
-    /// Those of the operating system.
     pub async fn start(
         listen: SocketAddr,
         zone: Arc<SharedZone>,

@@ -1,4 +1,4 @@
-//! Makes the system's resolver use the agent, and restores it.
+//! Makes the system's resolver use the agent, restores it, and asks the name servers that it used before.
 //!
 //! systemd-resolved gets the agent as server for the members' domain on the mesh interface. It forgets that
 //! when the interface disappears. Other systems get the agent in `resolv.conf`.
@@ -23,40 +23,32 @@ use crate::net::dns::server::{DATAGRAM_LENGTH_MAX, read_message, write_message};
 /// The socket of systemd-resolved (systemd-resolved.service(8)). The file remains when the service stops.
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How the system's resolver reaches the agent.
 #[derive(Debug)]
 pub enum ResolverConfig {
-    /// Through systemd-resolved, on this interface.
-    Resolved {
-        /// The mesh interface.
-        interface: String,
-    },
-    /// Through `resolv.conf`.
+    Resolved { interface: String },
     ResolvConf(Box<ResolvConf>),
-    /// It does not.
-    Nothing {
-        /// Why, and what the user can do.
-        why: String,
-    },
+    Nothing { why: String },
 }
 
 /// Identifies one run of systemd-resolved: its socket's inode and time.
 pub type SystemdResolvedId = (u64, i64, i64);
 
 /// The current run of systemd-resolved; `None` if it does not answer.
-pub fn systemd_resolved_id() -> Option<SystemdResolvedId> {
+pub(crate) fn systemd_resolved_id() -> Option<SystemdResolvedId> {
     let found = fs::metadata(RESOLVED_SOCKET).ok()?;
     Some((found.ino(), found.ctime(), found.ctime_nsec()))
 }
 
-/// True if systemd-resolved is running.
-pub fn is_resolved_there() -> bool {
+pub(crate) fn is_resolved_running() -> bool {
     UnixStream::connect(RESOLVED_SOCKET).is_ok()
 }
 
 /// Configures the system's resolver to use `local`. `interface` is the mesh interface, if there is one.
 /// `may_write` allows changing `resolv.conf`.
-pub fn configure_resolver(
+pub(crate) fn configure_resolver(
     local: SocketAddr,
     interface: Option<&str>,
     agent_folder: &Path,
@@ -65,7 +57,7 @@ pub fn configure_resolver(
     let nothing = |why: String| ResolverConfig::Nothing {
         why: format!("{why}; configure your resolver to ask it for {DOMAIN} and {REVERSE_DOMAIN}"),
     };
-    if is_resolved_there() {
+    if is_resolved_running() {
         let Some(interface) = interface else {
             let why = "systemd-resolved needs a network interface, and raptor has none";
             return nothing(why.to_owned());
@@ -90,19 +82,16 @@ pub fn configure_resolver(
     }
 }
 
-/// Reverts [`configure_resolver`].
-///
-/// # Errors
-/// When the original `resolv.conf` cannot be restored. The next start tries again.
-pub fn restore_resolver(wiring: ResolverConfig) -> io::Result<()> {
-    match wiring {
+/// Reverts [`configure_resolver`]. If that fails, the next start tries again.
+pub(crate) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
+    match resolver {
         ResolverConfig::Nothing { .. } => Ok(()),
         ResolverConfig::Resolved { interface } => {
             // Failure is harmless: systemd-resolved forgets the setting with the interface.
             let _ = resolvectl(&["revert", &interface]);
             Ok(())
         }
-        ResolverConfig::ResolvConf(taken) => taken.give_back(),
+        ResolverConfig::ResolvConf(taken) => taken.release(),
     }
 }
 
@@ -128,8 +117,8 @@ fn configure_resolved(local: SocketAddr, interface: &str) -> Result<(), String> 
     resolvectl(&["default-route", interface, "no"])
 }
 
-fn resolvectl(words: &[&str]) -> Result<(), String> {
-    let output = Command::new("resolvectl").args(words).output();
+fn resolvectl(arguments: &[&str]) -> Result<(), String> {
+    let output = Command::new("resolvectl").args(arguments).output();
     match output {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
@@ -137,15 +126,11 @@ fn resolvectl(words: &[&str]) -> Result<(), String> {
     }
 }
 
-/// Time limit for one server.
-const TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A shared list of servers. The one that answered last is asked first.
 #[derive(Debug, Clone, Default)]
 pub struct Upstreams(Arc<RwLock<Vec<SocketAddr>>>);
 
 impl Upstreams {
-    /// Creates a list.
     pub fn new(servers: Vec<SocketAddr>) -> Self {
         Self(Arc::new(RwLock::new(servers)))
     }
@@ -167,9 +152,9 @@ impl Upstreams {
     }
 
     /// Asks the servers in turn over UDP. `None` if none answers.
-    pub async fn ask_datagram(&self, question: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn ask_datagram(&self, question: &[u8]) -> Option<Vec<u8>> {
         for server in self.servers() {
-            if let Ok(Ok(answer)) = timeout(TIMEOUT, datagram(server, question)).await {
+            if let Ok(Ok(answer)) = timeout(UPSTREAM_TIMEOUT, datagram(server, question)).await {
                 self.prefer(server);
                 return Some(answer);
             }
@@ -178,14 +163,14 @@ impl Upstreams {
     }
 
     /// Asks the servers in turn over TCP. `None` if none answers.
-    pub async fn ask_stream(&self, question: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn ask_stream(&self, question: &[u8]) -> Option<Vec<u8>> {
         for server in self.servers() {
             let asking = async {
                 let mut stream = TcpStream::connect(server).await?;
                 write_message(&mut stream, question).await?;
                 read_message(&mut stream).await
             };
-            if let Ok(Ok(answer)) = timeout(TIMEOUT, asking).await {
+            if let Ok(Ok(answer)) = timeout(UPSTREAM_TIMEOUT, asking).await {
                 return Some(answer);
             }
         }

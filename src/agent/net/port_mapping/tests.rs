@@ -20,7 +20,7 @@ struct Asked {
 
 /// A router that supports NAT-PMP (RFC 6886, section 3) on its own loopback address.
 struct Router {
-    way: DefaultGateway,
+    route: DefaultGateway,
     asked: mpsc::UnboundedReceiver<Asked>,
 }
 
@@ -35,7 +35,7 @@ impl Router {
         let socket = UdpSocket::bind((router, crab_nat::GATEWAY_PORT)).unwrap();
         let (sender, asked) = mpsc::unbounded_channel();
         thread::spawn(move || serve(&socket, outer, seconds, &sender));
-        Self { way: DefaultGateway { router, client: Ipv4Addr::LOCALHOST }, asked }
+        Self { route: DefaultGateway { router, client: Ipv4Addr::LOCALHOST }, asked }
     }
 
     async fn asked(&mut self) -> Asked {
@@ -77,8 +77,8 @@ async fn next_report(reports: &mut mpsc::Receiver<MappingReport>) -> MappingRepo
 async fn port_mapping_is_renewed_before_it_expires_and_removed_at_the_end() {
     let mut router = Router::new([203, 0, 113, 7].into(), 2);
     let (report, mut reports) = mpsc::channel(4);
-    let way = router.way;
-    let mapping = PortMapping::through(move || Some(way), INNER, Arc::default(), report);
+    let route = router.route;
+    let mapping = PortMapping::through(move || Some(route), INNER, Arc::default(), report);
     assert_eq!(next_report(&mut reports).await, Ok("203.0.113.7:4863".parse().unwrap()));
     let first = router.asked().await;
     assert_eq!(first.outer, 4_863);
@@ -93,20 +93,20 @@ async fn port_mapping_is_renewed_before_it_expires_and_removed_at_the_end() {
 #[tokio::test]
 async fn port_mapping_is_requested_again_after_a_change_of_router() {
     let [mut home, mut hotel] = [7, 8].map(|last| Router::new([203, 0, 113, last].into(), 600));
-    let way = Arc::new(Mutex::new(Some(home.way)));
+    let route = Arc::new(Mutex::new(Some(home.route)));
     let (report, mut reports) = mpsc::channel(4);
-    let (moved, seen) = (Arc::<Notify>::default(), Arc::clone(&way));
+    let (moved, seen) = (Arc::<Notify>::default(), Arc::clone(&route));
     let find = move || *seen.lock().unwrap();
     let mapping = PortMapping::through(find, INNER, Arc::clone(&moved), report);
     assert_eq!(next_report(&mut reports).await, Ok("203.0.113.7:4863".parse().unwrap()));
     home.asked().await;
     // If the router is the same, there is no request.
     moved.notify_one();
-    *way.lock().unwrap() = Some(hotel.way);
+    *route.lock().unwrap() = Some(hotel.route);
     moved.notify_one();
     assert_eq!(next_report(&mut reports).await, Ok("203.0.113.8:4863".parse().unwrap()));
     hotel.asked().await;
-    *way.lock().unwrap() = None;
+    *route.lock().unwrap() = None;
     moved.notify_one();
     assert!(next_report(&mut reports).await.unwrap_err().contains("no IPv4 router"));
     mapping.end().await;
@@ -117,8 +117,8 @@ async fn port_mapping_is_requested_again_after_a_change_of_router() {
 async fn external_address_that_others_cannot_reach_is_not_announced() {
     let router = Router::new([127, 0, 0, 1].into(), 600);
     let (report, mut reports) = mpsc::channel(4);
-    let way = router.way;
-    let mapping = PortMapping::through(move || Some(way), INNER, Arc::default(), report);
+    let route = router.route;
+    let mapping = PortMapping::through(move || Some(route), INNER, Arc::default(), report);
     let why = next_report(&mut reports).await.unwrap_err();
     assert!(why.contains("127.0.0.1:4863 is not public"), "{why}");
     mapping.end().await;

@@ -10,7 +10,6 @@ use tokio::sync::oneshot;
 
 use crate::net::port_mapping::DefaultGateway;
 
-/// Time limit for a search.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
 
 /// Address for searches (`UPnP` Device Architecture 1.0, 1.2.2), and the port at which a router also answers
@@ -25,24 +24,20 @@ const DESCRIPTION: &str = "raptor";
 const OTHERS: u16 = 3;
 const STRIDE: u16 = 1_009;
 
-/// A router that supports `UPnP`.
 #[derive(Debug, Clone)]
 pub(super) struct UpnpGateway(Gateway);
 
 impl UpnpGateway {
     /// Checks whether the router supports `UPnP`.
-    ///
-    /// # Errors
-    /// A message.
-    pub(super) async fn find(way: DefaultGateway) -> Result<Self, String> {
+    pub(super) async fn find(route: DefaultGateway) -> Result<Self, String> {
         in_thread(move || {
-            let gateway = search(way, SEARCH_GROUP)?;
-            if gateway.addr.ip() == way.router {
+            let gateway = search(route, SEARCH_GROUP)?;
+            if gateway.addr.ip() == route.router {
                 return Ok(Self(gateway));
             }
             // Another device was faster.
-            let gateway = search(way, way.router)?;
-            let is_router = gateway.addr.ip() == way.router;
+            let gateway = search(route, route.router)?;
+            let is_router = gateway.addr.ip() == route.router;
             is_router.then_some(Self(gateway)).ok_or_else(|| "it does not answer".to_owned())
         })
         .await
@@ -50,9 +45,6 @@ impl UpnpGateway {
 
     /// Maps the external port `outer` to `inner` for a number of seconds. It tries other ports if that one is
     /// taken. Returns the external address and port.
-    ///
-    /// # Errors
-    /// A message.
     pub(super) async fn hold(
         &self,
         inner: SocketAddr,
@@ -80,18 +72,15 @@ impl UpnpGateway {
     }
 
     /// Deletes a mapping.
-    ///
-    /// # Errors
-    /// A message.
     pub(super) async fn release(self, outer: u16) -> Result<(), String> {
         let delete = move || self.0.remove_port(PortMappingProtocol::UDP, outer);
         in_thread(move || delete().map_err(|error| error.to_string())).await
     }
 }
 
-fn search(way: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, String> {
+fn search(route: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, String> {
     let mut options = SearchOptions::default();
-    options.bind_addr = (way.client, 0).into();
+    options.bind_addr = (route.client, 0).into();
     options.broadcast_address = (target, SEARCH_PORT).into();
     options.timeout = Some(SEARCH_TIME);
     search_gateway(options).map_err(|error| error.to_string())
@@ -128,7 +117,6 @@ mod tests {
 
     const SERVICE: &str = "urn:schemas-upnp-org:service:WANIPConnection:1";
 
-    /// The value of an element of a request.
     fn value(request: &str, name: &str) -> String {
         let rest = request.split_once(&format!("<{name}>")).unwrap().1;
         rest.split_once('<').unwrap().0.to_owned()

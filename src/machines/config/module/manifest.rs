@@ -1,4 +1,5 @@
-//! Manifests: `module.toml` or `module.json` in each module's folder.
+//! Manifests, `module.toml` or `module.json` in each module's folder, and the provisioning steps that they
+//! define.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,13 +13,12 @@ use serde_json::{Map, Value};
 use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, nearest};
 use crate::config::json_decoding::{UnknownKey, ValueLocation, explain, read, to_path};
 use crate::config::load;
-use crate::config::module::variable::{Variable, fill, is_sound_name};
+use crate::config::module::variable::{Variable, fill, is_valid_name};
 use crate::config::module::{Files, Module};
 
 const TOML: &str = "module.toml";
 const JSON: &str = "module.json";
 
-/// Longest name of a module.
 const NAME_LENGTH_MAX: usize = 63;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -26,14 +26,10 @@ const NAME_LENGTH_MAX: usize = 63;
 pub struct ComputeTypeManifest {
     /// `compute_type`.
     pub kind: String,
-    /// The folder's name.
     pub name: String,
-    /// Version of the module.
     #[serde(default)]
     pub version: Option<String>,
-    /// The driver behind it.
     pub driver: String,
-    /// A description for people.
     #[serde(default)]
     pub description: String,
     /// Defaults of `compute_types.<name>`.
@@ -41,18 +37,14 @@ pub struct ComputeTypeManifest {
     pub config: Map<String, Value>,
 }
 
-/// The manifest of a provisioning module.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProvisioningManifest {
     /// `provisioning`.
     pub kind: String,
-    /// The folder's name.
     pub name: String,
-    /// Version of the module.
     #[serde(default)]
     pub version: Option<String>,
-    /// A description for people.
     #[serde(default)]
     pub description: String,
     /// Modules that must run before it.
@@ -68,7 +60,6 @@ pub struct ProvisioningManifest {
     /// Whether it can break the SSH login: after each step, a new connection must succeed.
     #[serde(default)]
     pub reconnect: bool,
-    /// The steps, in order.
     #[serde(default)]
     pub steps: Vec<ModuleStep>,
     /// Other files of the module that its scripts need.
@@ -114,29 +105,31 @@ impl Manifest for ProvisioningManifest {
     }
     fn named_files(&self) -> Vec<(FieldPath, &str)> {
         let root = FieldPath::root();
-        let files = self.files.iter().enumerate();
-        let files =
-            files.map(|(index, name)| (root.join("files").join(index.to_string()), name.as_str()));
-        let steps = self.steps.iter().enumerate().flat_map(|(index, step)| {
-            let path = FieldPath::root().join("steps").join(index.to_string());
-            let scripts = [("check", &step.check), ("apply", &step.apply), ("undo", &step.undo)];
-            let scripts = scripts.map(|(key, script)| (path.join(key), script.as_ref()));
-            let placed = step.files.iter().enumerate().map(move |(index, file)| {
-                let place = path.join("files").join(index.to_string()).join("source");
-                (place, file.source.as_str())
-            });
-            let scripts = scripts.into_iter().filter_map(|(path, script)| named(path, script));
-            scripts.chain(placed).collect::<Vec<_>>()
-        });
-        let own = named(root.join("check"), self.check.as_ref());
-        files.chain(own).chain(steps).collect()
+        let mut files = Vec::new();
+        for (index, name) in self.files.iter().enumerate() {
+            files.push((root.join("files").join(index.to_string()), name.as_str()));
+        }
+        files.extend(named(root.join("check"), self.check.as_ref()));
+        for (index, step) in self.steps.iter().enumerate() {
+            let path = root.join("steps").join(index.to_string());
+            for (key, script) in
+                [("check", &step.check), ("apply", &step.apply), ("undo", &step.undo)]
+            {
+                files.extend(named(path.join(key), script.as_ref()));
+            }
+            for (index, file) in step.files.iter().enumerate() {
+                let path = path.join("files").join(index.to_string()).join("source");
+                files.push((path, file.source.as_str()));
+            }
+        }
+        files
     }
     fn faults(&self, files: &Files) -> Vec<(FieldPath, String)> {
         let root = FieldPath::root();
         let mut faults = Vec::new();
         for (name, variable) in &self.variables {
             let path = root.join("variables").join(name);
-            if !is_sound_name(name) {
+            if !is_valid_name(name) {
                 faults.push((path, "not a valid name for a variable of a script".to_owned()));
             } else if let Some(fault) =
                 variable.default.as_ref().and_then(|value| variable.fault(value))
@@ -177,7 +170,7 @@ impl ProvisioningManifest {
 }
 
 /// Variables that templates and scripts get besides those of their module.
-pub const FACTS: [&str; 4] =
+const FACTS: [&str; 4] =
     ["RAPTOR_CLUSTER", "RAPTOR_INTERFACE", "RAPTOR_MESH_PORT", "RAPTOR_SERVER_TYPE"];
 
 fn named(path: FieldPath, script: Option<&Script>) -> Option<(FieldPath, &str)> {
@@ -224,9 +217,6 @@ pub(super) fn open<M: Manifest>(
 }
 
 /// Name and kind in the manifest among `files`. None without a manifest.
-///
-/// # Errors
-/// It cannot be read, or its kind is unknown.
 pub(super) fn identify(
     files: &Files,
     source: impl Fn(&str) -> LayerSource,
@@ -325,9 +315,9 @@ fn check<M: Manifest>(
             format!("expected {folder:?}, the name of its folder, found {:?}", manifest.name());
         problems.push(place.problem(&root.join("name"), what));
     }
-    let sound = (1..=NAME_LENGTH_MAX).contains(&folder.len())
+    let valid = (1..=NAME_LENGTH_MAX).contains(&folder.len())
         && folder.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if !sound {
+    if !valid {
         let what = "expected 1 to 63 letters, digits, '-', '_' and '.'";
         problems.push(place.problem(&root.join("name"), what));
     }
@@ -346,8 +336,7 @@ fn check<M: Manifest>(
     problems
 }
 
-/// Supported package managers.
-pub const PACKAGE_MANAGERS: [&str; 6] = ["apk", "apt-get", "dnf", "pacman", "yum", "zypper"];
+const PACKAGE_MANAGERS: [&str; 6] = ["apk", "apt-get", "dnf", "pacman", "yum", "zypper"];
 
 /// One step: packages, then files, then a script. It runs only if its check fails, so it is safe to run it
 /// again.
@@ -384,7 +373,6 @@ pub struct ModuleStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlacedFile {
-    /// The file in the module's folder.
     pub source: String,
     /// Its absolute path on the machine.
     pub path: String,
@@ -405,7 +393,7 @@ fn readable() -> String {
 
 impl PlacedFile {
     /// Its permissions as a number; none unless they are an octal number up to 07777.
-    pub fn mode_bits(&self) -> Option<u32> {
+    pub(crate) fn mode_bits(&self) -> Option<u32> {
         u32::from_str_radix(&self.mode, 8).ok().filter(|mode| *mode <= 0o7777)
     }
 
@@ -434,7 +422,7 @@ impl PlacedFile {
 }
 
 /// Whether this is a package name, and not an option of the package manager.
-pub fn is_package_name(name: &str) -> bool {
+fn is_package_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.len() <= 200
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.+:@".contains(&byte))
@@ -444,9 +432,7 @@ pub fn is_package_name(name: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Script {
-    /// The script's text.
     Inline(String),
-    /// A file of the module.
     #[serde(untagged)]
     File(String),
 }

@@ -1,7 +1,10 @@
 //! Modules: folders with a manifest and files. Some are built into this program; a module of the same name in
 //! the home folder replaces a built-in one completely.
+//!
+//! A module can also be packed into the configuration, so that every member gets it. [`ordered`] sorts
+//! modules so that each runs after those that it requires.
 
-pub mod manifest;
+pub(crate) mod manifest;
 pub mod variable;
 
 use std::borrow::Cow;
@@ -30,17 +33,19 @@ static BUNDLED_PROVISIONING: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../p
 /// Largest file of a module, in bytes.
 const FILE_SIZE_MAX: u64 = 64 * 1024 * 1024;
 
-/// Most files of one module.
 const FILE_COUNT_MAX: usize = 10_000;
+
+/// Most bytes of all files of one module: with base64 it fits into one update of the document.
+pub(crate) const INLINE_BYTES_MAX: usize = 512 * 1024;
+
+const INLINE_FILES_MAX: usize = 500;
 
 /// The files of a module, by path.
 pub type Files = BTreeMap<String, Cow<'static, [u8]>>;
 
-/// A module: its manifest and its files.
 #[derive(Debug, Clone)]
 pub struct Module<M> {
     pub manifest: M,
-    /// Where it comes from.
     pub source: LayerSource,
     files: Files,
 }
@@ -54,13 +59,12 @@ pub type ProvisioningModule = Module<ProvisioningManifest>;
 pub type ModuleVariables = BTreeMap<String, BTreeMap<String, Variable>>;
 
 impl<M> Module<M> {
-    /// The content of a file.
     pub fn file(&self, name: &str) -> Option<&[u8]> {
         self.files.get(name).map(AsRef::as_ref)
     }
 
     /// The names of all files, including the manifest.
-    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn file_names(&self) -> impl Iterator<Item = &str> {
         self.files.keys().map(String::as_str)
     }
 }
@@ -74,9 +78,6 @@ pub struct Modules {
 
 impl Modules {
     /// Reads the modules of this program and those in `home`.
-    ///
-    /// # Errors
-    /// [`ConfigError`] for an unreadable folder or an invalid manifest.
     pub fn load(home: &Home) -> Result<Self, ConfigError> {
         let folder = home.modules_folder();
         Ok(Self {
@@ -86,21 +87,18 @@ impl Modules {
     }
 
     /// Adds a module from the configuration. It replaces one of the same name.
-    ///
-    /// # Errors
-    /// What is wrong with the module.
-    pub fn add_inline(&mut self, name: &str, inline: &InlineModule) -> Result<(), String> {
+    pub(crate) fn add_inline(&mut self, name: &str, inline: &InlineModule) -> Result<(), String> {
         let files = inline.unpack().map_err(|error| error.to_string())?;
         let source = |_: &str| LayerSource::Document;
         match inline.kind.as_str() {
             ProvisioningManifest::KIND => {
-                let module = manifest::open(name, source, files);
-                let module = module.map_err(|error| error.to_string())?;
+                let module =
+                    manifest::open(name, source, files).map_err(|error| error.to_string())?;
                 self.provisioning.insert(name.to_owned(), module);
             }
             ComputeTypeManifest::KIND => {
-                let module = manifest::open(name, source, files);
-                let module = module.map_err(|error| error.to_string())?;
+                let module =
+                    manifest::open(name, source, files).map_err(|error| error.to_string())?;
                 self.compute_types.insert(name.to_owned(), module);
             }
             other => return Err(format!("unknown kind of module: {other:?}")),
@@ -117,7 +115,7 @@ impl Modules {
         self.compute_types.get(name)
     }
 
-    pub fn provisioning_names(&self) -> BTreeSet<String> {
+    fn provisioning_names(&self) -> BTreeSet<String> {
         self.provisioning.keys().cloned().collect()
     }
 
@@ -163,9 +161,6 @@ impl Modules {
 
 /// The modules in a folder: the folder itself, or those below its `provisioning` and `compute_types`. Each
 /// with its name, kind and files.
-///
-/// # Errors
-/// A folder cannot be read, or a manifest is invalid.
 pub fn found_in(folder: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
     let files = collect_installed(folder)?;
     if let Some(found) = manifest::identify(&files, |name| LayerSource::File(folder.join(name)))? {
@@ -241,9 +236,6 @@ fn folder_names(folder: &Path) -> Result<Vec<String>, FileError> {
 }
 
 /// Files of the modules installed in `home`, by path below `modules/`.
-///
-/// # Errors
-/// A folder or file cannot be read.
 pub fn installed_files(home: &Home) -> Result<BTreeMap<String, Vec<u8>>, ConfigError> {
     let mut found = BTreeMap::new();
     for kind in ["compute_types", "provisioning"] {
@@ -279,19 +271,15 @@ fn collect_installed(folder: &Path) -> Result<Files, FileError> {
     Ok(files)
 }
 
-/// Why modules cannot be sorted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
-    /// A module does not exist.
     #[error("there is no provisioning module {name:?}{}{}", optional(" (required by ", by.as_ref(), ")"), optional("; did you mean ", nearest.as_ref(), "?"))]
     Missing {
         name: String,
         /// The module that requires it.
         by: Option<String>,
-        /// A module with a similar name.
         nearest: Option<String>,
     },
-    /// They require each other.
     #[error("provisioning modules require each other: {}", .0.join(" -> "))]
     Circle(Vec<String>),
 }
@@ -301,9 +289,6 @@ fn optional(before: &str, what: Option<&String>, after: &str) -> String {
 }
 
 /// The modules `names` and everything that they require, each once.
-///
-/// # Errors
-/// [`OrderError`] with the names.
 pub fn ordered<'m>(
     modules: &'m Modules,
     names: &[String],
@@ -350,12 +335,6 @@ impl DependencyWalk<'_> {
     }
 }
 
-/// Most bytes of all files of one module: with base64 it fits into one update of the document.
-pub const INLINE_BYTES_MAX: usize = 512 * 1024;
-
-/// Most files of one module.
-pub const INLINE_FILES_MAX: usize = 500;
-
 /// A module inside the configuration; `raptor install` writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -374,19 +353,12 @@ pub struct InlineModule {
     pub files: BTreeMap<String, String>,
 }
 
-/// Why a module cannot be stored in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InlineModuleError {
-    /// Too many files or bytes.
     #[error(
         "{files} files of {bytes} bytes in total; the limit is {INLINE_FILES_MAX} files of {INLINE_BYTES_MAX} bytes in total"
     )]
-    TooLarge {
-        /// Number of files.
-        files: usize,
-        /// Number of bytes.
-        bytes: usize,
-    },
+    TooLarge { files: usize, bytes: usize },
     /// A file is not base64, or its path leads out of the folder.
     #[error("the file {0:?} is damaged")]
     Damaged(String),
@@ -395,13 +367,11 @@ pub enum InlineModuleError {
     OtherContent {
         /// The recorded digest.
         expected: String,
-        /// The digest of the files.
         found: String,
     },
 }
 
 impl InlineModule {
-    /// Packs `files` of a module.
     pub fn pack(
         kind: &str,
         source: &str,
@@ -421,7 +391,6 @@ impl InlineModule {
         })
     }
 
-    /// Unpacks and verifies its files.
     pub fn unpack(&self) -> Result<Files, InlineModuleError> {
         let encoded: usize = self.files.values().map(String::len).sum();
         bounded(self.files.len(), encoded / 4 * 3)?;

@@ -1,4 +1,5 @@
-//! Variables of provisioning modules: declared with a type, set in the configuration.
+//! Variables of provisioning modules: declared with a type, set in the configuration, and used in templates.
+//! There `${name}` stands for a variable's value, and `$${` for `${`. Pure.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +19,9 @@ pub type VariableValues = BTreeMap<String, Map<String, Value>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VariableType {
-    /// Any string.
     #[default]
     Text,
-    /// A whole number.
     Integer,
-    /// `true` or `false`.
     Boolean,
     /// Strings; scripts get them as one string, joined by `separator`.
     List,
@@ -37,16 +35,13 @@ pub struct Variable {
     /// Its default; without one, users must set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default: Option<Value>,
-    /// A description for people.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// The allowed strings; any when empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub choices: Vec<String>,
-    /// The lowest allowed number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min: Option<i64>,
-    /// The highest allowed number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max: Option<i64>,
     /// Joins the strings of a list.
@@ -96,9 +91,6 @@ impl Variable {
     }
 
     /// The string that scripts get, from `given` or else from the default.
-    ///
-    /// # Errors
-    /// Why there is no valid value.
     pub fn text(&self, given: Option<&Value>) -> Result<String, String> {
         let value = given.filter(|value| !value.is_null()).or(self.default.as_ref());
         self.text_of(value.ok_or("it has no default and must be set")?)
@@ -144,10 +136,10 @@ impl Variable {
 }
 
 /// Whether a variable of a script can have this name.
-pub fn is_sound_name(name: &str) -> bool {
-    let letters = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     name.len() <= 64
-        && name.bytes().all(letters)
+        && name.bytes().all(is_allowed)
         && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
         && !name.starts_with("RAPTOR_")
         && !name.starts_with("LD_")
@@ -192,26 +184,23 @@ impl<'de> Visitor<'de> for VariableVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Variable, A::Error> {
-        let said = VariableDeclaration::deserialize(de::value::MapAccessDeserializer::new(map))?;
-        let VariableDeclaration { kind, default, description, choices, min, max, separator } = said;
+        let declaration =
+            VariableDeclaration::deserialize(de::value::MapAccessDeserializer::new(map))?;
+        let VariableDeclaration { kind, default, description, choices, min, max, separator } =
+            declaration;
         Ok(Variable { kind, default, description, choices, min, max, separator })
     }
 }
 
-/// An invalid template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct TemplateError {
     /// The line, from 1.
     pub line: usize,
-    /// What is wrong.
     pub what: String,
 }
 
-/// Replaces every `${name}` in `text`. Values are not searched for more names.
-///
-/// # Errors
-/// [`TemplateError`] for an unknown name, and for `${` without a name and `}`.
+/// Replaces every `${name}` in `text`. Values are not searched for more names. An unknown name is an error.
 pub fn fill(text: &str, values: &BTreeMap<String, String>) -> Result<String, TemplateError> {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
@@ -228,7 +217,7 @@ pub fn fill(text: &str, values: &BTreeMap<String, String>) -> Result<String, Tem
         let inner = &rest[place + 2..];
         let name: String = inner
             .chars()
-            .take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '_')
+            .take_while(|character| character.is_ascii_alphanumeric() || *character == '_')
             .collect();
         if name.is_empty() || !inner[name.len()..].starts_with('}') {
             return Err(wrong("expected ${name}; for a literal ${ write $${".into()));
@@ -288,9 +277,9 @@ mod tests {
 
     #[test]
     fn reserved_and_malformed_variable_names_are_refused() {
-        assert!(["port", "_a1", "Z"].into_iter().all(is_sound_name));
+        assert!(["port", "_a1", "Z"].into_iter().all(is_valid_name));
         for name in ["", "1a", "a-b", "PATH", "LD_PRELOAD", "RAPTOR_ROOT", "a=b", "é"] {
-            assert!(!is_sound_name(name), "{name}");
+            assert!(!is_valid_name(name), "{name}");
         }
     }
 

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use crate::config::module::InlineModule;
 
 /// Configuration version of this build.
-pub const CONFIG_VERSION: u32 = 1;
+pub(crate) const CONFIG_VERSION: u32 = 1;
 
 /// The configuration of raptor. Every layer may contain any part of it; keys that begin with `_comment` are
 /// ignored everywhere.
@@ -502,7 +502,7 @@ pub struct Artefact {
 }
 
 /// Whether `text` is a SHA-256 of 64 lower-case hexadecimal digits.
-pub fn is_digest(text: &str) -> bool {
+pub(crate) fn is_digest(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 

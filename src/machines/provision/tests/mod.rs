@@ -154,7 +154,7 @@ async fn agent_stopped_for_provisioning_is_restarted_after_a_failure() {
 #[tokio::test]
 async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
     let world = World::new();
-    let said = |text: &str| {
+    let message = |text: &str| {
         HostAnswer::Output(CommandOutput {
             stdout: text.as_bytes().to_vec(),
             ..CommandOutput::default()
@@ -164,10 +164,10 @@ async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
     let host = MockHost::new(
         "box",
         [
-            said(&fit_answer()),
+            message(&fit_answer()),
             HostAnswer::Uploaded(Uploaded { skipped: false }),
-            said(&init),
-            said("@raptor end\n"),
+            message(&init),
+            message("@raptor end\n"),
         ],
     );
     provision(&host, &world.order(), &silent()).await.unwrap();
@@ -180,7 +180,7 @@ async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
     ] if probing == "probing"));
 
     let unfit = fit_answer().replace("privilege=root", "privilege=none");
-    let host = MockHost::new("box", [said(&unfit)]);
+    let host = MockHost::new("box", [message(&unfit)]);
     let error = provision(&host, &world.order(), &silent()).await.unwrap_err();
     assert_eq!(error.cause.to_string(), "root is not root and there is no sudo");
     assert_eq!(host.calls().len(), 1);

@@ -28,11 +28,11 @@ fn probe_output_after_a_login_greeting_is_parsed() {
 fn slow_probe_is_explained_by_an_unresolvable_hostname() {
     let [short, long] = [1, 10].map(Duration::from_secs);
     let nameless = probe(|answer| answer);
-    assert_eq!(nameless.slowness(short), None);
-    let why = nameless.slowness(long).unwrap();
+    assert_eq!(nameless.slow_sudo_hint(short), None);
+    let why = nameless.slow_sudo_hint(long).unwrap();
     assert!(why.contains("10 s") && why.ends_with("the machine's name, Box.lan"), "{why}");
     let named = probe(|answer| answer.replace("user=", "names_itself=1\nuser="));
-    assert_eq!(named.slowness(long), None);
+    assert_eq!(named.slow_sudo_hint(long), None);
 }
 
 #[test]

@@ -123,7 +123,7 @@ async fn server_that_does_not_speak_ssh_is_reported() {
     });
     let error = OpenSshHost::connect(target).await.err().unwrap();
     assert!(
-        matches!(&error.cause, SshCause::NotSsh { said } if said.contains("HTTP")),
+        matches!(&error.cause, SshCause::NotSsh { message } if message.contains("HTTP")),
         "{error:?}"
     );
 }
