@@ -16,7 +16,6 @@ pub(crate) mod handle;
 pub mod http;
 pub(crate) mod images;
 pub mod join;
-mod member_api;
 pub mod net;
 pub(crate) mod remote_exec;
 pub mod secrets;

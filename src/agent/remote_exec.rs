@@ -10,13 +10,14 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use raptor_api::error::chain;
 use raptor_api::{
-    AgentError, CertificateStatus, Duplex, EchoReport, EchoRequest, ExecEvent, ExecRequest,
-    MeshView, MetricFamily, PlanRequest, TerminalRequest, member_overview,
+    AgentError, ApiClient, CertificateStatus, Duplex, EchoReport, EchoRequest, ExecEvent,
+    ExecRequest, MeshView, MetricFamily, PlanRequest, Request, TerminalRequest, member_overview,
 };
 use raptor_machines::config::{ArtefactStore, Home};
 use raptor_model::{AppRecord, Member, NodeId, Selector, Status};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
+use serde::de::DeserializeOwned;
 use tokio::io::duplex;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -26,6 +27,7 @@ use crate::controller_handle::ControllerHandle;
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
+use crate::http::server::InProcess;
 use crate::images::Images;
 use crate::net::tcp_forward::dial;
 use crate::net::{ConnectResult, DialError, PeerClient};
@@ -129,12 +131,21 @@ impl AgentContext {
         certificates::statuses(&self.controller)
     }
 
-    /// Opens a connection to the API of another member's agent.
-    ///
-    /// # Errors
-    /// When it cannot be reached.
-    pub async fn api_of(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
-        self.client.api(node).await
+    /// A client for the agent of `node`: over the mesh, or within this process.
+    pub fn api_of(&self, node: NodeId) -> ApiClient {
+        if node == self.me {
+            ApiClient::over(Arc::new(InProcess(self.clone())))
+        } else {
+            self.client.api(node)
+        }
+    }
+
+    /// Sends a request to the agent of `node`. The caller sets the time limit.
+    pub async fn call<R>(&self, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
+    where
+        R: Request<Answer: DeserializeOwned>,
+    {
+        Ok(self.api_of(node).call(request).await?)
     }
 
     /// What the members will do with the fleet, as this member plans it.

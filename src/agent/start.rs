@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_machines::config::{ArtefactStore, Home};
-use raptor_machines::executor::AgentConnector;
 use raptor_machines::initialise::{self, HomeError, open_document};
 use raptor_machines::machine_facts;
 use raptor_machines::machine_file::MachineFile;
@@ -274,13 +273,10 @@ fn repairs(notes: &[RepairNote]) -> Vec<String> {
 }
 
 impl StartedAgent {
-    /// Runs the event loop until the agent stops, and the fleet controller if there is a `connector`.
+    /// Runs the event loop until the agent stops, and the fleet controller if it `controls_fleet`.
     /// Everything is on disk afterwards. Returns the lock: nobody else can start in the home until it is
     /// dropped.
-    pub async fn run(
-        mut self,
-        connector: Option<Arc<dyn AgentConnector>>,
-    ) -> (FileLock, Result<(), AgentFailure>) {
+    pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<(), AgentFailure>) {
         let handle = self.services.handle().clone();
         let (home, genesis, queue) = (self.home.clone(), self.genesis, self.queue);
         let (cluster, me) = (genesis.cluster_id(), self.core.me());
@@ -294,9 +290,10 @@ impl StartedAgent {
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
         background.spawn(certificates.run());
-        if let Some(connector) = connector {
+        if controls_fleet {
+            let client = self.services.api_of(me);
             let fleet_controller =
-                FleetController::new(home, genesis, handle, connector, self.controller, queue);
+                FleetController::new(home, genesis, handle, client, self.controller, queue);
             fleet.spawn(fleet_controller.run());
         }
         background.spawn(self.peers.serve(self.streams.clone()));

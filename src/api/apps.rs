@@ -82,7 +82,9 @@ pub struct AppReport {
 /// `POST /v1/apps/{app}/plan`: what would happen if this revision were deployed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRequest {
-    /// Its name.
+    /// The app.
+    pub app: String,
+    /// The name of the revision.
     pub revision: Revision,
     /// Its canonical JSON.
     pub json: String,
@@ -91,6 +93,8 @@ pub struct PlanRequest {
 /// `POST /v1/apps/{app}/command`: how to run a program in a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
+    /// The app.
+    pub app: String,
     /// A service, whose first ready task is chosen, or the id of a task.
     pub target: String,
     /// The program and its arguments.
@@ -304,6 +308,8 @@ pub enum TaskAction {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogsRequest {
+    /// The app.
+    pub app: String,
     /// Only this service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,

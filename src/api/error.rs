@@ -1,54 +1,161 @@
-//! The errors of an agent, as its API returns them.
+//! Why an agent refuses a request, and why a request gets no answer.
 
-use crate::types::ApiError;
+use std::path::PathBuf;
 
-/// The message while the agent stops.
-pub const STOPPING: &str = "the agent is stopping";
+use hyper::StatusCode;
+use raptor_model::root_cause::innermost;
+use raptor_store::document::BATCH_SIZE_MAX;
+use serde::{Deserialize, Serialize};
 
-/// The agent refuses a request or cannot do it.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+/// The agent refuses a request or cannot do it. The caller gets the same variant, also through another member.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[serde(from = "ErrorBody", into = "ErrorBody")]
 pub enum AgentError {
-    /// The requested thing does not exist.
     #[error("{0}")]
     NotFound(String),
     /// The request conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
-    /// The request is not valid.
     #[error("{0}")]
     Invalid(String),
-    /// The other end refuses.
+    /// What the agent asked in turn refuses: a port, or the Docker engine.
     #[error("{0}")]
     Refused(String),
     /// It is not possible at the moment.
     #[error("{0}")]
     Unavailable(String),
-    /// The caller has no permission.
+    /// This agent will not answer the next request either; another member may.
+    #[error("the agent is stopping")]
+    Stopping,
     #[error("{0}")]
     Forbidden(String),
-    /// A bug in raptor.
+    /// A bug in raptor, or a kind that this version does not know.
     #[error("{0}")]
     Bug(String),
 }
 
 impl AgentError {
-    /// The error while the agent stops.
     pub fn stopping() -> Self {
-        Self::Unavailable(STOPPING.to_owned())
+        Self::Stopping
     }
 
-    /// The error as the API returns it.
-    pub fn to_api(&self) -> ApiError {
-        let (code, hint) = match self {
-            Self::NotFound(_) => ("not_found", Some("`raptor members` lists all members")),
-            Self::Conflict(_) => ("conflict", None),
-            Self::Invalid(_) => ("invalid", None),
-            Self::Refused(_) => ("refused", None),
-            Self::Unavailable(_) => ("unavailable", Some("`raptor status` shows the problems")),
-            Self::Forbidden(_) => ("forbidden", None),
-            Self::Bug(_) => ("bug", Some("please report this with the agent's log")),
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::NotFound(_) => StatusCode::NOT_FOUND,
+            Self::Conflict(_) => StatusCode::CONFLICT,
+            Self::Invalid(_) => StatusCode::BAD_REQUEST,
+            Self::Refused(_) => StatusCode::BAD_GATEWAY,
+            Self::Unavailable(_) | Self::Stopping => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Forbidden(_) => StatusCode::FORBIDDEN,
+            Self::Bug(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+
+    /// What the user can do next.
+    pub fn hint(&self) -> Option<&'static str> {
+        match self {
+            Self::NotFound(_) => Some("`raptor members` lists all members"),
+            Self::Unavailable(_) | Self::Stopping => Some("`raptor status` shows the problems"),
+            Self::Bug(_) => Some("please report this with the agent's log"),
+            Self::Conflict(_) | Self::Invalid(_) | Self::Refused(_) | Self::Forbidden(_) => None,
+        }
+    }
+}
+
+/// The body of a 4xx or 5xx answer.
+#[derive(Serialize, Deserialize)]
+struct ErrorBody {
+    code: String,
+    message: String,
+    #[serde(default)]
+    hint: Option<String>,
+}
+
+impl From<AgentError> for ErrorBody {
+    fn from(error: AgentError) -> Self {
+        let code = match error {
+            AgentError::NotFound(_) => "not_found",
+            AgentError::Conflict(_) => "conflict",
+            AgentError::Invalid(_) => "invalid",
+            AgentError::Refused(_) => "refused",
+            AgentError::Unavailable(_) => "unavailable",
+            AgentError::Stopping => "stopping",
+            AgentError::Forbidden(_) => "forbidden",
+            AgentError::Bug(_) => "bug",
         };
-        ApiError { code: code.to_owned(), message: self.to_string(), hint: hint.map(str::to_owned) }
+        let hint = error.hint().map(str::to_owned);
+        Self { code: code.to_owned(), message: error.to_string(), hint }
+    }
+}
+
+impl From<ErrorBody> for AgentError {
+    fn from(ErrorBody { code, message, .. }: ErrorBody) -> Self {
+        match code.as_str() {
+            "not_found" => Self::NotFound(message),
+            "conflict" => Self::Conflict(message),
+            "invalid" => Self::Invalid(message),
+            "refused" => Self::Refused(message),
+            "unavailable" => Self::Unavailable(message),
+            "stopping" => Self::Stopping,
+            "forbidden" => Self::Forbidden(message),
+            _ => Self::Bug(message),
+        }
+    }
+}
+
+/// Why a request failed. `request` is its path, and `why` the innermost cause.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClientError {
+    /// Nothing listens on the socket, or it cannot be opened.
+    #[error("no agent answers at {}: {why}", socket.display())]
+    Unreachable { socket: PathBuf, why: String },
+    #[error("the agent at {} did not answer {request} in time", socket.display())]
+    TimedOut { socket: PathBuf, request: String },
+    #[error("the agent closed the connection while answering {request}: {why}")]
+    BrokenOff { request: String, why: String },
+    #[error("the change has {bytes} bytes; the limit is {BATCH_SIZE_MAX}")]
+    TooLarge { bytes: usize },
+    #[error(transparent)]
+    Refused(#[from] AgentError),
+    /// The answer is not valid, or comes from an incompatible version.
+    #[error("the agent's answer to {request} is not valid: {why}")]
+    Malformed { request: String, why: String },
+}
+
+impl ClientError {
+    pub fn broken_off(request: &str, error: &dyn std::error::Error) -> Self {
+        Self::BrokenOff { request: request.to_owned(), why: innermost(error) }
+    }
+
+    /// Whether the agent is gone, or about to go.
+    pub fn is_agent_gone(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable { .. }
+                | Self::TimedOut { .. }
+                | Self::BrokenOff { .. }
+                | Self::Refused(AgentError::Stopping)
+        )
+    }
+
+    /// Whether the same request may succeed later.
+    pub fn is_temporary(&self) -> bool {
+        self.is_agent_gone() || matches!(self, Self::Refused(AgentError::Unavailable(_)))
+    }
+}
+
+/// What an agent answers when its request to another member failed.
+impl From<ClientError> for AgentError {
+    fn from(error: ClientError) -> Self {
+        match error {
+            // The caller must not conclude that the agent which it asked is stopping.
+            ClientError::Refused(Self::Stopping) => {
+                Self::Unavailable("the agent of another member is stopping".to_owned())
+            }
+            ClientError::Refused(refusal) => refusal,
+            ClientError::TooLarge { .. } => Self::Invalid(error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
     }
 }
 

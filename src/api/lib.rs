@@ -1,15 +1,20 @@
-//! The API of an agent: its types, and its client over a unix socket, here or through SSH.
+//! The API of an agent: its requests, their answers and errors, and the client that sends them.
+//!
+//! [`request`] has the table of all routes. This crate does not answer requests, and knows neither SSH nor the
+//! streams between members: those are [`Transport`]s of the crates above.
 
 pub mod apps;
 pub mod certificates;
 pub mod client;
 pub mod error;
-pub mod exec_events;
 pub mod images;
+mod json_lines;
 pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
+pub mod request;
 pub mod terminal_frame;
+pub mod transport;
 pub mod types;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,17 +25,20 @@ pub use apps::{
     TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
 };
 pub use certificates::CertificateStatus;
-pub use client::{ApiClient, ClientError, UpgradedStream};
-pub use error::{AgentError, STOPPING};
+pub use client::{ApiClient, UpgradedStream};
+pub use error::{AgentError, ClientError};
 pub use images::{
     AppImage, BringImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,
     ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
 };
+pub use json_lines::JsonLines;
 pub use mesh_view::{LinkView, MemberDetails, MeshView, MeshViewInput, RouteView, ViewTime};
 pub use metrics::{MetricFamily, MetricKind};
+pub use request::Request;
 pub use terminal_frame::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame};
+pub use transport::Transport;
 pub use types::{
-    API_VERSION, AdmitRequest, AgentStatus, ApiError, BODY_SIZE_MAX, BootstrapInfo, BootstrapPeer,
+    API_VERSION, AdmitRequest, AgentStatus, BODY_SIZE_MAX, BootstrapInfo, BootstrapPeer,
     DocumentChange, DocumentLogLine, EchoAnswer, EchoReport, EchoRequest, ExecEvent, ExecRequest,
     ExecStream, IssuedTicket, LinkStatus, MemberCount, SshInfo, TICKET_USES_MAX, TerminalRequest,
     TicketRequest, TicketRow, WriteRequest,

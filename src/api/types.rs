@@ -352,16 +352,3 @@ pub struct EchoAnswer {
     /// Round-trip time in milliseconds.
     pub rtt_ms: f64,
 }
-
-/// An error, as the body of a 4xx or 5xx answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ApiError {
-    /// The kind of error, for programs: `not_found`, `conflict`, `invalid`, `refused`, `unavailable`,
-    /// `forbidden`, `bug`.
-    pub code: String,
-    /// The message for people.
-    pub message: String,
-    /// What the user can do next.
-    #[serde(default)]
-    pub hint: Option<String>,
-}

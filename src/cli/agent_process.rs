@@ -1,6 +1,5 @@
 //! Runs the agent as a process: configuration, log, API and shutdown.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raptor_agent::http::server;
@@ -20,7 +19,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use crate::cli::configuration;
-use crate::cli::connect::{ApiConnector, agent};
+use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
@@ -61,7 +60,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
         let _ = stopped.await;
     }));
     tracing::info!(home = %home.root().display(), "the agent is running");
-    let (lock, ended) = Box::pin(started.run(Some(Arc::new(ApiConnector)))).await;
+    let (lock, ended) = Box::pin(started.run(true)).await;
     drop(stop);
     let _ = tokio::time::timeout(STOP_GRACE, serving).await;
     // A leftover socket is replaced at the next start, which waits for the lock. So this never removes

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::io;
 
-use raptor_api::ClientError;
+use raptor_api::{AgentError, ClientError};
 use raptor_machines::config::error::nearest;
 use raptor_machines::executor::failure;
 use raptor_machines::provision::ProvisionError;
@@ -233,15 +233,15 @@ pub fn with_causes(error: &dyn Error) -> String {
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         match &error {
-            ClientError::Refused { error: refusal, .. } => {
-                let kind = match refusal.code.as_str() {
-                    "not_found" | "conflict" | "forbidden" | "refused" => ErrorKind::User,
-                    "invalid" => ErrorKind::Config,
-                    "unavailable" => ErrorKind::Remote,
-                    _ => ErrorKind::Bug,
+            ClientError::Refused(refusal) => {
+                let kind = match refusal {
+                    AgentError::NotFound(_) | AgentError::Conflict(_) | AgentError::Forbidden(_) | AgentError::Refused(_) => ErrorKind::User,
+                    AgentError::Invalid(_) => ErrorKind::Config,
+                    AgentError::Unavailable(_) | AgentError::Stopping => ErrorKind::Remote,
+                    AgentError::Bug(_) => ErrorKind::Bug,
                 };
                 let folded = Self::caused(kind, &error);
-                match &refusal.hint {
+                match refusal.hint() {
                     Some(hint) => folded.with_hint(hint),
                     None => folded,
                 }
@@ -298,17 +298,11 @@ impl From<io::Error> for CliError {
 mod tests {
     use std::path::PathBuf;
 
-    use raptor_api::ApiError;
-
     use super::*;
 
     fn refused(code: &str) -> CliError {
-        let error = ApiError {
-            code: code.to_owned(),
-            message: "no member web-9".to_owned(),
-            hint: Some("`raptor members` lists them".to_owned()),
-        };
-        ClientError::Refused { status: 404, error }.into()
+        let body = serde_json::json!({"code": code, "message": "no member web-9"});
+        ClientError::Refused(serde_json::from_value(body).unwrap()).into()
     }
 
     #[test]
@@ -322,7 +316,7 @@ mod tests {
         ] {
             assert_eq!(refused(code).kind(), kind, "{code}");
         }
-        let text = "error: no member web-9\n  hint: `raptor members` lists them\n";
+        let text = "error: no member web-9\n  hint: `raptor members` lists all members\n";
         assert_eq!(refused("not_found").render(false), text);
     }
 

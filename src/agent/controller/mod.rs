@@ -5,15 +5,14 @@
 pub(crate) mod backup_scheduler;
 pub(crate) mod fingerprint;
 pub(crate) mod hooks;
-pub(crate) mod local_client;
 pub mod observer;
 pub(crate) mod step_runner;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_machines::config::{ArtefactStore, Home, LoadedConfig, load};
-use raptor_machines::executor::AgentConnector;
+use raptor_api::ApiClient;
+use raptor_machines::config::{Home, LoadedConfig, load};
 use raptor_machines::executor::local_machine::sibling_home;
 use raptor_model::{Genesis, Moment, NodeId};
 use raptor_planner::machines::fleet::reconcile;
@@ -25,7 +24,6 @@ use crate::configuration_problems::{is_of_absent_module, to_text};
 use crate::controller::backup_scheduler::BackupScheduler;
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
-use crate::controller::local_client::LocalClient;
 use crate::controller::observer::FleetObserver;
 use crate::controller::step_runner::{StepResult, StepRunner};
 use crate::controller_handle::{ControllerHandle, ControllerQueue};
@@ -49,7 +47,7 @@ pub struct FleetController {
     home: Home,
     genesis: Genesis,
     handle: AgentHandle,
-    connector: Arc<dyn AgentConnector>,
+    client: ApiClient,
     controller: ControllerHandle,
     queue: ControllerQueue,
     clock: Clock,
@@ -60,11 +58,11 @@ impl FleetController {
         home: Home,
         genesis: Genesis,
         handle: AgentHandle,
-        connector: Arc<dyn AgentConnector>,
+        client: ApiClient,
         controller: ControllerHandle,
         queue: ControllerQueue,
     ) -> Self {
-        Self { home, genesis, handle, connector, controller, queue, clock: Clock::start() }
+        Self { home, genesis, handle, client, controller, queue, clock: Clock::start() }
     }
 
     pub async fn run(self) {
@@ -97,7 +95,7 @@ impl FleetController {
             home: self.home,
             genesis: self.genesis,
             handle: self.handle,
-            connector: self.connector,
+            client: self.client,
             vault: self.controller.vault,
             faults: self.controller.faults,
         };
@@ -122,7 +120,7 @@ struct ControllerContext {
     home: Home,
     genesis: Genesis,
     handle: AgentHandle,
-    connector: Arc<dyn AgentConnector>,
+    client: ApiClient,
     vault: Arc<Vault>,
     faults: Arc<watch::Sender<Vec<String>>>,
 }
@@ -209,8 +207,7 @@ impl ControllerState {
             shared.faults.send_replace(faults);
         }
         self.observer.set_defaults(&config);
-        let client = LocalClient::open(shared.handle.clone(), ArtefactStore::new(&shared.home));
-        let (genesis, connector) = (shared.genesis.clone(), Arc::clone(&shared.connector));
+        let (genesis, client) = (shared.genesis.clone(), shared.client.clone());
         let (secrets, interrupt) = (shared.vault.source(), self.interrupt.clone());
         let hook_queue = Arc::clone(&self.hook_queue);
         Some(StepRunner::new(
@@ -220,7 +217,6 @@ impl ControllerState {
             me,
             config,
             modules,
-            connector,
             client,
             secrets,
             hook_queue,

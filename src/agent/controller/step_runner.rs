@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raptor_api::{BootstrapInfo, BootstrapPeer, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, BootstrapInfo, BootstrapPeer, DocumentChange, WriteRequest};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
-    AgentConnector, AgentLocation, ClusterClient, ExecutorContext, ExecutorSettings,
-    MachineExecutor, MachineSource, MachineToAdd, destroy_instance, evict_member, failure,
-    local_machine,
+    AgentLocation, ExecutorContext, ExecutorSettings, MachineExecutor, MachineSource, MachineToAdd,
+    destroy_instance, evict_member, failure, local_machine, open_agent,
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::{
@@ -43,7 +42,7 @@ pub(super) struct StepResult {
 pub(super) struct StepRunner {
     executor: MachineExecutor,
     pub(super) genesis: Genesis,
-    pub(super) client: Arc<dyn ClusterClient>,
+    pub(super) client: ApiClient,
     /// The agent's own home.
     pub(super) own: Home,
     pub(super) hook_queue: Arc<HookQueue>,
@@ -58,8 +57,7 @@ impl StepRunner {
         me: NodeId,
         config: Config,
         modules: Modules,
-        connector: Arc<dyn AgentConnector>,
-        client: Arc<dyn ClusterClient>,
+        client: ApiClient,
         secrets: SecretLookup,
         hook_queue: Arc<HookQueue>,
         interrupt: watch::Receiver<bool>,
@@ -79,7 +77,6 @@ impl StepRunner {
             modules,
             secrets,
             settings,
-            connector,
             progress: Arc::new(NoProgress),
             interrupt,
         });
@@ -93,7 +90,7 @@ impl StepRunner {
     /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns true on
     /// success.
     pub(super) async fn publish_key(&self, compute_type: &str) -> bool {
-        let done = self.executor.publish_key(compute_type, self.client.as_ref()).await;
+        let done = self.executor.publish_key(compute_type, &self.client).await;
         done.inspect_err(|error| tracing::debug!("{}", failure::text(error))).is_ok()
     }
 
@@ -104,7 +101,7 @@ impl StepRunner {
             FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
             FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
             FleetStep::Evict { node } => {
-                evict_member(self.client.as_ref(), node).await.map_err(anyhow::Error::from)
+                evict_member(&self.client, node).await.map_err(anyhow::Error::from)
             }
             FleetStep::Destroy { request_id, compute_type } => {
                 let destroyed = self.destroy(request_id, &compute_type).await;
@@ -143,13 +140,13 @@ impl StepRunner {
             });
         }
         let request = WriteRequest { note: edits.note, changes };
-        Ok(self.client.write(request).await?)
+        Ok(self.client.write(&request).await?)
     }
 
     async fn create(&self, request_id: RequestId, record: &MachineRecord) -> Result<()> {
         let compute_type = &record.compute_type;
         let compute = self.executor.compute(compute_type)?;
-        let keys = self.executor.authorized_keys(compute_type, Some(self.client.as_ref())).await;
+        let keys = self.executor.authorized_keys(compute_type, Some(&self.client)).await;
         let spec = MachineSpec {
             request_id,
             cluster: self.genesis.cluster_id(),
@@ -165,7 +162,7 @@ impl StepRunner {
 
     async fn enter(&self, request_id: RequestId, mut record: MachineRecord) -> Result<()> {
         let jobs = vec![job(request_id, record.clone())];
-        let built = self.executor.build(jobs, Some(Arc::clone(&self.client)));
+        let built = self.executor.build(jobs, Some(self.client.clone()));
         let built = built.await?;
         for outcome in built.outcomes {
             if let Some(failure) = outcome.failure {
@@ -249,9 +246,9 @@ impl StepRunner {
         // Ignore older messages in the log.
         let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
         let way = AgentLocation::Local { home, log_start };
-        let client = self.executor().connector().open(way).await?;
+        let client = open_agent(way).await?;
         // An agent of another cluster refuses this.
-        Ok(client.introduce(bootstrap).await?)
+        Ok(client.call(&bootstrap).await?)
     }
 }
 

@@ -1,30 +1,23 @@
 //! The logs of an app from all members, merged by time.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream};
-use axum::http::Method;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
-use raptor_api::{AgentError, LogRecord, LogsRequest};
+use futures_util::{Stream, StreamExt as _};
+use raptor_api::request::GetOwnLogs;
+use raptor_api::{ClientError, LogRecord, LogsRequest};
 use raptor_model::NodeId;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::AgentContext;
+use crate::http::routes::stream_of;
 use crate::services::{LogEvent, MergedLogs};
 
 /// Lines that wait for a slow reader.
 const QUEUE: usize = 256;
-
-/// Longest line between members, in bytes.
-const LINE_MAX: usize = 1024 * 1024;
 
 /// New lines are held for this long, so that those of several members can be sorted.
 const SORTING_TIME: Duration = Duration::from_millis(250);
@@ -33,47 +26,32 @@ const SORTING_INTERVAL: Duration = Duration::from_millis(25);
 /// New lines that are held at most.
 const SORTED_MAX: usize = 100_000;
 
-/// The log of this member as the answer to another one: a line of JSON for each line, and an empty one after
-/// those of the past.
-pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> Response {
-    let lines = unfold(events, |mut events| async {
-        let mut line = match events.recv().await? {
-            LogEvent::Line(record) => serde_json::to_vec(&record).ok()?,
-            LogEvent::Past => Vec::new(),
-        };
-        line.push(b'\n');
-        Some((Ok::<_, Infallible>(Bytes::from(line)), events))
-    });
-    ([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+/// The answer to [`GetOwnLogs`].
+pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option<LogRecord>> {
+    stream_of(events).map(|event| match event {
+        LogEvent::Line(record) => Some(record),
+        LogEvent::Past => None,
+    })
 }
 
-/// The log of all members as the answer to a person.
 pub(super) fn merged(
-    services: AgentContext,
-    app: String,
+    agent: AgentContext,
     query: LogsRequest,
     nodes: BTreeSet<NodeId>,
-) -> Response {
+) -> impl Stream<Item = LogRecord> {
     let (sender, lines) = mpsc::channel(QUEUE);
-    tokio::spawn(merge(services, app, query, nodes, sender));
-    let lines = unfold(lines, |mut lines: mpsc::Receiver<LogRecord>| async {
-        let mut line = serde_json::to_vec(&lines.recv().await?).ok()?;
-        line.push(b'\n');
-        Some((Ok::<_, Infallible>(Bytes::from(line)), lines))
-    });
-    ([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+    tokio::spawn(merge(agent, query, nodes, sender));
+    stream_of(lines)
 }
 
 async fn merge(
-    services: AgentContext,
-    app: String,
+    agent: AgentContext,
     query: LogsRequest,
     mut nodes: BTreeSet<NodeId>,
     lines: mpsc::Sender<LogRecord>,
 ) {
     let (started, started_at) = (Instant::now(), wall_clock());
-    let mut sources: Vec<_> =
-        nodes.iter().map(|node| open(&services, *node, &app, &query)).collect();
+    let mut sources: Vec<_> = nodes.iter().map(|node| open(&agent, *node, &query)).collect();
     let mut sorter = LineSorter::default();
     let mut past = MergedLogs::new(sources.iter_mut().map(past_lines)).await;
     while let Some(line) = past.next().await {
@@ -92,9 +70,9 @@ async fn merge(
     for source in sources {
         tokio::spawn(pass_on(source, news.clone()));
     }
-    let mut records = services.apps().records.subscribe();
-    let mut looks = interval(SORTING_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut records = agent.apps().records.subscribe();
+    let mut ticks = interval(SORTING_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = lines.closed() => return,
@@ -103,13 +81,13 @@ async fn merge(
                     return;
                 }
                 let record = records.borrow_and_update().clone();
-                let record = record.as_ref().and_then(|records| records.get(&app));
+                let record = record.as_ref().and_then(|records| records.get(&query.app));
                 let placed = record.into_iter().flat_map(|record| record.nodes.values().flatten());
                 for node in placed.copied().collect::<Vec<_>>() {
                     if nodes.insert(node) {
                         let since = u64::try_from(started.elapsed().as_millis()).ok();
                         let query = LogsRequest { since_ms: since, tail: None, ..query.clone() };
-                        let source = open(&services, node, &app, &query);
+                        let source = open(&agent, node, &query);
                         tokio::spawn(pass_on(source, news.clone()));
                     }
                 }
@@ -117,7 +95,7 @@ async fn merge(
             Some(line) = new_lines.recv(), if sorter.lines.len() < SORTED_MAX => {
                 sorter.add(Instant::now(), line);
             }
-            now = looks.tick(), if !sorter.lines.is_empty() => {
+            now = ticks.tick(), if !sorter.lines.is_empty() => {
                 for line in sorter.take(now) {
                     if lines.send(line).await.is_err() {
                         return;
@@ -173,56 +151,27 @@ async fn pass_on(mut source: mpsc::Receiver<LogEvent>, lines: mpsc::Sender<LogRe
 }
 
 /// The log of one member. It ends early if the member cannot be reached.
-fn open(
-    services: &AgentContext,
-    node: NodeId,
-    app: &str,
-    query: &LogsRequest,
-) -> mpsc::Receiver<LogEvent> {
-    if node == services.me() {
-        return services.apps().logs(app, query);
+fn open(agent: &AgentContext, node: NodeId, query: &LogsRequest) -> mpsc::Receiver<LogEvent> {
+    if node == agent.me() {
+        return agent.apps().logs(&query.app, query);
     }
     let (sender, events) = mpsc::channel(QUEUE);
-    let (services, app, query) = (services.clone(), app.to_owned(), query.clone());
+    let (client, request) = (agent.api_of(node), GetOwnLogs(query.clone()));
+    let read = async move {
+        let mut lines = client.lines(&request).await?;
+        while let Some(line) = lines.next().await? {
+            if sender.send(line.map_or(LogEvent::Past, LogEvent::Line)).await.is_err() {
+                break;
+            }
+        }
+        Ok::<(), ClientError>(())
+    };
     tokio::spawn(async move {
-        if let Err(error) = read(&services, node, &app, &query, &sender).await {
+        if let Err(error) = read.await {
             tracing::debug!(%error, "the log of a member ends");
         }
     });
     events
-}
-
-async fn read(
-    services: &AgentContext,
-    node: NodeId,
-    app: &str,
-    query: &LogsRequest,
-    events: &mpsc::Sender<LogEvent>,
-) -> Result<(), AgentError> {
-    let body = serde_json::to_vec(query).map_err(|error| AgentError::Bug(error.to_string()))?;
-    let path = format!("/v1/apps/{app}/logs");
-    let answer = services.send_to(node, Method::POST, &path, Bytes::from(body)).await?;
-    let mut stream: BodyDataStream = answer.into_body().into_data_stream();
-    let mut rest: Vec<u8> = Vec::new();
-    while let Some(bytes) = stream.next().await {
-        rest.extend_from_slice(&bytes.map_err(|error| AgentError::Unavailable(error.to_string()))?);
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = rest.drain(..=end).collect();
-            let event = if end == 0 {
-                LogEvent::Past
-            } else {
-                let record = serde_json::from_slice(&line);
-                LogEvent::Line(record.map_err(|error| AgentError::Unavailable(error.to_string()))?)
-            };
-            if events.send(event).await.is_err() {
-                return Ok(());
-            }
-        }
-        if rest.len() > LINE_MAX {
-            return Err(AgentError::Unavailable("a line is too long".to_owned()));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

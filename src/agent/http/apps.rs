@@ -4,29 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, Query, State};
-use axum::http::{Method, StatusCode};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
-use bytes::Bytes;
-use raptor_api::{
-    AgentError, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, LogsRequest,
-    MemberReport, PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskAction, TaskCommand,
-    TaskReport,
+use futures_util::Stream;
+use raptor_api::request::{
+    GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListApps,
+    ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
 };
-use raptor_model::{AppRecord, Attempt, Member, Name, NodeId, ServiceSpec, Status};
+use raptor_api::{
+    AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
+    PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
+};
+use raptor_model::{AppRecord, AppRecords, Attempt, Member, Name, NodeId, ServiceSpec, Status};
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_jobs;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::certificates::add_notes;
 use crate::handle::Command;
-use crate::http::server::{ErrorResponse, JsonResult, body};
-use crate::http::{app_logs, volumes};
+use crate::http::app_logs;
+use crate::http::routes::Routes;
 use crate::services::coordinator;
 
 /// How long to wait for a new coordinator, and the time between two questions.
@@ -36,63 +32,92 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long one answer may take. A member that died is called failed only after some seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long the coordinator holds back reports that the caller knows. It is short, so that a watch soon
+/// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+
 /// The states of all apps by name, as the coordinator reports them.
 type Reports = BTreeMap<String, AppReport>;
 
-pub(super) fn routes() -> Router<AgentContext> {
-    Router::new()
-        .route("/v1/apps", get(apps))
-        .route("/v1/apps/reports", get(reports))
-        .route("/v1/apps/member", get(member).post(orders))
-        .route("/v1/apps/member/log", get(task_log))
-        .route("/v1/certificates", get(certificates))
-        .route("/v1/apps/{app}/plan", post(plan))
-        .route("/v1/apps/{app}/command", post(command))
-        .route("/v1/apps/{app}/task-command", post(own_command))
-        .route("/v1/apps/{app}/logs", get(logs).post(own_logs))
-        .route("/v1/volumes/own", get(volumes::own))
-        .route("/v1/volumes", get(volumes::list).post(volumes::create).delete(volumes::remove))
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .json(list)
+        .json(watch)
+        .json(plan)
+        .json(command)
+        .lines(logs)
+        .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })
+        .json(reports)
+        .json(|agent, GetMemberReport { after }| async move { Ok(agent.apps().own_report(after).await) })
+        .json(|agent, PerformActions(actions)| async move { agent.apps().act(actions).await })
+        .json(|agent, GetLastLines { task }| async move { Ok(agent.apps().last_lines(&task).await) })
+        .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request) })
+        .lines(|agent, GetOwnLogs(query)| async move {
+            Ok(app_logs::own(agent.apps().logs(&query.app, &query)))
+        })
 }
 
-/// Which report of a member is known.
-#[derive(Deserialize)]
-struct After {
-    after: u64,
+async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
+    let records = agent.handle().ask(Command::Apps).await?;
+    let reports = all_reports(&agent, None).await.ok();
+    Ok(statuses(&agent, &records, reports.as_ref().map(|reports| &reports.apps)))
 }
 
-/// Which task.
-#[derive(Deserialize)]
-struct OneTask {
-    task: String,
+/// The state of apps has two sources, this member's document and the coordinator's reports. No change gets
+/// lost between them: the document is subscribed to before it is read, and the reports are asked for by version.
+async fn watch(
+    agent: AgentContext,
+    request: WatchApps,
+) -> Result<Versioned<Vec<AppStatus>>, AgentError> {
+    let deadline = Instant::now() + WATCH_TIME;
+    let mut changes = agent.apps().records.subscribe();
+    let mut reports_version = None;
+    let mut may_wait_for_log = true;
+    loop {
+        changes.mark_unchanged();
+        let records = agent.handle().ask(Command::Apps).await?;
+        let is_held = reports_version.is_some();
+        let reports = tokio::select! {
+            reports = all_reports(&agent, reports_version.take()) => reports.ok(),
+            Ok(()) = changes.changed(), if is_held => continue,
+        };
+        let known = reports.as_ref().map(|reports| &reports.apps);
+        let answer = Versioned::new(statuses(&agent, &records, known));
+        if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
+            may_wait_for_log = false;
+        } else if request.after.as_ref() != Some(&answer.version) || Instant::now() >= deadline {
+            return Ok(answer);
+        }
+        match reports {
+            Some(reports) => reports_version = Some(reports.version),
+            None => sleep(RETRY_INTERVAL).await,
+        }
+    }
 }
 
-async fn member(
-    State(services): State<AgentContext>,
-    Query(After { after }): Query<After>,
-) -> Json<MemberReport> {
-    Json(services.apps().own_report(after).await)
+/// A failure is in the document one round before the coordinator reports its log. `deploy` ends at the failure
+/// and would print no log.
+fn lacks_failure_log(app: &AppStatus) -> bool {
+    app.state == AppState::Failed && app.log.is_empty() && !app.is_settled
 }
 
-async fn orders(State(services): State<AgentContext>, bytes: Bytes) -> JsonResult<MemberReport> {
-    let actions: Vec<TaskAction> = body(&bytes)?;
-    Ok(Json(services.apps().act(actions).await?))
-}
-
-async fn task_log(
-    State(services): State<AgentContext>,
-    Query(OneTask { task }): Query<OneTask>,
-) -> Json<Vec<String>> {
-    Json(services.apps().last_lines(&task).await)
+async fn reports(
+    agent: AgentContext,
+    request: GetAppReports,
+) -> Result<Versioned<Reports>, AgentError> {
+    let mut changes = agent.apps().reports.subscribe();
+    let reports = Versioned::new(own_reports(&agent)?);
+    if request.after.as_ref() != Some(&reports.version) {
+        return Ok(reports);
+    }
+    let _ = timeout(HOLD_TIME, changes.changed()).await;
+    Ok(Versioned::new(own_reports(&agent)?))
 }
 
 /// What this member knows as the coordinator.
-async fn reports(State(services): State<AgentContext>) -> JsonResult<Reports> {
-    Ok(Json(own_reports(&services)?))
-}
-
-fn own_reports(services: &AgentContext) -> Result<Reports, AgentError> {
-    let reports = services.apps().reports.borrow().clone();
-    let has_no_apps = services.apps().records.borrow().as_ref().is_some_and(|it| it.is_empty());
+fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
+    let reports = agent.apps().reports.borrow().clone();
+    let has_no_apps = agent.apps().records.borrow().as_ref().is_some_and(|apps| apps.is_empty());
     match reports {
         Some(reports) => Ok(Arc::unwrap_or_clone(reports)),
         None if has_no_apps => Ok(Reports::new()),
@@ -100,26 +125,45 @@ fn own_reports(services: &AgentContext) -> Result<Reports, AgentError> {
     }
 }
 
-/// Asks the coordinator, wherever it is. Waits while a new one gets ready.
-async fn ask_coordinator<T: DeserializeOwned>(
-    services: &AgentContext,
-    method: Method,
-    path: &str,
-    body: Bytes,
-    own: impl Fn() -> Result<T, AgentError>,
+/// The coordinator's reports, wherever it is. See [`GetAppReports`] for `after`.
+async fn all_reports(
+    agent: &AgentContext,
+    after: Option<String>,
+) -> Result<Versioned<Reports>, AgentError> {
+    let limit = if after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
+    retry_while_unavailable(|| async {
+        let request = GetAppReports { after: after.clone() };
+        match other_coordinator(agent).await? {
+            Some(node) => within(limit, node, agent.call(node, &request)).await,
+            None => reports(agent.clone(), request).await,
+        }
+    })
+    .await
+}
+
+/// The coordinator, unless it is this member or there is none.
+async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
+    let seen = agent.handle().ask(Command::Fleet).await?;
+    Ok(coordinator(&seen).filter(|node| *node != agent.me()))
+}
+
+async fn within<T>(
+    limit: Duration,
+    node: NodeId,
+    answer: impl Future<Output = Result<T, AgentError>>,
 ) -> Result<T, AgentError> {
+    let late = |_| Err(AgentError::Unavailable(format!("{} does not answer", node.short())));
+    timeout(limit, answer).await.unwrap_or_else(late)
+}
+
+/// Waits while a new coordinator gets ready. Any other refusal would only come again.
+async fn retry_while_unavailable<T, F>(ask: impl Fn() -> F) -> Result<T, AgentError>
+where
+    F: Future<Output = Result<T, AgentError>>,
+{
     let deadline = Instant::now() + COORDINATOR_TIMEOUT;
     loop {
-        let seen = services.handle().ask(Command::Fleet).await?;
-        let answer = match coordinator(&seen) {
-            Some(node) if node != services.me() => {
-                let answer = services.ask_member(node, method.clone(), path, body.clone());
-                let late = || AgentError::Unavailable(format!("{} does not answer", node.short()));
-                timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(|_| Err(late()))
-            }
-            _ => own(),
-        };
-        match answer {
+        match ask().await {
             Err(AgentError::Unavailable(_)) if Instant::now() < deadline => {}
             answer => return answer,
         }
@@ -127,24 +171,21 @@ async fn ask_coordinator<T: DeserializeOwned>(
     }
 }
 
-async fn all_reports(services: &AgentContext) -> Result<Reports, AgentError> {
-    let own = || own_reports(services);
-    ask_coordinator(services, Method::GET, "/v1/apps/reports", Bytes::new(), own).await
-}
-
-async fn apps(State(services): State<AgentContext>) -> JsonResult<Vec<AppStatus>> {
-    let records = services.handle().ask(Command::Apps).await?;
-    let reports = all_reports(&services).await.ok();
-    let removed = reports.iter().flatten().filter(|(app, _)| !records.contains_key(*app));
-    let removed: Vec<AppStatus> = removed.map(|(app, report)| removing(app, report)).collect();
-    let status = |(app, record): (&String, &AppRecord)| status(app, record, reports.as_ref());
-    let mut apps: Vec<AppStatus> = records.iter().map(status).chain(removed).collect();
-    add_notes(&mut apps, &services.certificates());
-    Ok(Json(apps))
-}
-
-async fn certificates(State(services): State<AgentContext>) -> Json<Vec<CertificateStatus>> {
-    Json(services.certificates())
+/// `reports` are none if the coordinator does not answer.
+fn statuses(
+    agent: &AgentContext,
+    records: &AppRecords,
+    reports: Option<&Reports>,
+) -> Vec<AppStatus> {
+    let mut apps: Vec<_> =
+        records.iter().map(|(app, record)| status(app, record, reports)).collect();
+    for (app, report) in reports.into_iter().flatten() {
+        if !records.contains_key(app) {
+            apps.push(removing(app, report));
+        }
+    }
+    add_notes(&mut apps, &agent.certificates());
+    apps
 }
 
 /// The members that have tasks.
@@ -218,84 +259,97 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
     }
 }
 
-async fn plan(
-    State(services): State<AgentContext>,
-    Path(app): Path<String>,
-    bytes: Bytes,
-) -> JsonResult<Vec<Step>> {
-    let request: PlanRequest = body(&bytes)?;
-    let records = services.handle().ask(Command::Apps).await?;
-    let seen = services.handle().ask(Command::Fleet).await?;
-    let own = || {
-        own_reports(&services)?;
-        services.dry_run(&app, records.get(&app), &request, &seen)
-    };
-    let path = format!("/v1/apps/{app}/plan");
-    Ok(Json(ask_coordinator(&services, Method::POST, &path, bytes.clone(), own).await?))
+async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
+    retry_while_unavailable(|| async {
+        if let Some(node) = other_coordinator(&agent).await? {
+            return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
+        }
+        own_reports(&agent)?;
+        let records = agent.handle().ask(Command::Apps).await?;
+        let seen = agent.handle().ask(Command::Fleet).await?;
+        agent.dry_run(&request.app, records.get(&request.app), &request, &seen)
+    })
+    .await
 }
 
-async fn own_command(
-    State(services): State<AgentContext>,
-    Path(app): Path<String>,
-    bytes: Bytes,
-) -> JsonResult<TaskCommand> {
-    let request: CommandRequest = body(&bytes)?;
-    let argv = services.apps().command(&app, &request)?;
-    Ok(Json(TaskCommand { node: services.me(), argv }))
+fn own_command(agent: &AgentContext, request: &CommandRequest) -> Result<TaskCommand, AgentError> {
+    Ok(TaskCommand { node: agent.me(), argv: agent.apps().command(&request.app, request)? })
 }
 
 /// The command for a task of this member, else of another.
-async fn command(
-    State(services): State<AgentContext>,
-    Path(app): Path<String>,
-    bytes: Bytes,
-) -> Result<Response, ErrorResponse> {
-    let request: CommandRequest = body(&bytes)?;
-    let missing = match services.apps().command(&app, &request) {
+async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
+    let missing = match own_command(&agent, &request) {
         Err(error @ AgentError::NotFound(_)) => error,
-        argv => return Ok(Json(TaskCommand { node: services.me(), argv: argv? }).into_response()),
+        command => return command,
     };
-    let reports = all_reports(&services).await?;
-    let tasks = reports.get(&app).into_iter().flat_map(|report| &report.services);
+    let reports = all_reports(&agent, None).await?.apps;
+    let tasks = reports.get(&request.app).into_iter().flat_map(|report| &report.services);
     let tasks = tasks.flat_map(|service| &service.tasks);
     let is_meant = |task: &&TaskReport| {
         task.id.service() == request.target || task.id.to_string() == request.target
     };
     let task = tasks.filter(is_meant).min_by_key(|task| task.state != ReportedState::Ready);
     let name = task.and_then(|task| task.node.clone()).ok_or(missing)?;
-    let node = services.handle().ask(|reply| Command::Find(name.to_string(), reply)).await?;
-    let path = format!("/v1/apps/{app}/task-command");
-    let answer: TaskCommand = services.ask_member(node.id, Method::POST, &path, bytes).await?;
-    Ok((StatusCode::OK, Json(answer)).into_response())
-}
-
-async fn own_logs(
-    State(services): State<AgentContext>,
-    Path(app): Path<String>,
-    bytes: Bytes,
-) -> Result<Response, ErrorResponse> {
-    let query: LogsRequest = body(&bytes)?;
-    Ok(app_logs::own(services.apps().logs(&app, &query)))
+    let member = agent.handle().ask(|reply| Command::Find(name.to_string(), reply)).await?;
+    agent.call(member.id, &GetOwnCommand(request)).await
 }
 
 async fn logs(
-    State(services): State<AgentContext>,
-    Path(app): Path<String>,
-    Query(query): Query<LogsRequest>,
-) -> Result<Response, ErrorResponse> {
-    let reports = all_reports(&services).await?;
+    agent: AgentContext,
+    query: LogsRequest,
+) -> Result<impl Stream<Item = LogRecord>, AgentError> {
+    let (app, reports) = (&query.app, all_reports(&agent, None).await?.apps);
     let unknown = || AgentError::NotFound(format!("there is no app {app:?}"));
-    let report = reports.get(&app).ok_or_else(unknown)?;
+    let report = reports.get(app).ok_or_else(unknown)?;
     let is_known = |name: &&String| report.services.iter().any(|known| known.service == **name);
     if let Some(service) = query.service.as_ref().filter(|name| !is_known(name)) {
-        return Err(AgentError::NotFound(format!("{app} has no service {service:?}")).into());
+        return Err(AgentError::NotFound(format!("{app} has no service {service:?}")));
     }
     let names = nodes(report);
-    let members = services.handle().ask(Command::Members).await?;
+    let members = agent.handle().ask(Command::Members).await?;
     // Tasks that are gone may have run anywhere.
     let is_asked = |member: &&Member| {
         names.contains(&member.name) || (query.previous && member.status == Status::Alive)
     };
     let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|it| it.id).collect();
-    Ok(app_logs::merged(services, app, query, nodes))
+    Ok(app_logs::merged(agent, query, nodes))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::to_bytes;
+    use raptor_api::transport::{RawRequest, RawResponse};
+    use raptor_api::{ApiClient, ClientError, Transport};
+
+    use super::*;
+    use crate::http::routes::error_response;
+
+    /// A coordinator that refuses everything, as its router would.
+    struct Refusing(AgentError);
+
+    #[async_trait::async_trait]
+    impl Transport for Refusing {
+        async fn send(&self, _: RawRequest) -> Result<RawResponse, ClientError> {
+            let (head, body) = error_response(self.0.clone()).into_parts();
+            Ok(RawResponse::from_parts(head, to_bytes(body, usize::MAX).await.unwrap().into()))
+        }
+    }
+
+    async fn ask(refusal: AgentError) -> (AgentError, Duration) {
+        let (client, began) = (ApiClient::over(Arc::new(Refusing(refusal))), Instant::now());
+        let ask = || async { Ok(client.call(&ListApps).await?) };
+        (retry_while_unavailable(ask).await.unwrap_err(), began.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusal_of_the_coordinator_keeps_its_kind_and_is_not_repeated() {
+        let invalid = AgentError::Invalid("cannot read the revision".to_owned());
+        assert_eq!(ask(invalid.clone()).await, (invalid, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn successor_of_a_stopping_coordinator_is_waited_for() {
+        let (error, waited) = ask(AgentError::Stopping).await;
+        assert!(matches!(error, AgentError::Unavailable(_)) && waited >= COORDINATOR_TIMEOUT);
+    }
 }

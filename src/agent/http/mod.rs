@@ -1,8 +1,8 @@
-//! Serves the agent's API over HTTP.
+//! Answers the agent's API: HTTP/1.1 on a unix socket that only the agent's user can open.
 
 mod app_logs;
 mod apps;
-mod artefacts;
-mod images;
+mod files;
+mod routes;
 pub mod server;
 mod volumes;

@@ -1,11 +1,11 @@
 //! Images that a person sends to a member without an engine: it passes them on to one that has one.
 
-use raptor_api::{AgentError, BringImage, FindLayers, ImageContent, LayerReport, LoadReport};
+use raptor_api::{
+    AgentError, BringImage, FindLayers, ImageContent, LayerReport, LoadReport, Request,
+};
 use raptor_sys::docker::DockerError;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::images::members::ask;
 use crate::images::{Images, failed};
 
 impl Images {
@@ -21,7 +21,7 @@ impl Images {
     pub async fn find_layers(&self, request: &FindLayers) -> Result<LayerReport, AgentError> {
         if let Some(cause) = self.missing_engine().await.filter(|_| !request.is_forwarded) {
             let question = FindLayers { is_forwarded: true, ..request.clone() };
-            return self.ask_others("/v1/images/layers", &question, cause).await;
+            return self.ask_others(&question, cause).await;
         }
         let present = self.count_present(&request.layers).await?;
         Ok(LayerReport { present })
@@ -34,7 +34,7 @@ impl Images {
         cause: DockerError,
     ) -> Result<LoadReport, AgentError> {
         let request = BringImage { content: content.clone(), from: self.shared.me };
-        self.ask_others("/v1/images/bring", &request, cause).await
+        self.ask_others(&request, cause).await
     }
 
     /// Loads an image whose files another member has.
@@ -55,12 +55,11 @@ impl Images {
     /// The answer of the first member that has an engine. `cause`: why this one has none.
     async fn ask_others<T: DeserializeOwned>(
         &self,
-        path: &str,
-        question: &impl Serialize,
+        question: &impl Request<Answer = T>,
         cause: DockerError,
     ) -> Result<T, AgentError> {
         for member in self.others().await {
-            match ask(&self.shared.client, member.id, path, question).await {
+            match self.shared.client.api(member.id).call(question).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => tracing::debug!(node = %member.id.short(), %error, "no engine there"),
             }

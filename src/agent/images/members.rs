@@ -2,28 +2,19 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
 use futures_util::future::{BoxFuture, join_all};
-use hyper::Request;
-use hyper::client::conn::http1::handshake;
-use hyper::header::HOST;
-use hyper_util::rt::TokioIo;
 use raptor_api::{
-    AgentError, ApiError, BODY_SIZE_MAX, ExportImage, FindImages, ImageContent, ImageReport,
-    PinImage, PinnedImage,
+    AgentError, ExportImage, FindImages, ImageContent, ImageReport, PinImage, PinnedImage,
 };
 use raptor_machines::config::Artefact;
 use raptor_model::image::ImageBlob;
 use raptor_model::{Member, NodeId, Status};
 use raptor_runtime::{Image, ImageRequest, ImageSource, Stage};
 use raptor_sys::clock::wall_clock;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use crate::handle::Command;
 use crate::images::Images;
-use crate::net::PeerClient;
 
 /// How long a member may take to say whether it has an image.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,32 +24,6 @@ const ATTEMPTS: u32 = 5;
 
 /// Pause between two of them.
 const PAUSE: Duration = Duration::from_secs(1);
-
-/// Sends a request to the API of another member's agent.
-pub(super) async fn ask<T: DeserializeOwned>(
-    client: &PeerClient,
-    node: NodeId,
-    path: &str,
-    question: &impl Serialize,
-) -> Result<T, AgentError> {
-    let failed = |error: &dyn std::fmt::Display| AgentError::Unavailable(error.to_string());
-    let stream = client.api(node).await?;
-    let (mut sender, connection) =
-        handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
-    tokio::spawn(connection);
-    let body = serde_json::to_string(question).map_err(|error| failed(&error))?;
-    let request = Request::post(path).header(HOST, "agent").body(body);
-    let request = request.map_err(|error| failed(&error))?;
-    let answer = sender.send_request(request).await.map_err(|error| failed(&error))?;
-    let is_success = answer.status().is_success();
-    let bytes = to_bytes(Body::new(answer.into_body()), BODY_SIZE_MAX).await;
-    let bytes = bytes.map_err(|error| failed(&error))?;
-    if !is_success {
-        let error = serde_json::from_slice::<ApiError>(&bytes).map_err(|error| failed(&error))?;
-        return Err(AgentError::Unavailable(error.message));
-    }
-    serde_json::from_slice(&bytes).map_err(|error| failed(&error))
-}
 
 impl Images {
     /// The other members that answer, starting after this one, so that the load is spread.
@@ -77,7 +42,8 @@ impl Images {
     pub(super) async fn reports(&self, images: &[String]) -> Vec<(Member, Vec<ImageReport>)> {
         let question = &FindImages { images: images.to_vec() };
         let asked = self.others().await.into_iter().map(|member| async move {
-            let answer = ask(&self.shared.client, member.id, "/v1/images/find", question);
+            let client = self.shared.client.api(member.id);
+            let answer = client.call(question);
             let reports = timeout(FIND_TIMEOUT, answer).await.ok().and_then(Result::ok);
             (member, reports.unwrap_or_default())
         });
@@ -88,7 +54,7 @@ impl Images {
     pub(super) async fn pin_elsewhere(&self, request: &PinImage) -> Option<PinnedImage> {
         let question = PinImage { is_forwarded: true, ..request.clone() };
         for member in self.others().await {
-            let answer = ask(&self.shared.client, member.id, "/v1/images/pin", &question).await;
+            let answer = self.shared.client.api(member.id).call(&question).await;
             if answer.is_ok() {
                 return answer.ok();
             }
@@ -103,8 +69,7 @@ impl Images {
         stage: Stage<'_>,
     ) -> Result<(), AgentError> {
         let question = FindImages { images: vec![image.to_owned()] };
-        let found: Vec<ImageReport> =
-            ask(&self.shared.client, node, "/v1/images/find", &question).await?;
+        let found: Vec<ImageReport> = self.shared.client.api(node).call(&question).await?;
         let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
         let layers = found.into_iter().next().ok_or_else(gone)?.layers;
         let present = self.count_present(&layers).await?;
@@ -126,8 +91,7 @@ impl Images {
     ) -> Result<(), AgentError> {
         stage("waiting for another member's copy of the image");
         let question = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
-        let content: ImageContent =
-            ask(&self.shared.client, node, "/v1/images/export", &question).await?;
+        let content: ImageContent = self.shared.client.api(node).call(&question).await?;
         let count = content.blobs().count();
         for (number, blob) in content.blobs().enumerate() {
             let megabytes = blob.bytes.div_ceil(1_000_000);

@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::Method;
-use bytes::Bytes;
-use raptor_api::{AppReport, MemberReport};
+use raptor_api::{AppReport, MemberReport, PrefetchImage};
 use raptor_model::service::Runtime;
 use raptor_model::{AppRecords, Moment, NodeId, Revision, Role, ServiceSpec, Status, TaskId};
 use raptor_planner::machines::SeenMember;
@@ -295,9 +293,7 @@ async fn prefetch(services: AgentContext, me: NodeId, node: NodeId, image: Strin
     let done = if node == me {
         services.images().prefetch(&image).await
     } else {
-        let body = serde_json::json!({"image": image}).to_string();
-        let sent = services.send_to(node, Method::POST, "/v1/images/prefetch", Bytes::from(body));
-        sent.await.map(drop)
+        services.call(node, &PrefetchImage { image: image.clone() }).await
     };
     if let Err(error) = done {
         tracing::debug!(%error, image, "an image is not fetched beforehand");

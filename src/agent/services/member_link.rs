@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use axum::http::Method;
-use bytes::Bytes;
 use futures_util::future::join_all;
+use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
 use raptor_api::{AgentError, MemberReport, TaskAction};
 use raptor_model::{HookEvent, NodeId};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
@@ -18,9 +17,6 @@ use crate::services::app::KnownApp;
 use crate::services::app_report::{KnownReports, open_ports};
 use crate::services::hooks::AppHooks;
 use crate::services::{AppsHandle, record};
-
-/// Path of a member's report, and of orders to it.
-const PATH: &str = "/v1/apps/member";
 
 /// Longest time for an order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,8 +35,8 @@ pub(super) async fn watch_member(
 ) {
     let mut version = 0;
     loop {
-        let path = format!("{PATH}?after={version}");
-        let answer = services.ask_member::<MemberReport>(node, Method::GET, &path, Bytes::new());
+        let request = GetMemberReport { after: version };
+        let answer = services.call(node, &request);
         match timeout(WATCH_TIMEOUT, answer).await {
             Ok(Ok(report)) => {
                 version = report.version;
@@ -121,8 +117,8 @@ impl MemberLink<'_> {
         if node == self.me {
             return Some(self.apps.last_lines(task).await);
         }
-        let path = format!("{PATH}/log?task={task}");
-        let answer = self.services.ask_member(node, Method::GET, &path, Bytes::new());
+        let request = GetLastLines { task: task.to_owned() };
+        let answer = self.services.call(node, &request);
         timeout(ORDER_TIMEOUT, answer).await.ok()?.ok()
     }
 
@@ -163,8 +159,7 @@ impl MemberLink<'_> {
         if node == self.me {
             return self.apps.act(actions).await;
         }
-        let body = serde_json::to_vec(&actions).map_err(|it| AgentError::Bug(it.to_string()))?;
-        self.services.ask_member(node, Method::POST, PATH, Bytes::from(body)).await
+        self.services.call(node, &PerformActions(actions)).await
     }
 }
 

@@ -71,7 +71,7 @@ impl Machine {
     async fn start_with(&mut self, settings: AgentSettings) {
         let started = start(self.home(), settings).await.unwrap();
         self.services = Some(started.services.clone());
-        self.task = Some(tokio::spawn(async move { Box::pin(started.run(None)).await.1 }));
+        self.task = Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1 }));
     }
 
     fn handle(&self) -> &AgentHandle {

@@ -14,7 +14,9 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::types::{DocumentChange, ExecEvent};
+use crate::request::{GetDocumentLog, ListTickets, OpenPort, OpenTerminal, Versioned};
+use crate::transport::json_response;
+use crate::{DocumentChange, TerminalRequest};
 
 type Seen = Arc<Mutex<Vec<String>>>;
 
@@ -86,11 +88,9 @@ fn serve() -> Server {
 async fn api_client_escapes_node_names_and_returns_the_server_error() {
     let server = serve();
     let error = server.client.evict("../../x y").await.unwrap_err();
-    let ClientError::Refused { status: 404, error } = error else { panic!("{error}") };
-    assert_eq!(error.message, "no member ../../x y");
-    assert_eq!(error.hint.as_deref(), Some("raptor members"));
+    assert_eq!(error, AgentError::NotFound("no member ../../x y".to_owned()).into());
 
-    let error = server.client.tickets().await.unwrap_err();
+    let error = server.client.call(&ListTickets).await.unwrap_err();
     assert_eq!(error.to_string(), "the agent answered /v1/tickets with status 404 Not Found");
 }
 
@@ -122,7 +122,7 @@ async fn evict_is_retried_when_the_response_is_lost() {
 #[tokio::test]
 async fn response_that_is_not_json_is_reported_as_malformed() {
     let error = serve().client.status().await.unwrap_err();
-    assert!(matches!(&error, ClientError::Malformed { request, .. } if request == "status"));
+    assert!(matches!(&error, ClientError::Malformed { request, .. } if request == "/v1/status"));
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn api_client_sends_changes_and_query_parameters_in_the_api_format() {
     let change = DocumentChange::Set { path: "config.a".to_owned(), value: json!(1) };
     let request = WriteRequest { note: "test".to_owned(), changes: vec![change] };
     server.client.write(&request).await.unwrap();
-    assert!(server.client.document_log(7).await.unwrap().is_empty());
+    assert!(server.client.call(&GetDocumentLog { limit: Some(7) }).await.unwrap().is_empty());
     let seen = server.seen.lock().unwrap();
     assert_eq!(serde_json::from_str::<WriteRequest>(&seen[0]).unwrap(), request);
     assert_eq!(seen[1], r#"[("limit", "7")]"#);
@@ -155,7 +155,7 @@ async fn exec_events_are_streamed_one_by_one() {
         timeout_ms: 1000,
         input: String::new(),
     };
-    let mut events = server.client.exec(&request).await.unwrap();
+    let mut events = server.client.lines(&request).await.unwrap();
     assert!(matches!(events.next().await.unwrap(), Some(ExecEvent::Targets { .. })));
     assert!(matches!(events.next().await.unwrap(), Some(ExecEvent::Acknowledged { .. })));
     assert_eq!(events.next().await.unwrap(), None);
@@ -167,8 +167,8 @@ async fn an_upgraded_stream_carries_bytes_both_ways() {
     let argv = vec!["sh".to_owned(), "-c".to_owned(), "a & b".to_owned()];
     let request = TerminalRequest { rows: 24, columns: 80, term: "xterm".to_owned(), argv };
     let streams = [
-        server.client.connect("a", 22).await.unwrap(),
-        server.client.terminal("a", &request).await.unwrap(),
+        server.client.upgrade(&OpenPort { node: "a".to_owned(), port: 22 }).await.unwrap(),
+        server.client.upgrade(&OpenTerminal::new("a", request)).await.unwrap(),
     ];
     for mut stream in streams {
         stream.write_all(b"hello").await.unwrap();
@@ -179,4 +179,71 @@ async fn an_upgraded_stream_carries_bytes_both_ways() {
     }
     let seen = server.seen.lock().unwrap();
     assert!(seen[0].contains(r#"("argv", "[\"sh\",\"-c\",\"a & b\"]")"#), "{}", seen[0]);
+}
+
+#[test]
+fn errors_keep_their_kind_on_the_wire() {
+    let kinds = [
+        AgentError::NotFound,
+        AgentError::Conflict,
+        AgentError::Invalid,
+        AgentError::Refused,
+        AgentError::Unavailable,
+        AgentError::Forbidden,
+        AgentError::Bug,
+        |_| AgentError::Stopping,
+    ];
+    for error in kinds.map(|kind| kind("why".to_owned())) {
+        assert_eq!(serde_json::from_value::<AgentError>(json!(error)).unwrap(), error);
+    }
+    let expected = json!({"code": "invalid", "message": "why", "hint": null});
+    assert_eq!(json!(AgentError::Invalid("why".to_owned())), expected);
+}
+
+/// Answers watches with these versions or errors, the last one for ever, and records their queries.
+struct ScriptedWatch {
+    answers: Vec<Result<&'static str, AgentError>>,
+    queries: Mutex<Vec<String>>,
+}
+
+#[async_trait::async_trait]
+impl Transport for ScriptedWatch {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let mut queries = self.queries.lock().unwrap();
+        let answer = self.answers[queries.len().min(self.answers.len() - 1)].clone();
+        queries.push(request.into_http()?.uri().query().unwrap_or_default().to_owned());
+        json_response(&Versioned { version: answer?.to_owned(), apps: json!([]) })
+    }
+}
+
+/// Waits for the third answer.
+async fn watch(
+    answers: Vec<Result<&'static str, AgentError>>,
+) -> (Result<(), ClientError>, Vec<String>) {
+    let agent = Arc::new(ScriptedWatch { answers, queries: Mutex::default() });
+    let client = ApiClient::over(agent.clone());
+    let mut count = 0;
+    let check = |_| {
+        count += 1;
+        (count == 3).then_some(())
+    };
+    let result = client.wait_until(Duration::from_millis(300), check).await;
+    (result, agent.queries.lock().unwrap().clone())
+}
+
+#[tokio::test]
+async fn wait_until_sends_the_last_version_and_outlasts_a_restart() {
+    let (result, queries) = watch(vec![Ok("a"), Ok("b"), Err(AgentError::Stopping), Ok("b")]).await;
+    assert_eq!(result, Ok(()));
+    assert_eq!(queries, ["", "after=a", "after=b", ""]);
+}
+
+#[tokio::test]
+async fn wait_until_ends_with_a_refusal_or_a_long_outage() {
+    let forbidden = AgentError::Forbidden("no".to_owned());
+    let (result, queries) = watch(vec![Err(forbidden.clone())]).await;
+    assert_eq!((result, queries.len()), (Err(forbidden.into()), 1));
+    let (result, queries) = watch(vec![Err(AgentError::Stopping)]).await;
+    assert_eq!(result, Err(AgentError::Stopping.into()));
+    assert!(queries.len() > 1);
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
 use raptor_agent::net::offline_firewall;
+use raptor_api::request::{GetMetrics, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, metrics};
 use raptor_machines::compute::SupervisorRecord;
 use raptor_machines::compute::local::supervisor;
@@ -142,7 +143,7 @@ pub async fn run(globals: &GlobalOptions, command: AgentCommand) -> Result<ExitS
             let reply = initialise::adopt(&home, &bootstrap, arguments.force);
             let reply = reply.map_err(|error| refused(&error))?;
             // A running agent has read its file already.
-            match client(globals)?.introduce(&bootstrap).await {
+            match client(globals)?.call(&bootstrap).await {
                 Ok(()) | Err(ClientError::Unreachable { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -159,7 +160,7 @@ pub async fn run(globals: &GlobalOptions, command: AgentCommand) -> Result<ExitS
             }
         }
         AgentCommand::Metrics => {
-            let families = agent::open(globals).await?.client.metrics().await?;
+            let families = agent::open(globals).await?.client.call(&GetMetrics).await?;
             if globals.format.is_json() {
                 print_json(&families)?;
             } else {
@@ -293,13 +294,13 @@ async fn stop_meant(globals: &GlobalOptions, leave: bool) -> Result<(), CliError
 /// Stops the agent that the user named with `--connect`, and waits until it does not answer.
 async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CliError> {
     let client = agent::open(globals).await?.client;
-    match client.stop(leave).await {
+    match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     let gone = async {
         // While it ends, it refuses requests.
-        while matches!(client.status().await, Ok(_) | Err(ClientError::Refused { .. })) {
+        while matches!(client.status().await, Ok(_) | Err(ClientError::Refused(_))) {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };
@@ -319,7 +320,7 @@ fn still_runs() -> CliError {
 pub async fn stop(home: &Home, leave: bool) -> Result<(), CliError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
-    match client.stop(leave).await {
+    match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
         Err(ClientError::Unreachable { .. }) => {
             let stopped = supervisor::stop(home.root(), STOP_TIMEOUT).await;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use raptor_api::WriteRequest;
+use raptor_api::request::{GetArtefact, PutArtefact};
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
 use raptor_machines::provision::elf;
@@ -167,7 +168,12 @@ async fn add(
         sealed_with: seal.map(|secret| secret.to_string()),
     };
     match &sources.connection {
-        Some(connection) => connection.client.put_artefact(&artefact.sha256, bytes).await?,
+        Some(connection) => {
+            connection
+                .client
+                .upload(&PutArtefact { digest: artefact.sha256.clone() }, bytes)
+                .await?
+        }
         // Members get the file when it is added again, after the cluster is created.
         None => ArtefactStore::new(&Home::new(&globals.home))
             .keep(&bytes)
@@ -250,7 +256,9 @@ async fn get(
     let (Some(connection), Some(document)) = (&sources.connection, &sources.document) else {
         return Err(CliError::user("there is no cluster to get it from"));
     };
-    let bytes = Zeroizing::new(connection.client.artefact(&artefact.sha256).await?);
+    let bytes = Zeroizing::new(
+        connection.client.download(&GetArtefact { digest: artefact.sha256.clone() }).await?,
+    );
     if digest_of(&bytes) != artefact.sha256 {
         return Err(CliError::user(format!("the artefact {name} arrived damaged")));
     }

@@ -1,6 +1,7 @@
 //! `raptor connect-stream`: `ssh` runs it as its `ProxyCommand`.
 
 use clap::Args;
+use raptor_api::request::OpenPort;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::cli::connect::agent;
@@ -26,7 +27,10 @@ pub async fn run(
     arguments: ConnectStreamArguments,
 ) -> Result<ExitStatus, CliError> {
     let connection = agent::open(globals).await?;
-    let stream = connection.client.connect(&arguments.node, arguments.port).await?;
+    let stream = connection
+        .client
+        .upgrade(&OpenPort { node: arguments.node.clone(), port: arguments.port })
+        .await?;
     join_stdio(stream).await?;
     Ok(ExitStatus::DONE)
 }

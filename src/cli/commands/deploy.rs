@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
+use raptor_api::request::PutArtefact;
 use raptor_api::{AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
 use raptor_compose::{Content, Reading, Request, read};
 use raptor_model::{AppRecord, AppSpec, NodeId};
@@ -219,9 +220,13 @@ impl Deploy<'_> {
             return self.finish(&app, &revision, started, &outcome, false);
         }
         let changes = changes(old.as_ref(), &spec);
-        let plan = PlanRequest { revision: revision.clone(), json: spec.to_canonical_json() };
+        let plan = PlanRequest {
+            app: app.clone(),
+            revision: revision.clone(),
+            json: spec.to_canonical_json(),
+        };
         if self.globals.dry_run {
-            let steps = client.plan_app(&app, &plan).await?;
+            let steps = client.call(&plan).await?;
             return self.print_plan(&app, &revision, &changes, &steps);
         }
         if !self.globals.format.is_json() {
@@ -247,7 +252,7 @@ impl Deploy<'_> {
         // A plan assumes that every task works, so it fails only if no member can run one.
         let has_no_member =
             matches!(outcome.result, DeployResult::NotReady | DeployResult::RolledBack)
-                && client.plan_app(&app, &plan).await.is_ok_and(|steps| {
+                && client.call(&plan).await.is_ok_and(|steps| {
                     steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
                 });
         self.finish(&app, &revision, started, &outcome, has_no_member)
@@ -272,7 +277,7 @@ impl Deploy<'_> {
                     std::fs::read(&path).map_err(|error| CliError::file("read", &path, &error))?
                 }
             };
-            self.connection.client.put_artefact(sha256, bytes).await?;
+            self.connection.client.upload(&PutArtefact { digest: sha256.clone() }, bytes).await?;
         }
         Ok(())
     }

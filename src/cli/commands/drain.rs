@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raptor_api::request::GetSshInfo;
 use raptor_api::{AppStatus, DocumentChange, ServiceKind, WriteRequest};
 use raptor_model::{FieldPath, Member, Name};
 use raptor_store::document::DRAINED;
@@ -52,7 +53,7 @@ pub async fn run(
 ) -> Result<ExitStatus, CliError> {
     let client = agent::open(globals).await?.client;
     // The agent finds members by name, id or the beginning of an id.
-    let name = client.ssh_info(&arguments.node).await?.name;
+    let name = client.call(&GetSshInfo { node: arguments.node.clone() }).await?.name;
     let members = client.members().await?;
     let member = members.iter().find(|member| member.name == name);
     let member: &Member =

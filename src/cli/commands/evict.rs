@@ -1,6 +1,7 @@
 //! `raptor evict`
 
 use clap::Args;
+use raptor_api::request::GetSshInfo;
 use serde_json::json;
 
 use crate::cli::connect::agent;
@@ -34,7 +35,7 @@ pub async fn run(
     let node = arguments.node;
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
-    let _ = connection.client.ssh_info(&node).await?;
+    let _ = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
     let members = connection.client.members().await?;
     if members.len() == 1 {
         return Err(CliError::user(format!("{node} is the last member of the cluster"))

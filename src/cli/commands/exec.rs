@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use data_encoding::BASE64;
-use raptor_api::ExecRequest;
-use raptor_api::exec_events::ExecEvents;
+use raptor_api::{ExecEvent, ExecRequest, JsonLines};
 use raptor_machines::ssh::quote::quote_all;
 use raptor_model::{Selector, Status};
 use serde_json::json;
@@ -125,7 +124,7 @@ pub async fn run(
         globals.note("standard input is ignored; `raptor exec -i` passes it to the programs");
     }
     let request = ExecRequest { on: on.clone(), argv, timeout_ms, input };
-    let mut events = connection.client.exec(&request).await?;
+    let mut events = connection.client.lines(&request).await?;
     let mut printer = ExecPrinter::new(globals.format.is_json());
     match print_events(&mut events, &mut printer).await {
         Err(error) if error.kind() == ErrorKind::ClosedPipe => {
@@ -143,7 +142,10 @@ pub async fn run(
 }
 
 /// Prints what the members report until the last one has ended.
-async fn print_events(events: &mut ExecEvents, printer: &mut ExecPrinter) -> Result<(), CliError> {
+async fn print_events(
+    events: &mut JsonLines<ExecEvent>,
+    printer: &mut ExecPrinter,
+) -> Result<(), CliError> {
     loop {
         match events.next().await {
             Ok(Some(event)) => write(&printer.handle(event))?,

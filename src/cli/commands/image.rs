@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use raptor_api::AppImage;
+use raptor_api::request::ListImages;
 use raptor_model::{ImageReference, Name};
 use raptor_runtime::DockerImages;
 use serde_json::json;
@@ -47,7 +48,7 @@ pub async fn run(globals: &GlobalOptions, command: ImageCommand) -> Result<ExitS
     let connection = agent::open(globals).await?;
     match command {
         ImageCommand::Ls => {
-            let images = connection.client.images().await?;
+            let images = connection.client.call(&ListImages).await?;
             if globals.format.is_json() {
                 print_json(&images)?;
             } else {

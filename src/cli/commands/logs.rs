@@ -58,13 +58,14 @@ pub async fn run(
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
     let request = LogsRequest {
+        app: app.app.clone(),
         service: service.map(|service| service.service.clone()),
         tail: arguments.tail,
         since_ms: arguments.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
         follow: arguments.follow,
         previous: arguments.previous,
     };
-    let mut lines = client.app_logs(&app.app, &request).await?;
+    let mut lines = client.lines(&request).await?;
     while let Some(line) = lines.next().await? {
         write(globals.format.is_json(), &line)?;
     }

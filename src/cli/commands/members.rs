@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use clap::Args;
+use raptor_api::request::Rejoin;
 use raptor_model::Member;
 
 use crate::cli::connect::agent;
@@ -35,7 +36,7 @@ pub async fn run(
 ) -> Result<ExitStatus, CliError> {
     let connection = agent::open(globals).await?;
     if arguments.rejoin && !globals.dry_run {
-        connection.client.rejoin().await?;
+        connection.client.call(&Rejoin).await?;
     }
     let members = connection.client.members().await?;
     let members = introduce(globals, &connection, members).await;

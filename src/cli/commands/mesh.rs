@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use clap::Args;
+use raptor_api::request::GetMesh;
 
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
@@ -32,7 +33,7 @@ pub async fn run(
     arguments: &MeshArguments,
 ) -> Result<ExitStatus, CliError> {
     let connection = agent::open(globals).await?;
-    let view = connection.client.mesh(arguments.node.as_deref()).await?;
+    let view = connection.client.call(&GetMesh { node: arguments.node.clone() }).await?;
     match globals.format {
         OutputFormat::Json => print_json(&view)?,
         format => {

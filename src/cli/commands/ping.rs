@@ -88,7 +88,7 @@ pub async fn run(
     let mut summary = PingSummary::default();
     while arguments.count == 0 || summary.sent < arguments.count {
         let began = Instant::now();
-        let asking = connection.client.echo(&request);
+        let asking = connection.client.call(&request);
         let report = tokio::select! {
             report = asking => report?,
             () = interrupt.raised() => break,

@@ -1,6 +1,7 @@
 //! `raptor plan`
 
 use clap::Args;
+use raptor_api::request::GetFleetPlan;
 
 use crate::cli::commands::status::service_problems;
 use crate::cli::connect::agent;
@@ -23,7 +24,8 @@ pub struct PlanArguments {}
 /// No agent answers.
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let client = agent::open(globals).await?.client;
-    let (plan, waiting) = (client.plan().await?, service_problems(&client.apps().await?));
+    let (plan, waiting) =
+        (client.call(&GetFleetPlan).await?, service_problems(&client.apps().await?));
     if globals.format.is_json() {
         let mut value = serde_json::to_value(&plan)
             .map_err(|error| CliError::bug(format!("the plan has no JSON form: {error}")))?;

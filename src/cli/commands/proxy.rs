@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_agent::net::dns::answer::DOMAIN;
-use raptor_api::ClientError;
+use raptor_api::{AgentError, ClientError};
 use raptor_model::Name;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -229,10 +229,12 @@ async fn direct(host: &SocksHost, port: u16) -> Result<TcpStream, SocksReply> {
 }
 
 fn reply_to(error: &ClientError) -> SocksReply {
-    let ClientError::Refused { error, .. } = error else { return SocksReply::Failed };
-    match error.code.as_str() {
-        "refused" => SocksReply::Refused,
-        "not_found" | "unavailable" => SocksReply::Unreachable,
+    let ClientError::Refused(error) = error else { return SocksReply::Failed };
+    match error {
+        AgentError::Refused(_) => SocksReply::Refused,
+        AgentError::NotFound(_) | AgentError::Unavailable(_) | AgentError::Stopping => {
+            SocksReply::Unreachable
+        }
         _ => SocksReply::Failed,
     }
 }

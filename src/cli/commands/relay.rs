@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raptor_api::request::OpenRelay;
 use raptor_model::{JumpHosts, Name, SshDestination};
 use serde_json::json;
 
@@ -102,8 +103,10 @@ async fn link(
         let error = format!("no other member of the cluster {} answers", far_status.cluster);
         CliError::user(error).with_hint("`raptor join` adds this machine to a cluster")
     })?;
-    let (mut one, mut other) =
-        tokio::try_join!(near.client.relay(far_status.node), far.client.relay(near.status.node))?;
+    let (mut one, mut other) = tokio::try_join!(
+        async { near.client.upgrade(&OpenRelay { node: far_status.node }).await },
+        async { far.client.upgrade(&OpenRelay { node: near.status.node }).await }
+    )?;
     linked(&near.status.name, &far_status.name);
     tokio::io::copy_bidirectional(&mut one, &mut other).await?;
     Ok(())

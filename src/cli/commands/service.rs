@@ -250,9 +250,13 @@ impl Service<'_> {
         let (app, service) = arguments.target.find_service(&self.apps)?;
         let client = &self.connection.client;
         let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-        let request =
-            CommandRequest { target: service.service.clone(), argv: arguments.argv, has_terminal };
-        let command = client.task_command(&app.app, &request).await?;
+        let request = CommandRequest {
+            app: app.app.clone(),
+            target: service.service.clone(),
+            argv: arguments.argv,
+            has_terminal,
+        };
+        let command = client.call(&request).await?;
         session::run(client, &command.node.to_string(), command.argv).await
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_api::SshInfo;
+use raptor_api::request::{GetSshInfo, OpenPort};
 use raptor_machines::cluster_key::CLUSTER_KEY;
 use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
@@ -72,7 +73,7 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> Result<Exi
         Some(node) => node.clone(),
         None => first_alive(globals, &connection).await?,
     };
-    let info = connection.client.ssh_info(&node).await?;
+    let info = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
     let shows = arguments.info_only || globals.dry_run;
     let mut port = info.port;
     let direct = match port {
@@ -303,7 +304,7 @@ async fn greets(address: SocketAddr) -> bool {
 async fn greets_through_members(connection: &Connection, info: &SshInfo) -> bool {
     let Some(port) = info.port else { return false };
     let greets = async {
-        match connection.client.connect(&info.node.to_string(), port).await {
+        match connection.client.upgrade(&OpenPort { node: info.node.to_string(), port }).await {
             Ok(stream) => is_ssh_server(stream).await,
             Err(_) => false,
         }

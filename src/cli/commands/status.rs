@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use raptor_api::request::GetFleetPlan;
 use raptor_api::{AgentStatus, AppState, AppStatus, ServiceReport};
 use raptor_model::Timestamp;
 use tokio::time::timeout;
@@ -31,7 +32,7 @@ pub struct StatusArguments {}
 /// No agent answers.
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let connection = agent::open(globals).await?;
-    let (mut status, plan) = (connection.status, connection.client.plan().await.ok());
+    let (mut status, plan) = (connection.status, connection.client.call(&GetFleetPlan).await.ok());
     let apps = timeout(APPS_TIMEOUT, connection.client.apps()).await;
     status.problems.extend(service_problems(&apps.ok().and_then(Result::ok).unwrap_or_default()));
     if globals.format.is_json() {

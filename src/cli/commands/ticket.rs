@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
+use raptor_api::request::{ListTickets, RevokeTicket};
 use raptor_api::{TICKET_USES_MAX, TicketRequest, TicketRow};
 use raptor_model::Timestamp;
 use serde_json::json;
@@ -77,7 +78,7 @@ pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> Result<Exit
                 return Ok(ExitStatus::DONE);
             }
             let request = TicketRequest { ttl_ms, uses: arguments.uses };
-            let ticket = client.create_ticket(&request).await?;
+            let ticket = client.call(&request).await?;
             if globals.format.is_json() {
                 print_json(&ticket)?;
             } else {
@@ -89,7 +90,7 @@ pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> Result<Exit
             }
         }
         TicketCommand::Ls => {
-            let tickets = client.tickets().await?;
+            let tickets = client.call(&ListTickets).await?;
             if globals.format.is_json() {
                 print_json(&tickets)?;
             } else {
@@ -101,7 +102,7 @@ pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> Result<Exit
                 globals.print_plan(&format!("revoke ticket {id}\n"), &json!({ "revoke": id }))?;
                 return Ok(ExitStatus::DONE);
             }
-            client.revoke_ticket(&id).await.map_err(|error| {
+            client.call(&RevokeTicket { id: id.clone() }).await.map_err(|error| {
                 CliError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
             })?;
             if globals.format.is_json() {

@@ -113,7 +113,7 @@ async fn ask(
     let mut hops: Vec<TraceHop> = Vec::new();
     let mut lost = 0;
     for _ in 0..count {
-        let report = connection.client.echo(&request).await?;
+        let report = connection.client.call(&request).await?;
         if let Some(error) = report.error {
             return Ok(vec![TraceHop { error: Some(error), ..nobody(distance) }]);
         }

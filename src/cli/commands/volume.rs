@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
+use raptor_api::request::{CreateVolume, ListVolumes, RemoveVolume};
 use raptor_api::{
     AppStatus, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
 };
@@ -134,7 +135,7 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> Result<Exit
     let connection = agent::open(globals).await?;
     match command {
         VolumeCommand::Ls => {
-            let volumes = connection.client.volumes().await?;
+            let volumes = connection.client.call(&ListVolumes).await?;
             if globals.format.is_json() {
                 print_json(&volumes)?;
             } else {
@@ -149,19 +150,19 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> Result<Exit
             if !is_plan_only(globals, "create volume", &name)? {
                 let node = node.or_else(|| Some(connection.status.name.clone()));
                 let request = VolumeRequest { name, driver, node };
-                connection.client.create_volume(&request).await?;
+                connection.client.call(&CreateVolume(request.clone())).await?;
                 print_done(globals, "created", &request)?;
             }
         }
         VolumeCommand::Rm { name, node } => {
-            let volumes = connection.client.volumes().await?;
+            let volumes = connection.client.call(&ListVolumes).await?;
             let volume = find(&volumes, &name, node.as_ref())?;
             if !is_plan_only(globals, "delete volume", &name)? {
                 let what = describe(std::slice::from_ref(volume));
                 confirm(globals, &format!("delete the volume {what} with its data")).await?;
                 let VolumeReport { driver, node, .. } = volume.clone();
                 let request = VolumeRequest { name, driver, node };
-                connection.client.remove_volume(&request).await?;
+                connection.client.call(&RemoveVolume(request.clone())).await?;
                 print_done(globals, "deleted", &request)?;
             }
         }
@@ -240,7 +241,7 @@ async fn back_up(
     connection: &Connection,
     arguments: CopyArguments,
 ) -> Result<(), CliError> {
-    let volumes = connection.client.volumes().await?;
+    let volumes = connection.client.call(&ListVolumes).await?;
     let volume = find(&volumes, &arguments.name, arguments.node.as_ref())?;
     if is_plan_only(globals, "back up volume", &arguments.name)? {
         return Ok(());
@@ -284,7 +285,7 @@ async fn restore(
     let client = &connection.client;
     let document = client.document().await?;
     let uses = uses(&records(&document), &arguments.name);
-    let volumes = client.volumes().await?;
+    let volumes = client.call(&ListVolumes).await?;
     let target = open_target(globals, connection, &document, &arguments)?;
     let file = target.file.as_ref().ok_or_else(|| {
         CliError::usage("the backup's file is missing: write its whole name, which ends in .raptor")
@@ -346,11 +347,11 @@ fn new_volume(known: &AppVolume, node: &Name) -> VolumeReport {
 /// Creates a volume, and finds its folder.
 async fn create(connection: &Connection, volume: VolumeReport) -> Result<VolumeReport, CliError> {
     let VolumeReport { name, driver, node, .. } = volume.clone();
-    connection.client.create_volume(&VolumeRequest { name, driver, node }).await?;
+    connection.client.call(&CreateVolume(VolumeRequest { name, driver, node })).await?;
     if driver == VolumeDriver::Docker {
         return Ok(volume);
     }
-    let volumes = connection.client.volumes().await?;
+    let volumes = connection.client.call(&ListVolumes).await?;
     find(&volumes, &volume.name, volume.node.as_ref()).cloned()
 }
 

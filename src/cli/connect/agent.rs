@@ -18,8 +18,7 @@ use crate::cli::connect::endpoint::Endpoint;
 use crate::cli::connect::failure::{ConnectError, FailedAttempt, FailureCause};
 use crate::cli::connect::reconnect_members::best_connected;
 use crate::cli::connect::rediscover::endpoints_from_drivers;
-use crate::cli::connect::ssh_tunnel::TunnelListener;
-use crate::cli::connect::{endpoint_cache, local_clusters};
+use crate::cli::connect::{endpoint_cache, local_clusters, ssh_tunnel};
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
 
@@ -322,27 +321,22 @@ async fn dial(
     endpoint: &Endpoint,
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
-    let (socket, tunnel) = match endpoint {
-        Endpoint::Unix(path) => (path.clone(), None),
+    let (client, tunnel) = match endpoint {
+        Endpoint::Unix(path) => (ApiClient::new(path), None),
         Endpoint::Ssh(way) => {
-            let listener = TunnelListener::open(globals, way, members).await?;
-            (listener.socket().to_owned(), Some(listener))
+            let tunnel = ssh_tunnel::open(globals, way, members).await?;
+            (tunnel.client(), Some(tunnel))
         }
         Endpoint::Spawned { request_id, destination } => {
-            let opened = TunnelListener::open_spawned(globals, *request_id, destination, members);
-            let listener = opened.await?;
-            (listener.socket().to_owned(), Some(listener))
+            let tunnel =
+                ssh_tunnel::open_spawned(globals, *request_id, destination, members).await?;
+            (tunnel.client(), Some(tunnel))
         }
     };
-    let client = ApiClient::new(&socket).map_err(|error| error.to_string())?;
+    let client = client.map_err(|error| error.to_string())?;
     match client.status().await {
         Ok(status) => {
-            let (endpoint, parted) = (endpoint.clone(), Vec::new());
-            let client = match tunnel {
-                Some(tunnel) => client.through(tunnel),
-                None => client,
-            };
-            Ok(Connection { client, status, endpoint, parted })
+            Ok(Connection { client, status, endpoint: endpoint.clone(), parted: Vec::new() })
         }
         // The endpoint is named already.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use raptor_api::error::chain;
+use raptor_machines::executor::TunnelError;
 use raptor_machines::ssh::{HostError, InstallPaths};
 use raptor_model::Name;
 
@@ -58,6 +59,12 @@ impl From<HostError> for FailureCause {
     fn from(error: HostError) -> Self {
         let hint = Some(error.hint()).filter(|hint| !hint.is_empty());
         Self { why: chain(&error.cause), hint }
+    }
+}
+
+impl From<TunnelError> for FailureCause {
+    fn from(error: TunnelError) -> Self {
+        Self { why: error.to_string(), hint: Some(TunnelError::HINT.to_owned()) }
     }
 }
 

@@ -1,7 +1,6 @@
 //! Finds the agent that a command talks to.
 
 pub mod agent;
-pub mod api_cluster_client;
 pub mod contexts;
 pub mod endpoint;
 pub(crate) mod endpoint_cache;
@@ -13,8 +12,6 @@ pub(crate) mod rediscover;
 pub mod ssh_tunnel;
 
 pub use agent::Connection;
-pub use api_cluster_client::{ApiClusterClient, ApiConnector};
 pub use contexts::{Context, Contexts};
 pub use endpoint::{Endpoint, SshEndpoint};
 pub use reconnecting_client::ReconnectingClient;
-pub use ssh_tunnel::{SshTunnel, TunnelListener};

@@ -105,7 +105,7 @@ pub async fn introduce(
             name: one.status.name.clone(),
             peers: all.iter().map(peer).collect(),
         };
-        if let Err(error) = one.client.introduce(&bootstrap).await {
+        if let Err(error) = one.client.call(&bootstrap).await {
             globals.detail(&format!("{}: {error}", one.endpoint));
         }
     }

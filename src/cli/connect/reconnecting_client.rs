@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::{ApiClient, ClientError, STOPPING, UpgradedStream};
+use raptor_api::request::OpenPort;
+use raptor_api::{ApiClient, ClientError, UpgradedStream};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -45,7 +46,8 @@ impl ReconnectingClient {
         let began = Instant::now();
         let connection = Arc::clone(&self.current.lock().await.connection);
         match stream(&connection.client, node, port).await {
-            Err(error) if is_lost(&error) => {
+            // No byte of the stream was sent, so another agent may open it.
+            Err(error) if error.is_agent_gone() => {
                 let connection = self.replace(&connection, began).await.ok_or(error)?;
                 stream(&connection.client, node, port).await
             }
@@ -86,26 +88,16 @@ async fn stream(client: &ApiClient, node: &str, port: u16) -> Result<UpgradedStr
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = client.status().await
-                && is_lost(&error)
+                && error.is_agent_gone()
             {
                 return error;
             }
         }
     };
+    let request = OpenPort { node: node.to_owned(), port };
     tokio::select! {
-        opened = client.connect(node, port) => opened,
+        opened = client.upgrade(&request) => opened,
         error = silence => Err(error),
-    }
-}
-
-/// Whether the agent is gone, or about to go. No byte of the stream was sent, so another may open it.
-fn is_lost(error: &ClientError) -> bool {
-    match error {
-        ClientError::Unreachable { .. }
-        | ClientError::TimedOut { .. }
-        | ClientError::BrokenOff { .. } => true,
-        ClientError::Refused { error, .. } => error.message == STOPPING,
-        ClientError::TooLarge { .. } | ClientError::Malformed { .. } => false,
     }
 }
 
@@ -146,7 +138,7 @@ mod tests {
     }
 
     async fn answer(client: &ReconnectingClient) -> String {
-        client.connect("db-1", 80).await.unwrap_err().to_string()
+        client.connect("db-1", 80).await.err().unwrap().to_string()
     }
 
     #[tokio::test]

@@ -10,7 +10,6 @@ use raptor_model::Progress;
 use raptor_sys::files::OWN_PROGRAM;
 
 use crate::cli::configuration;
-use crate::cli::connect::ApiConnector;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
@@ -103,7 +102,6 @@ fn executor(
             binary: PathBuf::from(OWN_PROGRAM),
             member: None,
         },
-        connector: Arc::new(ApiConnector),
         progress,
         interrupt: interrupt.into_watch(),
     })

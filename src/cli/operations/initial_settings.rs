@@ -2,10 +2,9 @@
 //! computer.
 
 use raptor_agent::backups::restore::first_configuration;
-use raptor_api::WriteRequest;
 use raptor_api::error::chain;
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::layers::strip;
-use raptor_machines::executor::ClusterClient;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
@@ -64,13 +63,13 @@ pub(super) fn announce(globals: &GlobalOptions, plan: &Plan) -> Result<(), CliEr
 
 /// Writes the settings into the document of the new cluster. Call it after the first machines are running,
 /// since the settings may contain rules that create more.
-pub(super) async fn write(globals: &GlobalOptions, client: Option<&dyn ClusterClient>) {
+pub(super) async fn write(globals: &GlobalOptions, client: Option<&ApiClient>) {
     let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(globals)) else {
         return;
     };
     for changes in first_configuration(&layer) {
         let note = "copy the settings of the first user".to_owned();
-        if let Err(error) = client.write(WriteRequest { note, changes }).await {
+        if let Err(error) = client.write(&WriteRequest { note, changes }).await {
             let path = globals.mutable_config();
             globals.note(&format!(
                 "not all settings were copied to the cluster: {}; run `raptor config apply {}`",

@@ -7,7 +7,7 @@ use raptor_api::error::chain;
 use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
 use raptor_machines::config::Home;
 use raptor_machines::executor::{
-    AgentConnector, AgentLocation, MachineExecutor, local_machine, wait_until_alive,
+    AgentLocation, MachineExecutor, local_machine, open_agent, wait_until_alive,
 };
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::{InitRequest, MachineDescription};
@@ -20,7 +20,7 @@ use raptor_planner::machines::ADOPTED;
 use raptor_sys::clock::wall_clock;
 use zeroize::Zeroizing;
 
-use crate::cli::connect::{ApiConnector, ssh_tunnel};
+use crate::cli::connect::ssh_tunnel;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::join_as_root;
@@ -183,7 +183,7 @@ pub async fn wait_until_inside(
     progress: &dyn Progress,
 ) -> Result<(), CliError> {
     let way = AgentLocation::Local { home: home.clone(), log_start };
-    let opened = ApiConnector.open(way).await;
+    let opened = open_agent(way).await;
     let client = opened.map_err(|error| {
         let log = home.log_file();
         CliError::remote(format!("the agent does not answer: {}", chain(&error)))
@@ -193,7 +193,7 @@ pub async fn wait_until_inside(
     let (key, file) = initialise::load(home).map_err(|error| home_error(&error))?;
     let introducer = file.peers.first().map(|peer| peer.id);
     for node in introducer.into_iter().chain([key.node_id()]) {
-        wait_until_alive::wait_until_alive(client.as_ref(), node).await?;
+        wait_until_alive::wait_until_alive(&client, node).await?;
     }
     Ok(())
 }

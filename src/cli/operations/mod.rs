@@ -30,15 +30,14 @@ use std::time::Duration;
 use raptor_machines::config::Home;
 use raptor_machines::executor::job::machine_jobs;
 use raptor_machines::executor::{
-    ClusterClient, ExecutorContext, ExecutorSettings, MachineExecutor, MachineFailure,
-    MachineOutcome, PendingCluster, failure,
+    ExecutorContext, ExecutorSettings, MachineExecutor, MachineFailure, MachineOutcome,
+    PendingCluster, failure,
 };
 use raptor_model::{Name, Plan, Progress, RequestId};
 use raptor_planner::machines::{slave, spawn};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::files::OWN_PROGRAM;
 
-use crate::cli::connect::{ApiClusterClient, ApiConnector, Connection};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
@@ -215,14 +214,13 @@ pub async fn perform(
         modules: known.modules.clone(),
         secrets: known.secrets(globals)?,
         settings,
-        connector: Arc::new(ApiConnector),
         progress,
         interrupt: interrupt.into_watch(),
     });
     if let Operation::Join(options) = request {
         return join::join(globals, options, &executor).await.map(RunReport::from);
     }
-    let client = known.connection.as_ref().map(cluster_client);
+    let client = known.connection.as_ref().map(|connection| connection.client.clone());
     if matches!(request, Operation::Destroy(_) | Operation::Prune(_)) {
         return removal::destroy_machines(globals, request, &plan, &known, &executor, client).await;
     }
@@ -233,7 +231,7 @@ pub async fn perform(
     save_contexts::remember(globals, &built, known.connection.as_ref());
     // For a restored cluster, the user has the key already, and the backup contains the settings.
     if known.connection.is_none() && globals.assumed_document.is_none() {
-        initial_settings::write(globals, built.client.as_deref()).await;
+        initial_settings::write(globals, built.client.as_ref()).await;
         save_contexts::print_recovery_key(globals, &built);
     }
     // If there are none, the caller asks again, and reports why no member answers.
@@ -242,10 +240,6 @@ pub async fn perform(
     local_hooks::run_hooks(globals, hooks, &records, &built.outcomes, members.as_deref()).await;
     let outcomes = built.outcomes.into_iter().map(outcome).collect();
     Ok(RunReport { outcomes, members })
-}
-
-fn cluster_client(connection: &Connection) -> Arc<dyn ClusterClient> {
-    Arc::new(ApiClusterClient::new(connection.client.clone()))
 }
 
 fn settings(

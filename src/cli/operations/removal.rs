@@ -1,10 +1,9 @@
 //! Plans and executes what removes machines: `destroy` and `prune`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::{DocumentChange, WriteRequest};
-use raptor_machines::executor::{ClusterClient, ClusterError, DestroyContext, MachineExecutor};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::executor::{DestroyContext, MachineExecutor};
 use raptor_model::{Name, Plan};
 use raptor_planner::machines::remove;
 use raptor_sys::clock::wall_clock;
@@ -17,7 +16,7 @@ use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::plan_execution::{
     DestroyRequest, MachineResult, Operation, PruneRequest, RunReport,
 };
-use crate::cli::operations::{BOOT_TIMEOUT, cluster_client, outcome, user};
+use crate::cli::operations::{BOOT_TIMEOUT, outcome, user};
 
 /// Plans `destroy`, and warns of rules that replace the machines.
 pub(super) fn plan_destroy(
@@ -79,13 +78,13 @@ pub(super) async fn destroy_machines(
     plan: &Plan,
     known: &ClusterSnapshot,
     machines: &MachineExecutor,
-    client: Option<Arc<dyn ClusterClient>>,
+    client: Option<ApiClient>,
 ) -> Result<RunReport, CliError> {
     let Some(cluster_id) = known.cluster_id else {
         return Err(CliError::user("there is no cluster to remove machines from"));
     };
     let (executor, client) = match known.other_member(globals, plan).await {
-        Some(other) => (Some(other.status.node), Some(cluster_client(&other))),
+        Some(other) => (Some(other.status.node), Some(other.client)),
         None => (known.world.executor, client),
     };
     // After an interrupted `destroy --all` the fleet is still paused.
@@ -94,7 +93,7 @@ pub(super) async fn destroy_machines(
         && has_rules
         && let Some(client) = &client
     {
-        end_rules(client.as_ref()).await?;
+        end_rules(&client).await?;
     }
     let context = DestroyContext {
         plan,
@@ -130,20 +129,20 @@ fn untold_host(endpoint: &Endpoint, cluster: &Name) -> MachineResult {
 
 /// Removes the rules, so that no member replaces what `destroy --all` removes. The fleet is paused, too: a
 /// member that returns later may have changed a rule meanwhile.
-async fn end_rules(client: &dyn ClusterClient) -> Result<(), CliError> {
+async fn end_rules(client: &ApiClient) -> Result<(), CliError> {
     let unset = |path: &str| DocumentChange::Unset { path: path.to_owned() };
     let pause = DocumentChange::Set { path: "config.fleet.paused".to_owned(), value: true.into() };
-    let write = |changes| {
+    let write = |changes| async move {
         let note = "destroy --all: remove the rules".to_owned();
-        client.write(WriteRequest { note, changes })
+        client.write(&WriteRequest { note, changes }).await
     };
     let mut written = write(vec![unset("config.rules"), pause.clone()]).await;
-    if matches!(&written, Err(ClusterError::Refused(_))) {
+    if written.as_ref().is_err_and(|error| !error.is_agent_gone()) {
         // A value that is not an object would be in the way, and has no meaning.
         written = write(vec![unset("config.rules"), unset("config.fleet"), pause]).await;
     }
     match written {
-        Ok(()) | Err(ClusterError::Unreachable(_)) => Ok(()),
-        Err(error) => Err(user(&error)),
+        Err(error) if !error.is_agent_gone() => Err(user(&error)),
+        _ => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal;
 
+use raptor_api::request::OpenTerminal;
 use raptor_api::{
     ApiClient, ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest,
 };
@@ -31,7 +32,7 @@ pub async fn run(
     let (rows, columns) = if interactive { size() } else { (0, 0) };
     let term = if interactive { std::env::var("TERM").unwrap_or_default() } else { String::new() };
     let request = TerminalRequest { rows, columns, term, argv };
-    let stream = client.terminal(node, &request).await?;
+    let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
     let raw = interactive.then(TerminalModeGuard::raw).transpose()?;
     let result = tokio::select! {
         result = converse(
@@ -61,7 +62,7 @@ pub async fn run_with(
     errors: &mut Vec<u8>,
 ) -> Result<i32, CliError> {
     let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
-    let stream = client.terminal(node, &request).await?;
+    let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
     converse(node, stream, input, output, errors, false).await
 }
 

@@ -2,7 +2,7 @@
 //! into the document.
 
 use anyhow::{Context as _, Result};
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_model::{ClusterId, SecretRecord};
 use raptor_store::document::SECRETS;
 use raptor_store::secrets::envelope_encryption::seal;
@@ -13,7 +13,6 @@ use zeroize::Zeroizing;
 
 use crate::cluster_key::full_members;
 use crate::executor::MachineExecutor;
-use crate::executor::cluster_client::ClusterClient;
 use crate::recovery_key;
 
 const STEP: &str = "publish the backup signing key";
@@ -27,11 +26,7 @@ impl MachineExecutor {
     ///
     /// # Errors
     /// When the key cannot be encrypted or written.
-    pub(super) async fn publish_proof(
-        &self,
-        cluster: ClusterId,
-        client: &dyn ClusterClient,
-    ) -> Result<()> {
+    pub(super) async fn publish_proof(&self, cluster: ClusterId, client: &ApiClient) -> Result<()> {
         let key = recovery_key::load(&self.home().recovery_file(cluster));
         let Some(key) = key.context(STEP)? else { return Ok(()) };
         let document = client.document().await.context(STEP)?;
@@ -42,7 +37,7 @@ impl MachineExecutor {
         }
         let changes = vec![proof_of(&key, &document)?];
         let note = "backup signing key".to_owned();
-        client.write(WriteRequest { note, changes }).await.context(STEP)
+        client.write(&WriteRequest { note, changes }).await.context(STEP)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_model::{
     ClusterId, Genesis, MachineRecord, MachineRecords, Member, RequestId, Tombstone,
 };
@@ -16,7 +16,6 @@ use tokio::task::JoinSet;
 use crate::compute::Driver;
 use crate::executor::MachineExecutor;
 use crate::executor::bootstrap::BootstrapGate;
-use crate::executor::cluster_client::ClusterClient;
 use crate::executor::failure::{self, WithHint};
 use crate::executor::in_flight::InFlight;
 use crate::executor::job::{MachineOutcome, MachineSource, MachineToAdd};
@@ -35,7 +34,7 @@ pub struct BatchReport {
     /// Warnings for the user, as sentences.
     pub notes: Vec<String>,
     /// Connection to the cluster, if there is one.
-    pub client: Option<Arc<dyn ClusterClient>>,
+    pub client: Option<ApiClient>,
 }
 
 /// The state that the tasks of one batch share.
@@ -59,18 +58,18 @@ impl MachineExecutor {
     pub async fn build(
         &self,
         mut jobs: Vec<MachineToAdd>,
-        client: Option<Arc<dyn ClusterClient>>,
+        client: Option<ApiClient>,
     ) -> Result<BatchReport> {
         let computes = self.computes(&jobs)?;
         set_scopes(&mut jobs, &computes).await;
         let (cluster_id, founding, makes_key) = if let Some(client) = &client {
-            (cluster_of(client.as_ref()).await?, None, false)
+            (cluster_of(&client).await?, None, false)
         } else {
             let (founding, makes_key) = self.begin_founding(&jobs)?;
             (founding.cluster_id(), Some(founding), makes_key)
         };
         if let Some(client) = &client {
-            write_requests(client.as_ref(), &jobs).await?;
+            write_requests(&client, &jobs).await?;
         }
         let founder = founding.as_ref().and_then(|founding| reserved_founder(founding, &jobs));
         let batch = Arc::new(BatchContext {
@@ -90,8 +89,11 @@ impl MachineExecutor {
         // A new member has already written its own SSH key when it reported its drivers.
         let (mut genesis, mut members, mut notes) = (None, None, Vec::new());
         if let (Some(client), None) = (&client, self.settings().member) {
-            let results =
-                tokio::join!(self.publish(&batch, client), client.genesis(), client.members());
+            let results = tokio::join!(
+                self.publish(&batch, client),
+                async { client.status().await.map(|status| status.genesis) },
+                client.members()
+            );
             (notes, genesis, members) = (results.0, results.1.ok(), results.2.ok());
         }
         // If something could not be rolled back, its machine request is needed to find it.
@@ -110,13 +112,13 @@ impl MachineExecutor {
 
     /// Writes what the members need from this computer into the document. A failure does not stop the batch:
     /// it is returned as a sentence.
-    async fn publish(&self, batch: &BatchContext, client: &Arc<dyn ClusterClient>) -> Vec<String> {
+    async fn publish(&self, batch: &BatchContext, client: &ApiClient) -> Vec<String> {
         let mut notes = Vec::new();
-        if let Err(error) = self.publish_proof(batch.cluster_id, client.as_ref()).await {
+        if let Err(error) = self.publish_proof(batch.cluster_id, &client).await {
             notes.push(format!("members cannot sign backups: {}", failure::cause(&error)));
         }
         for compute_type in batch.computes.keys() {
-            if let Err(error) = self.publish_key(compute_type, client.as_ref()).await {
+            if let Err(error) = self.publish_key(compute_type, &client).await {
                 let cause = failure::cause(&error);
                 notes.push(format!(
                     "other members cannot log in to new {compute_type} machines: {cause}"
@@ -220,7 +222,7 @@ async fn run_all(
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-async fn cluster_of(client: &dyn ClusterClient) -> Result<ClusterId> {
+async fn cluster_of(client: &ApiClient) -> Result<ClusterId> {
     let document = client.document().await.context("ask the cluster")?;
     document
         .pointer("/cluster/id")
@@ -250,7 +252,7 @@ pub(super) fn tombstone_changes(
     ]
 }
 
-async fn write_requests(client: &dyn ClusterClient, jobs: &[MachineToAdd]) -> Result<()> {
+async fn write_requests(client: &ApiClient, jobs: &[MachineToAdd]) -> Result<()> {
     let changes: Vec<DocumentChange> =
         requested(jobs).map(|job| request_changes(job.request_id, &job.record)).collect();
     if changes.is_empty() {
@@ -262,7 +264,7 @@ async fn write_requests(client: &dyn ClusterClient, jobs: &[MachineToAdd]) -> Re
 
 /// Records a machine that has joined.
 pub(super) async fn write_joined(
-    client: &dyn ClusterClient,
+    client: &ApiClient,
     note: &str,
     job: &MachineToAdd,
     record: &MachineRecord,
@@ -276,10 +278,10 @@ pub(super) async fn write_joined(
 }
 
 pub(super) async fn write(
-    client: &dyn ClusterClient,
+    client: &ApiClient,
     note: &str,
     changes: Vec<DocumentChange>,
 ) -> Result<()> {
     let request = WriteRequest { note: note.to_owned(), changes };
-    client.write(request).await.context("write to the document")
+    client.write(&request).await.context("write to the document")
 }

@@ -1,12 +1,10 @@
 //! Decides which machine of a batch bootstraps the cluster. The others wait and join it.
 
-use std::sync::Arc;
-
 use anyhow::{Result, anyhow};
+use raptor_api::ApiClient;
 use tokio::sync::watch;
 
-use crate::executor::batching_client::BatchingClient;
-use crate::executor::cluster_client::ClusterClient;
+use crate::executor::batching_client::batching;
 
 #[derive(Clone)]
 enum BootstrapState {
@@ -14,7 +12,7 @@ enum BootstrapState {
     Founding,
     /// Nobody is bootstrapping the cluster, or the attempt failed. The next machine that is ready does it.
     Vacant,
-    Open(Arc<dyn ClusterClient>),
+    Open(ApiClient),
     Closed(String),
 }
 
@@ -25,16 +23,16 @@ pub(super) struct BootstrapGate {
 
 /// How a machine gets into the cluster.
 pub(super) enum JoinMode {
-    Existing(Arc<dyn ClusterClient>),
+    Existing(ApiClient),
     /// It bootstraps the cluster while the others wait.
     Found,
 }
 
 impl BootstrapGate {
     /// With a `client` the cluster exists; without one, a machine of the batch must bootstrap it.
-    pub(super) fn new(client: Option<Arc<dyn ClusterClient>>) -> Self {
+    pub(super) fn new(client: Option<ApiClient>) -> Self {
         let state =
-            client.map_or(BootstrapState::Vacant, |client| BootstrapState::Open(shared(client)));
+            client.map_or(BootstrapState::Vacant, |client| BootstrapState::Open(batching(client)));
         Self { state: watch::Sender::new(state) }
     }
 
@@ -51,7 +49,7 @@ impl BootstrapGate {
             let seen = states.wait_for(|state| !matches!(state, BootstrapState::Founding)).await;
             match seen.as_deref() {
                 Ok(BootstrapState::Open(client)) => {
-                    return Ok(JoinMode::Existing(Arc::clone(client)));
+                    return Ok(JoinMode::Existing(client.clone()));
                 }
                 Ok(BootstrapState::Closed(why)) => return failed(why),
                 Ok(BootstrapState::Vacant | BootstrapState::Founding) => {}
@@ -65,8 +63,8 @@ impl BootstrapGate {
     }
 
     /// The cluster is ready.
-    pub(super) fn open(&self, client: Arc<dyn ClusterClient>) {
-        self.state.send_replace(BootstrapState::Open(shared(client)));
+    pub(super) fn open(&self, client: ApiClient) {
+        self.state.send_replace(BootstrapState::Open(batching(client)));
     }
 
     /// Bootstrapping failed; another machine may try.
@@ -83,9 +81,9 @@ impl BootstrapGate {
     }
 
     /// The cluster's client, if the cluster is ready.
-    pub(super) fn client(&self) -> Option<Arc<dyn ClusterClient>> {
+    pub(super) fn client(&self) -> Option<ApiClient> {
         match &*self.state.borrow() {
-            BootstrapState::Open(client) => Some(Arc::clone(client)),
+            BootstrapState::Open(client) => Some(client.clone()),
             _ => None,
         }
     }
@@ -101,12 +99,10 @@ impl BootstrapGate {
     }
 }
 
-fn shared(client: Arc<dyn ClusterClient>) -> Arc<dyn ClusterClient> {
-    Arc::new(BatchingClient::over(client))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[tokio::test]

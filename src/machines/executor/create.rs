@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::error::chain;
-use raptor_api::{AdmitRequest, BootstrapInfo};
+use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo};
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId, Role};
 use raptor_sys::clock::wall_clock;
 
@@ -15,7 +15,6 @@ use crate::executor::batch::{
     BatchContext, request_changes, tombstone_changes, write, write_joined,
 };
 use crate::executor::bootstrap::JoinMode;
-use crate::executor::cluster_client::{AgentLocation, ClusterClient};
 use crate::executor::destroy::{DestroyResult, destroy_instance};
 use crate::executor::existing_host::Membership;
 use crate::executor::failure::{self, Interrupted, WithHint, is_interrupted};
@@ -27,6 +26,7 @@ use crate::executor::liveness::LocalProcessWatch;
 use crate::executor::local_machine::{self, HomeLockGuard};
 use crate::executor::pending_cluster::PendingCluster;
 use crate::executor::wait_until_alive::wait_while_others_come;
+use crate::executor::{AgentLocation, open_agent};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
 use crate::provision::Rollback;
 
@@ -172,7 +172,7 @@ impl BatchContext {
 
     async fn authorized_keys(&self, compute_type: &str) -> Result<Vec<String>> {
         let client = self.gate.client();
-        self.executor.authorized_keys(compute_type, client.as_deref()).await
+        self.executor.authorized_keys(compute_type, client.as_ref()).await
     }
 
     async fn create(&self, job: &MachineToAdd) -> Result<Machine> {
@@ -220,7 +220,7 @@ impl BatchContext {
                 }
                 JoinMode::Existing(client) => {
                     let request = admission(job, &job.record.name, reply.node_id, Vec::new());
-                    let bootstrap = admit(client.as_ref(), request).await?;
+                    let bootstrap = admit(&client, request).await?;
                     undelivered = reply.genesis.is_some().then(|| bootstrap.clone());
                     let at_work = reached.at_work().await;
                     local_machine::adopt(home.clone(), bootstrap, at_work).await?;
@@ -231,11 +231,11 @@ impl BatchContext {
         let processes = LocalProcessWatch::start(&home)?;
         let entered = async {
             let way = AgentLocation::Local { home: home.clone(), log_start: processes.log_start };
-            let opened = self.executor.connector().open(way).await;
+            let opened = open_agent(way).await;
             let client =
                 opened.map_err(|error| processes.failure("reach its agent", anyhow!(error)))?;
             if let Some(bootstrap) = undelivered {
-                let introduced = client.introduce(bootstrap).await;
+                let introduced = client.call(&bootstrap).await;
                 introduced.context("send it the members' endpoints")?;
             }
             self.joined(job, reply.node_id, reached.founds.then_some(client), reached).await
@@ -251,20 +251,20 @@ impl BatchContext {
         &self,
         job: &MachineToAdd,
         node: NodeId,
-        founders_door: Option<Arc<dyn ClusterClient>>,
+        founder_client: Option<ApiClient>,
         reached: &mut RollbackState,
     ) -> Result<()> {
-        if let Some(own_door) = founders_door {
+        if let Some(founder) = founder_client {
             if let Some(founding) = &self.founding {
                 let requests = founding.machines.iter();
                 let changes: Vec<_> = requests
                     .map(|(request_id, record)| request_changes(*request_id, record))
                     .collect();
                 if !changes.is_empty() {
-                    write(own_door.as_ref(), "request the first machines", changes).await?;
+                    write(&founder, "request the first machines", changes).await?;
                 }
             }
-            self.gate.open(own_door);
+            self.gate.open(founder);
         }
         let Some(cluster) = self.gate.client() else {
             return Err(anyhow!("there is no cluster").context("join the cluster"));
@@ -279,10 +279,10 @@ impl BatchContext {
         let news = format!("machine {} joined", record.name);
         self.executor.progress().stage(&job.title(), "waiting for the members to see it");
         reached.turn = None;
-        let written = write_joined(cluster.as_ref(), &news, job, &record);
+        let written = write_joined(&cluster, &news, job, &record);
         let seen = async {
             let are_coming = || self.in_flight.is_working();
-            match wait_while_others_come(cluster.as_ref(), node, are_coming).await {
+            match wait_while_others_come(&cluster, node, are_coming).await {
                 Err(failure) => Err(self.explained(job, failure).await),
                 seen => seen,
             }
@@ -352,7 +352,7 @@ impl BatchContext {
         let client = self.gate.client();
         self.executor.progress().stage(&job.title(), "rolling back");
         if let (Some(client), Some(node)) = (&client, reached.node)
-            && client.evict(node.to_string()).await.is_ok()
+            && client.evict(&node.to_string()).await.is_ok()
         {
             reached.rollback.undone.push("its key was removed from the cluster".to_owned());
         }
@@ -373,7 +373,7 @@ impl BatchContext {
                 job.request_id,
                 &job.record.tombstone(wall_clock(), "it failed", true),
             );
-            if write(client.as_ref(), &note, changes).await.is_ok() {
+            if write(&client, &note, changes).await.is_ok() {
                 undone.push("the machine request was withdrawn".to_owned());
             }
         }
@@ -422,10 +422,7 @@ pub(super) fn admission(
 }
 
 /// Adds a machine's key to the cluster.
-pub(super) async fn admit(
-    client: &dyn ClusterClient,
-    request: AdmitRequest,
-) -> Result<BootstrapInfo> {
-    let admitted = client.admit(request).await;
+pub(super) async fn admit(client: &ApiClient, request: AdmitRequest) -> Result<BootstrapInfo> {
+    let admitted = client.call(&request).await;
     admitted.context("join the cluster")
 }

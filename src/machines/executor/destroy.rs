@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
 use raptor_model::{
@@ -22,7 +22,6 @@ use crate::compute::error::ComputeError;
 use crate::config::Home;
 use crate::executor::MachineExecutor;
 use crate::executor::batch::tombstone_changes;
-use crate::executor::cluster_client::{ClusterClient, ClusterError};
 use crate::executor::destroy::unfinished::{
     has_left, is_told, still_installed, still_member, untold,
 };
@@ -95,9 +94,9 @@ pub async fn destroy_instance(
 ///
 /// # Errors
 /// The cluster does not answer, or refuses.
-pub async fn evict_member(client: &dyn ClusterClient, node: NodeId) -> Result<(), ClusterError> {
-    match client.evict(node.to_string()).await {
-        Err(ClusterError::Refused(refusal)) if refusal.code == "not_found" => Ok(()),
+pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
+    match client.evict(&node.to_string()).await {
+        Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
         evicted => evicted,
     }
 }
@@ -187,7 +186,7 @@ impl MachineExecutor {
     pub async fn destroy_all(
         &self,
         retirement: &DestroyContext<'_>,
-        client: Option<Arc<dyn ClusterClient>>,
+        client: Option<ApiClient>,
     ) -> Vec<MachineOutcome> {
         let executor = retirement.executor;
         let is_executor = |job: &DestroyJob| executor.is_some() && job.evict == executor;
@@ -214,7 +213,7 @@ impl MachineExecutor {
         jobs: Vec<DestroyJob>,
         retirement: &DestroyContext<'_>,
         is_last: bool,
-        client: Option<&Arc<dyn ClusterClient>>,
+        client: Option<&ApiClient>,
     ) -> Vec<MachineOutcome> {
         let permits = Arc::new(Semaphore::new(self.settings().concurrent.max(1)));
         let mut tasks = JoinSet::new();
@@ -249,15 +248,15 @@ impl MachineExecutor {
         &self,
         job: DestroyJob,
         manner: DestroyOptions,
-        client: Option<Arc<dyn ClusterClient>>,
+        client: Option<ApiClient>,
     ) -> MachineOutcome {
         let name = job.name.to_string();
         let result = if *self.is_interrupted().borrow() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
         } else if job.destroy.is_none() && manner.uninstalls {
-            self.remove_member(&job, manner, client.as_deref()).await
+            self.remove_member(&job, manner, client.as_ref()).await
         } else {
-            self.destroy_machine(&job, manner.cluster, client.as_deref()).await
+            self.destroy_machine(&job, manner.cluster, client.as_ref()).await
         };
         match &result {
             Ok(summary) => self.progress().done(&name, summary),
@@ -272,7 +271,7 @@ impl MachineExecutor {
         &self,
         job: &DestroyJob,
         manner: DestroyOptions,
-        client: Option<&dyn ClusterClient>,
+        client: Option<&ApiClient>,
     ) -> Result<String> {
         self.progress().stage(job.name.as_str(), "uninstalling raptor");
         let record = job.forget.first().copied().zip(job.record.as_deref());
@@ -315,7 +314,7 @@ impl MachineExecutor {
     async fn evict(
         &self,
         job: &DestroyJob,
-        client: Option<&dyn ClusterClient>,
+        client: Option<&ApiClient>,
         may_be_gone: bool,
     ) -> Result<()> {
         let (Some(node), Some(client)) = (job.evict, client) else { return Ok(()) };
@@ -323,12 +322,12 @@ impl MachineExecutor {
         match evict_member(client, node).await {
             Ok(()) => Ok(()),
             // If the cluster is gone, there is no key to remove.
-            Err(ClusterError::Unreachable(_)) if may_be_gone => Ok(()),
+            Err(error) if may_be_gone && error.is_agent_gone() => Ok(()),
             Err(error) => Err(anyhow!(error).context("evict it")),
         }
     }
 
-    async fn forget(&self, job: &DestroyJob, client: Option<&dyn ClusterClient>) -> Result<()> {
+    async fn forget(&self, job: &DestroyJob, client: Option<&ApiClient>) -> Result<()> {
         let Some(client) = client.filter(|_| !job.forget.is_empty()) else { return Ok(()) };
         let unset = |id: &RequestId| DocumentChange::Unset { path: format!("machines.{id}") };
         let changes = job.forget.iter().map(unset).collect();
@@ -339,7 +338,7 @@ impl MachineExecutor {
         &self,
         job: &DestroyJob,
         cluster: ClusterId,
-        client: Option<&dyn ClusterClient>,
+        client: Option<&ApiClient>,
     ) -> Result<String> {
         let (name, summary) = (job.name.as_str(), job.summary().to_owned());
         self.evict(job, client, job.destroy.is_some()).await?;
@@ -379,7 +378,7 @@ async fn close_ports(job: &DestroyJob) {
 }
 
 /// The current addresses of the member `node`.
-async fn addresses(client: Option<&dyn ClusterClient>, node: Option<NodeId>) -> Vec<IpAddr> {
+async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAddr> {
     let Some(client) = client else { return Vec::new() };
     let members = client.members().await.unwrap_or_default();
     let member = members.into_iter().find(|member| Some(member.id) == node);
@@ -395,13 +394,14 @@ async fn addresses(client: Option<&dyn ClusterClient>, node: Option<NodeId>) -> 
 
 /// Removes a machine's record from the document. If the cluster is gone, there is no record.
 async fn forget_machine(
-    client: &dyn ClusterClient,
+    client: &ApiClient,
     name: &str,
     changes: Vec<DocumentChange>,
 ) -> Result<()> {
     let note = format!("machine {name} removed");
-    match client.write(WriteRequest { note, changes }).await {
-        Ok(()) | Err(ClusterError::Unreachable(_)) => Ok(()),
+    match client.write(&WriteRequest { note, changes }).await {
+        Ok(()) => Ok(()),
+        Err(error) if error.is_agent_gone() => Ok(()),
         Err(error) => Err(anyhow!(error).context("remove its record")),
     }
 }

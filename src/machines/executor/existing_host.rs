@@ -6,16 +6,14 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{BootstrapInfo, DocumentChange, member_overview};
+use raptor_api::{ApiClient, BootstrapInfo, DocumentChange, member_overview};
 use raptor_model::{Challenge, Genesis, MachineAccess, Name, NodeId, Status};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Map, Value, json};
 
 use crate::executor::batch::{BatchContext, write};
 use crate::executor::bootstrap::JoinMode;
-use crate::executor::cluster_client::{AgentLocation, ClusterClient};
 use crate::executor::create::{RollbackState, admission, admit};
-use crate::executor::failure;
 use crate::executor::former_member::NewKey;
 use crate::executor::job::{MachineSource, MachineToAdd};
 use crate::executor::key_check::{check_member, check_proof, copied};
@@ -23,6 +21,7 @@ use crate::executor::liveness::out_of_reach;
 use crate::executor::same_machine::is_here;
 use crate::executor::ssh_ready::{log_in, settled};
 use crate::executor::ssh_relay::RelayCandidate;
+use crate::executor::{AgentLocation, failure, open_agent};
 use crate::provision::{
     AgentSpec, InitResponse, ProvisionError, ProvisionRun, ProvisionSpec, Requirements,
 };
@@ -254,16 +253,16 @@ impl Newcomer<'_> {
                 (BootstrapInfo { genesis, name: name.clone(), peers: Vec::new() }, name, false)
             }
             Ok(client) => {
-                let was_member = self.was_member(client.as_ref(), name, node).await?;
+                let was_member = self.was_member(&client, name, node).await?;
                 let name = if was_member {
                     name.clone()
                 } else {
-                    self.name_for(client.as_ref(), name, node, reached).await?
+                    self.name_for(&client, name, node, reached).await?
                 };
                 // Recorded before the request: after an interruption nobody knows whether it succeeded.
                 reached.joins_as(&name, Membership { node, was_member, note: None });
                 let request = admission(self.job, &name, node, reply.endpoints.clone());
-                (admit(client.as_ref(), request).await?, name, was_member)
+                (admit(&client, request).await?, name, was_member)
             }
         };
         let renamed = member_overview::why_renamed(&wanted, &bootstrap.name);
@@ -274,7 +273,7 @@ impl Newcomer<'_> {
 
     async fn name_for(
         &self,
-        client: &dyn ClusterClient,
+        client: &ApiClient,
         name: &Name,
         node: NodeId,
         reached: &RollbackState,
@@ -288,12 +287,7 @@ impl Newcomer<'_> {
     }
 
     /// Returns true if the machine is already a member under this name. A copy of another member is an error.
-    async fn was_member(
-        &self,
-        client: &dyn ClusterClient,
-        name: &Name,
-        node: NodeId,
-    ) -> Result<bool> {
+    async fn was_member(&self, client: &ApiClient, name: &Name, node: NodeId) -> Result<bool> {
         let members = client.members().await.context("join the cluster")?;
         let Some(member) = members.iter().find(|member| member.id == node) else {
             return Ok(false);
@@ -328,7 +322,7 @@ impl Newcomer<'_> {
             let Some(client) = self.batch.gate.client() else { continue };
             let (name, endpoints) = (&bootstrap.name, reply.endpoints.clone());
             let request = admission(self.job, name, reply.node_id, endpoints);
-            let Ok(bootstrap) = client.admit(request).await else { continue };
+            let Ok(bootstrap) = client.call(&request).await else { continue };
             let peers = peers_of(&bootstrap);
             if peers.is_subset(&known) {
                 continue;
@@ -365,7 +359,7 @@ impl Newcomer<'_> {
     ) -> Result<()> {
         let client = if reached.founds {
             let way = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
-            let opened = self.batch.executor.connector().open(way).await;
+            let opened = open_agent(way).await;
             Some(opened.context("reach its agent")?)
         } else {
             None
@@ -396,7 +390,7 @@ impl BatchContext {
             return false;
         }
         match self.gate.client() {
-            Some(client) => client.evict(entry.node.to_string()).await.is_ok(),
+            Some(client) => client.evict(&entry.node.to_string()).await.is_ok(),
             None => false,
         }
     }

@@ -1,9 +1,9 @@
 //! Recognises a machine that was a member before and comes back with a new key.
 
 use anyhow::{Context as _, Result};
+use raptor_api::ApiClient;
 use raptor_model::{MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status};
 
-use crate::executor::cluster_client::ClusterClient;
 use crate::executor::job::{MachineSource, MachineToAdd};
 use crate::executor::machine_records::machines;
 
@@ -46,11 +46,7 @@ impl NewKey<'_> {
     ///
     /// # Errors
     /// The cluster does not answer.
-    pub(super) async fn former_name(
-        &self,
-        client: &dyn ClusterClient,
-        job: &MachineToAdd,
-    ) -> Result<Name> {
+    pub(super) async fn former_name(&self, client: &ApiClient, job: &MachineToAdd) -> Result<Name> {
         if job.origin == MachineSource::Created {
             return Ok(self.name.clone());
         }
@@ -58,7 +54,7 @@ impl NewKey<'_> {
         let known = machines(&client.document().await.context("join the cluster")?);
         let former = former_member(&members, &known, self);
         if let Some(former) = former {
-            client.evict(former.id.to_string()).await.context("join the cluster")?;
+            client.evict(&former.id.to_string()).await.context("join the cluster")?;
         }
         // An evicted machine may still have its key.
         let evicted = || known.values().find(|record| record.node == Some(self.node));

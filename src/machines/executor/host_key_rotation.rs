@@ -84,7 +84,7 @@ impl BatchContext {
         let path = format!("machines.{}.access.host_keys", job.request_id);
         let changes = vec![DocumentChange::Set { path, value: serde_json::json!(keys) }];
         let note = format!("host key of {}", job.record.name);
-        write(client.as_ref(), &note, changes).await?;
+        write(&client, &note, changes).await?;
         *host_keys = keys;
         Ok(())
     }

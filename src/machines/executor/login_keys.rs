@@ -3,14 +3,13 @@
 //! finish the work on a machine. Secret keys never leave their computer.
 
 use anyhow::{Context as _, Result};
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 use sha2::Digest;
 
 use crate::cluster_key::{self, is_key};
 use crate::executor::MachineExecutor;
-use crate::executor::cluster_client::ClusterClient;
 
 /// Top-level key of the document. It maps the owner to its public key. The owner is a member's id, or
 /// [`USER`] with a digest of the key for a computer that is not a member.
@@ -32,7 +31,7 @@ impl MachineExecutor {
     pub async fn authorized_keys(
         &self,
         compute_type: &str,
-        client: Option<&dyn ClusterClient>,
+        client: Option<&ApiClient>,
     ) -> Result<Vec<String>> {
         let Some(own) = self.own_key(compute_type).await? else { return Ok(Vec::new()) };
         let document = match client {
@@ -50,7 +49,7 @@ impl MachineExecutor {
     ///
     /// # Errors
     /// When a key cannot be created or written.
-    pub async fn publish_key(&self, compute_type: &str, client: &dyn ClusterClient) -> Result<()> {
+    pub async fn publish_key(&self, compute_type: &str, client: &ApiClient) -> Result<()> {
         let Some(own) = self.own_key(compute_type).await? else { return Ok(()) };
         let document = client.document().await.context("publish raptor's SSH key")?;
         let cluster = cluster_key::renewal(&document, wall_clock());
@@ -65,7 +64,7 @@ impl MachineExecutor {
             return Ok(());
         }
         let note = "SSH keys for new machines".to_owned();
-        client.write(WriteRequest { note, changes }).await.context("publish raptor's SSH key")
+        client.write(&WriteRequest { note, changes }).await.context("publish raptor's SSH key")
     }
 }
 

@@ -4,7 +4,6 @@ pub mod backup_key;
 pub mod batch;
 pub(crate) mod batching_client;
 pub(crate) mod bootstrap;
-pub mod cluster_client;
 pub mod create;
 pub mod destroy;
 pub(crate) mod existing_host;
@@ -19,12 +18,14 @@ pub(crate) mod liveness;
 pub mod local_machine;
 pub mod login_keys;
 pub mod machine_records;
+mod open_agent;
 pub mod pending_cluster;
 mod provisioning_files;
 mod raptor_binaries;
 mod same_machine;
 pub(crate) mod ssh_ready;
 mod ssh_relay;
+mod ssh_tunnel;
 pub(crate) mod temporary_machine;
 pub mod uninstall;
 pub mod wait_until_alive;
@@ -48,12 +49,11 @@ use crate::executor::failure::WithHint;
 use crate::ssh::{SecretFile, SshTarget, SudoPassword};
 
 pub use batch::BatchReport;
-pub use cluster_client::{
-    AgentConnector, AgentLocation, ClientFuture, ClusterClient, ClusterError,
-};
 pub use destroy::{DestroyContext, destroy_instance, evict_member};
 pub use job::{MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
+pub use open_agent::{AgentLocation, OpenAgentError, open_agent};
 pub use pending_cluster::PendingCluster;
+pub use ssh_tunnel::{SshTunnel, TunnelError};
 pub use uninstall::UninstallError;
 
 /// Options for executing plans.
@@ -97,8 +97,6 @@ pub struct ExecutorContext {
     pub secrets: SecretLookup,
     /// Options for executing plans.
     pub settings: ExecutorSettings,
-    /// Connects to agents.
-    pub connector: Arc<dyn AgentConnector>,
     /// Receives progress messages.
     pub progress: Arc<dyn Progress>,
     /// Becomes true when the user interrupts. Unfinished work stops then.
@@ -137,11 +135,6 @@ impl MachineExecutor {
     /// Options for executing plans.
     pub fn settings(&self) -> &ExecutorSettings {
         &self.inner.parts.settings
-    }
-
-    /// Connects to agents.
-    pub fn connector(&self) -> &dyn AgentConnector {
-        self.inner.parts.connector.as_ref()
     }
 
     /// Receives progress messages.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow};
+use raptor_api::request::GetArtefact;
 use raptor_model::BUILD;
 
 use crate::config::{Artefact, ArtefactStore};
@@ -30,7 +31,8 @@ impl BatchContext {
             return Ok(path);
         }
         let client = self.gate.client().ok_or_else(missing)?;
-        let bytes = client.artefact(digest.to_owned()).await.context(STEP)?;
+        let bytes =
+            client.download(&GetArtefact { digest: digest.to_owned() }).await.context(STEP)?;
         let (keeper, named) = (store.clone(), digest.to_owned());
         let kept = tokio::task::spawn_blocking(move || {
             let mut incoming = keeper.begin(&named)?;

@@ -1,10 +1,10 @@
 //! Tells whether a host with a member's key is that member or a copy of its disk.
 
 use data_encoding::HEXLOWER;
+use raptor_api::ApiClient;
 use raptor_model::NodeId;
 use raptor_sys::clock;
 
-use crate::executor::cluster_client::ClusterClient;
 use crate::ssh::{Command, Host, InstallPaths};
 
 /// Returns true if the member `node` runs on `host`. It creates a folder on the host and asks the member
@@ -12,7 +12,7 @@ use crate::ssh::{Command, Host, InstallPaths};
 pub(super) async fn is_here(
     host: &dyn Host,
     needs_sudo: bool,
-    client: &dyn ClusterClient,
+    client: &ApiClient,
     node: NodeId,
 ) -> Option<bool> {
     let random = clock::random::<8>().ok()?;

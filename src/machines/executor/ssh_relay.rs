@@ -5,13 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use raptor_api::ApiClient;
+use raptor_api::request::OpenRelay;
 use raptor_model::NodeId;
 use tokio::time::Instant;
 
 use crate::executor::batch::BatchContext;
-use crate::executor::cluster_client::{AgentLocation, ClusterClient, ClusterError};
 use crate::executor::job::{MachineSource, MachineToAdd};
 use crate::executor::wait_until_alive::wait_until_alive;
+use crate::executor::{AgentLocation, open_agent};
 use crate::ssh::Host;
 use crate::ssh::quote::quote_all;
 
@@ -49,21 +51,21 @@ impl RelayCandidate<'_> {
         {
             let (progress, title) = (self.batch.executor.progress(), self.job.title());
             progress.stage(&title, "UDP seems to be blocked; linking it to a member through SSH");
-            if let Err(error) = self.carry(client.as_ref(), node).await {
+            if let Err(error) = self.carry(&client, node).await {
                 progress.stage(&title, &format!("no link through SSH: {error}"));
             }
         }
         std::future::pending::<()>().await;
     }
 
-    async fn carry(&self, client: &dyn ClusterClient, node: NodeId) -> Result<(), ClusterError> {
+    async fn carry(&self, client: &ApiClient, node: NodeId) -> Result<()> {
         let way = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
-        let own = self.batch.executor.connector().open(way).await?;
-        let (mut near, mut far) =
-            (client.relay(node).await?, own.relay(client.node().await?).await?);
+        let own = open_agent(way).await?;
+        let mut near = client.upgrade(&OpenRelay { node }).await?;
+        let mut far = own.upgrade(&OpenRelay { node: client.status().await?.node }).await?;
         self.is_open.store(true, Ordering::Relaxed);
-        let ended = tokio::io::copy_bidirectional(&mut near, &mut far).await;
-        ended.map(drop).map_err(|error| ClusterError::Unreachable(error.to_string()))
+        tokio::io::copy_bidirectional(&mut near, &mut far).await?;
+        Ok(())
     }
 
     /// If the relay is open, waits until the machine has the cluster's document through it. Afterwards
@@ -78,9 +80,9 @@ impl RelayCandidate<'_> {
         let title = self.job.title();
         self.batch.executor.progress().stage(&title, "waiting for the cluster's document");
         let way = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
-        let own = self.batch.executor.connector().open(way).await;
+        let own = open_agent(way).await;
         let own = own.context("reach its agent")?;
-        wait_until_alive(own.as_ref(), node).await
+        wait_until_alive(&own, node).await
     }
 
     /// What the user must do so that the machine stays connected.

@@ -3,12 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use raptor_api::AgentStatus;
 use raptor_api::error::chain;
+use raptor_api::{AgentStatus, ApiClient};
 use raptor_model::{MachineAccess, MachineRecord, NodeId, RequestId, SshDestination};
 
 use crate::executor::MachineExecutor;
-use crate::executor::cluster_client::ClusterClient;
 use crate::provision::uninstall;
 use crate::ssh::{Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget};
 
@@ -132,7 +131,7 @@ async fn runs_another(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
 
 /// Asks the agent of `node` to uninstall raptor from its machine, for machines without SSH access. Returns
 /// true if it started.
-pub(super) async fn uninstall_through_agent(client: &dyn ClusterClient, node: NodeId) -> bool {
+pub(super) async fn uninstall_through_agent(client: &ApiClient, node: NodeId) -> bool {
     let script = uninstall::uninstall_script(&InstallPaths::default());
     let argv = ["sh", "-c", DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
     if !matches!(client.run(node, argv).await, Ok(Some(0))) {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use raptor_api::ApiClient;
 use raptor_api::error::chain;
 use raptor_model::{Member, NodeId, Status};
 use tokio::time::Instant;
 
 use crate::executor::batch::BatchContext;
-use crate::executor::cluster_client::ClusterClient;
 use crate::executor::failure::WithHint;
 use crate::executor::job::MachineToAdd;
 
@@ -23,14 +23,14 @@ const SEEN_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// The last status, if it takes too long.
-pub async fn wait_until_alive(client: &dyn ClusterClient, node: NodeId) -> Result<()> {
+pub async fn wait_until_alive(client: &ApiClient, node: NodeId) -> Result<()> {
     wait_while_others_come(client, node, || false).await
 }
 
 /// Like [`wait_until_alive`], but the time limit does not run while `are_coming` is true: the machine may
 /// only be able to reach the members through newer ones.
 pub(super) async fn wait_while_others_come(
-    client: &dyn ClusterClient,
+    client: &ApiClient,
     node: NodeId,
     are_coming: impl Fn() -> bool,
 ) -> Result<()> {
@@ -88,13 +88,13 @@ fn is_alive(member: &Member) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::{AdmitRequest, BootstrapInfo, WriteRequest};
-    use raptor_model::Genesis;
+    use std::sync::Arc;
+
+    use raptor_api::transport::{RawRequest, RawResponse, json_response};
+    use raptor_api::{ClientError, Transport};
     use raptor_model::identity::testing::key;
-    use serde_json::Value;
 
     use super::*;
-    use crate::executor::cluster_client::ClientFuture;
     use crate::executor::failure::cause;
 
     const COUNT: u8 = 9;
@@ -133,40 +133,21 @@ mod tests {
         }
     }
 
-    impl ClusterClient for Slow {
-        fn members(&self) -> ClientFuture<'_, Vec<Member>> {
-            Box::pin(async { Ok((0..COUNT).map(|number| self.member(number)).collect()) })
-        }
-        fn document(&self) -> ClientFuture<'_, Value> {
-            unimplemented!()
-        }
-        fn artefact(&self, _: String) -> ClientFuture<'_, Vec<u8>> {
-            unimplemented!()
-        }
-        fn genesis(&self) -> ClientFuture<'_, Genesis> {
-            unimplemented!()
-        }
-        fn write(&self, _: WriteRequest) -> ClientFuture<'_, ()> {
-            unimplemented!()
-        }
-        fn admit(&self, _: AdmitRequest) -> ClientFuture<'_, BootstrapInfo> {
-            unimplemented!()
-        }
-        fn introduce(&self, _: BootstrapInfo) -> ClientFuture<'_, ()> {
-            unimplemented!()
-        }
-        fn evict(&self, _: String) -> ClientFuture<'_, ()> {
-            unimplemented!()
+    #[async_trait::async_trait]
+    impl Transport for Slow {
+        async fn send(&self, _: RawRequest) -> Result<RawResponse, ClientError> {
+            json_response(&(0..COUNT).map(|number| self.member(number)).collect::<Vec<_>>())
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_machine_continues_while_others_become_alive() {
         let slow = Slow { began: Instant::now(), pause: SEEN_TIMEOUT / 2 };
-        wait_until_alive(&slow, node(COUNT - 1)).await.unwrap();
-        let standing = Slow { began: Instant::now(), pause: SEEN_TIMEOUT * 2 };
+        wait_until_alive(&ApiClient::over(Arc::new(slow)), node(COUNT - 1)).await.unwrap();
+        let began = Instant::now();
+        let standing = ApiClient::over(Arc::new(Slow { began, pause: SEEN_TIMEOUT * 2 }));
         let failure = wait_until_alive(&standing, node(COUNT - 1)).await.unwrap_err();
         assert!(cause(&failure).ends_with("its status is booting"), "{failure:?}");
-        assert!(standing.began.elapsed() < SEEN_TIMEOUT * 2);
+        assert!(began.elapsed() < SEEN_TIMEOUT * 2);
     }
 }

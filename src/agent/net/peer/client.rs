@@ -2,12 +2,19 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
+use hyper::client::conn::http1::handshake;
+use hyper_util::rt::TokioIo;
 use quinn::{Connection, RecvStream, SendStream};
-use raptor_api::{AgentError, Duplex, MeshView, TerminalRequest};
+use raptor_api::transport::{Body, RawRequest, RawResponse};
+use raptor_api::{
+    AgentError, ApiClient, ClientError, Duplex, MeshView, TerminalRequest, Transport,
+};
 use raptor_machines::config::{Artefact, ArtefactStore};
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{KeepAlive, StreamEndpoint};
@@ -294,12 +301,9 @@ impl PeerClient {
         self.open_duplex(node, &PeerRequest::Terminal(request)).await
     }
 
-    /// Opens a connection to the API of `node`'s agent.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached.
-    pub async fn api(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
-        within(EXCHANGE_TIMEOUT, self.open_duplex(node, &PeerRequest::Api)).await
+    /// A client for the API of `node`'s agent.
+    pub fn api(&self, node: NodeId) -> ApiClient {
+        ApiClient::over(Arc::new(MeshTransport { client: self.clone(), node }))
     }
 
     /// Opens a TCP connection to a port of `node`. The stream is only there for [`ConnectResult::Open`].
@@ -339,6 +343,25 @@ impl PeerClient {
             Ok((answer, stream))
         })
         .await
+    }
+}
+
+/// HTTP with another member's agent. Each request has its own stream, so there is nothing to pool.
+struct MeshTransport {
+    client: PeerClient,
+    node: NodeId,
+}
+
+#[async_trait]
+impl Transport for MeshTransport {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let failed = |error| AgentError::Unavailable(format!("{}: {error}", self.node.short()));
+        let opening = self.client.open_duplex(self.node, &PeerRequest::Api);
+        let stream = within(EXCHANGE_TIMEOUT, opening).await?;
+        let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
+        tokio::spawn(connection.with_upgrades());
+        let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
+        Ok(response.map(Body::wrap))
     }
 }
 

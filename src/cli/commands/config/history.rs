@@ -1,5 +1,6 @@
 //! `config log`, `diff` and `revert`: the changes that a member has applied.
 
+use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_store::document::{CONFIG, HistoryEntry, RecordedValue};
 use serde::Serialize;
@@ -16,7 +17,8 @@ const ID_LENGTH: usize = 10;
 
 /// Prints who changed what.
 pub(super) async fn log(globals: &GlobalOptions, limit: u32) -> Result<(), CliError> {
-    let lines = agent::open(globals).await?.client.document_log(limit).await?;
+    let lines =
+        agent::open(globals).await?.client.call(&GetDocumentLog { limit: Some(limit) }).await?;
     if globals.format.is_json() {
         return print_json(&lines);
     }
@@ -82,7 +84,8 @@ pub(super) async fn diff(globals: &GlobalOptions, id: Option<String>) -> Result<
     let id = if let Some(id) = id {
         id
     } else {
-        let latest = agent::open(globals).await?.client.document_log(1).await?;
+        let latest =
+            agent::open(globals).await?.client.call(&GetDocumentLog { limit: Some(1) }).await?;
         let latest = latest.into_iter().next();
         latest.ok_or_else(|| CliError::user("nothing was changed yet"))?.id
     };
@@ -129,7 +132,8 @@ pub(super) async fn revert(
 }
 
 async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CliError> {
-    let entry = agent::open(globals).await?.client.document_entry(id).await;
+    let entry =
+        agent::open(globals).await?.client.call(&GetDocumentEntry { id: id.to_owned() }).await;
     entry.map_err(|error| CliError::from(error).with_hint("`raptor config log` lists the changes"))
 }
 

@@ -1,5 +1,6 @@
 //! Finds volumes that are older than their app, so that its services start where the data is.
 
+use raptor_api::request::ListVolumes;
 use raptor_api::{ApiClient, DocumentChange, VolumeDriver, VolumeReport};
 use raptor_model::{AppRecord, AppSpec};
 use raptor_planner::services::volumes::app_volumes;
@@ -28,7 +29,7 @@ pub(super) async fn existing_volumes(
     if unknown.is_empty() {
         return Ok(Vec::new());
     }
-    let (existing, members) = tokio::try_join!(client.volumes(), client.members())?;
+    let (existing, members) = tokio::try_join!(client.call(&ListVolumes), client.members())?;
     let mut changes = Vec::new();
     for volume in unknown {
         let is_allowed = |member: &str| {

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use raptor_agent::certificates::ROOT_SECRET;
+use raptor_api::request::ListCertificates;
 use raptor_api::{ApiClient, CertificateStatus, DocumentChange, WriteRequest};
 use raptor_model::{FieldPath, SecretRecord, Timestamp};
 use raptor_store::document::{CERTIFICATES, SECRETS};
@@ -34,7 +35,7 @@ pub(super) async fn run(
     if arguments.root {
         return print_root(client).await;
     }
-    let certificates = client.certificates().await?;
+    let certificates = client.call(&ListCertificates).await?;
     if let Some(host) = &arguments.renew {
         renew(globals, client, &certificates, host).await?;
     } else if globals.format.is_json() {

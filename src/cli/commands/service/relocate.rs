@@ -1,6 +1,7 @@
 //! `raptor service move`
 
 use clap::Args;
+use raptor_api::request::GetSshInfo;
 use raptor_api::{DocumentChange, ServiceKind, ServiceReport, TaskReport, WriteRequest};
 use serde_json::json;
 
@@ -24,7 +25,8 @@ impl Service<'_> {
     /// Moves a service to another member, and waits until all its tasks are there.
     pub(super) async fn relocate(&self, arguments: MoveArguments) -> Result<ExitStatus, CliError> {
         let (app, service) = arguments.target.find_service(&self.apps)?;
-        let member = self.connection.client.ssh_info(&arguments.node).await?;
+        let member =
+            self.connection.client.call(&GetSshInfo { node: arguments.node.clone() }).await?;
         let name = format!("{}/{}", app.app, service.service);
         if service.kind != ServiceKind::Free {
             let error = CliError::user(format!("{name} stays on the member that has its data"));

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use raptor_api::request::{ListVolumes, RemoveVolume};
 use raptor_api::{DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use serde_json::json;
 
@@ -24,7 +25,7 @@ impl Service<'_> {
         let app = self.app(name)?.app.clone();
         let client = &self.connection.client;
         let document = client.document().await?;
-        let volumes = own_volumes(&document, &app, &client.volumes().await?);
+        let volumes = own_volumes(&document, &app, &client.call(&ListVolumes).await?);
         let names: Vec<&String> = volumes.iter().map(|volume| &volume.name).collect();
         let key = if with_volumes { "deleted_volumes" } else { "volumes" };
         let has_data = !volumes.is_empty();
@@ -56,7 +57,7 @@ impl Service<'_> {
         }
         if with_volumes {
             for VolumeReport { name, driver, node, .. } in volumes.clone() {
-                client.remove_volume(&VolumeRequest { name, driver, node }).await?;
+                client.call(&RemoveVolume(VolumeRequest { name, driver, node })).await?;
             }
         }
         if self.globals.format.is_json() {

@@ -87,8 +87,8 @@ pub async fn follow(
                     return Ok(outcome);
                 }
             }
-            Err(ClientError::Refused { status: 400..500, error }) => {
-                return Err(CliError::remote(error.message));
+            Err(ClientError::Refused(error)) if error.status().is_client_error() => {
+                return Err(CliError::remote(error.to_string()));
             }
             Err(error) if answered_at.elapsed() > ABSENCE_MAX => return Err(error.into()),
             Err(_) => {}

@@ -3,7 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::try_join_all;
-use raptor_api::{ApiClient, ClientError, FindImages, FindLayers, ImageContent, PinImage};
+use raptor_api::request::PutImageFile;
+use raptor_api::transport::file_body;
+use raptor_api::{
+    AgentError, ApiClient, ClientError, FindImages, FindLayers, ImageContent, PinImage,
+};
 use raptor_machines::config::Home;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::{PullPolicy, Runtime};
@@ -165,10 +169,10 @@ async fn pin(
         });
     }
     let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
-    let pinned = match client.pin_image(&request).await {
+    let pinned = match client.call(&request).await {
         Ok(pinned) => pinned,
-        Err(ClientError::Refused { status: 404, error }) => {
-            return Err(CliError::user(error.message).with_hint(format!(
+        Err(ClientError::Refused(AgentError::NotFound(message))) => {
+            return Err(CliError::user(message).with_hint(format!(
                 "check the name and the connection to {}; `raptor secret set {}` stores a login USER:TOKEN",
                 parsed.registry(),
                 parsed.login_secret()
@@ -201,19 +205,19 @@ pub async fn push_image(
 ) -> Result<u64, CliError> {
     let request = FindImages { images: vec![local.reference.clone()] };
     let is_same = |pinned: &str| pinned == local.image.pinned(&local.reference);
-    if client.find_images(&request).await?.iter().any(|report| is_same(&report.pinned)) {
+    if client.call(&request).await?.iter().any(|report| is_same(&report.pinned)) {
         return Ok(0);
     }
     let progress = progress(globals);
     let name = ImageReference::parse(&local.reference).short();
     let layers = local.image.layers();
     let request = FindLayers { layers: layers.clone(), is_forwarded: false };
-    let present = client.find_layers(&request).await?.present.min(layers.len());
+    let present = client.call(&request).await?.present.min(layers.len());
     progress.stage(&name, "reading the image");
     let files = save(globals, local, &layers[present..]).await?;
     let mut sent = files.send(client, local, &*progress, &name).await;
     // podman and containerd's store need the files of all layers.
-    if matches!(sent, Err(ClientError::Refused { status: 502, .. })) && present > 0 {
+    if matches!(sent, Err(ClientError::Refused(AgentError::Refused(_)))) && present > 0 {
         let files = save(globals, local, &layers).await?;
         sent = files.send(client, local, &*progress, &name).await;
     }
@@ -265,18 +269,23 @@ impl SavedImage {
         let blobs: BTreeMap<String, ImageBlob> = blobs.collect();
         let layer_ids = local.image.layers();
         let content = ImageContent::new(&local.reference, config.into(), layer_ids, &blobs);
-        let missing = client.load_image(&content).await?.missing;
+        let missing = client.call(&content).await?.missing;
         let files = layers.values().chain([config]);
         let mut sent = 0;
         for file in files.filter(|file| missing.contains(&file.sha256)) {
             let megabytes = file.bytes.div_ceil(1_000_000);
             progress.stage(name, &format!("sending {megabytes} MB"));
-            client.put_image_file(&file.into(), &file.path).await?;
+            let content = tokio::fs::File::open(&file.path).await.map_err(|error| {
+                AgentError::Unavailable(format!("cannot read {}: {error}", file.path.display()))
+            })?;
+            client
+                .upload(&PutImageFile { digest: file.sha256.clone() }, file_body(content))
+                .await?;
             sent += file.bytes;
         }
         if !missing.is_empty() {
             progress.stage(name, "loading the image");
-            client.load_image(&content).await?;
+            client.call(&content).await?;
         }
         Ok(sent)
     }

@@ -4,12 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::ApiClient;
 use raptor_api::error::chain;
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
-    ExecutorContext, ExecutorSettings, MachineExecutor, spawned_key_file,
+    ExecutorContext, ExecutorSettings, MachineExecutor, SshTunnel, spawned_key_file,
 };
 use raptor_machines::ssh::{Command, Host, InstallPaths, OpenSshHost, SshCause, SshTarget};
 use raptor_model::{
@@ -19,7 +18,6 @@ use raptor_planner::machines::ADOPTED;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::cli::connect::{ApiConnector, SshTunnel, TunnelListener};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::survivors::SurvivorCheck;
 use crate::cli::private_folder;
@@ -61,7 +59,6 @@ impl BackupLogin {
             modules: Modules::default(),
             secrets,
             settings,
-            connector: Arc::new(ApiConnector),
             progress: Arc::new(NoProgress),
             interrupt: watch::channel(false).1,
         });
@@ -100,8 +97,8 @@ impl BackupLogin {
         };
         let sudo = !destination.is_root();
         let status = async {
-            let tunnel = TunnelListener::over(SshTunnel { host: Arc::clone(&host), sudo }).ok()?;
-            ApiClient::new(tunnel.socket()).ok()?.status().await.ok()
+            let tunnel = SshTunnel::open(Arc::clone(&host), sudo).ok()?;
+            tunnel.client().ok()?.status().await.ok()
         };
         match status.await {
             Some(status) if status.cluster_id == self.cluster => {

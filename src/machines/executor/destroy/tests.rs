@@ -1,16 +1,16 @@
 use std::sync::Mutex;
 
 use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
-use raptor_api::{AdmitRequest, BootstrapInfo};
+use raptor_api::request::{Evict, ListMembers};
+use raptor_api::transport::{RawRequest, RawResponse, json_response};
+use raptor_api::{ExecEvent, ExecRequest, Transport};
 use raptor_model::identity::testing::key;
-use raptor_model::{Genesis, Member, NoProgress, Status};
-use serde_json::Value;
+use raptor_model::{Member, NoProgress, Status};
 use tokio::sync::watch;
 
 use super::*;
 use crate::compute;
 use crate::config::{Config, Home, Modules};
-use crate::executor::cluster_client::{AgentConnector, AgentLocation, ClientFuture};
 use crate::executor::{ExecutorContext, ExecutorSettings};
 
 fn node(number: u64) -> NodeId {
@@ -85,8 +85,8 @@ struct ThreeMembers {
     evicted: Mutex<Vec<String>>,
 }
 
-impl ClusterClient for ThreeMembers {
-    fn members(&self) -> ClientFuture<'_, Vec<Member>> {
+impl ThreeMembers {
+    fn members(&self) -> Vec<Member> {
         let statuses = [Status::Alive, Status::Alive, self.third];
         let members = (1..).zip(statuses).map(|(number, status)| {
             let admitted = AdmittedMember {
@@ -98,42 +98,26 @@ impl ClusterClient for ThreeMembers {
             let (dc, names) = ("default".parse().unwrap(), std::collections::BTreeMap::new());
             member_overview::member(node(number), &dc, &admitted, &observed, &names)
         });
-        let members = members.collect();
-        Box::pin(async { Ok(members) })
-    }
-    fn evict(&self, node: String) -> ClientFuture<'_, ()> {
-        self.evicted.lock().unwrap().push(node);
-        Box::pin(async { Ok(()) })
-    }
-    /// Agents that answer uninstall raptor, and are gone then.
-    fn run(&self, member: NodeId, argv: Vec<String>) -> ClientFuture<'_, Option<i32>> {
-        let answers = member != node(3) || self.third == Status::Alive;
-        let is_there = answers && argv[0] == "sh";
-        Box::pin(async move { Ok(is_there.then_some(0)) })
-    }
-    fn document(&self) -> ClientFuture<'_, Value> {
-        unimplemented!()
-    }
-    fn artefact(&self, _: String) -> ClientFuture<'_, Vec<u8>> {
-        unimplemented!()
-    }
-    fn genesis(&self) -> ClientFuture<'_, Genesis> {
-        unimplemented!()
-    }
-    fn write(&self, _: WriteRequest) -> ClientFuture<'_, ()> {
-        unimplemented!()
-    }
-    fn admit(&self, _: AdmitRequest) -> ClientFuture<'_, BootstrapInfo> {
-        unimplemented!()
-    }
-    fn introduce(&self, _: BootstrapInfo) -> ClientFuture<'_, ()> {
-        unimplemented!()
+        members.collect()
     }
 }
 
-impl AgentConnector for ThreeMembers {
-    fn open(&self, _: AgentLocation) -> ClientFuture<'_, Arc<dyn ClusterClient>> {
-        unimplemented!()
+#[async_trait::async_trait]
+impl Transport for ThreeMembers {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        if request.is::<ListMembers>() {
+            return json_response(&self.members());
+        }
+        if request.is::<Evict>() {
+            self.evicted.lock().unwrap().push(request.path().to_owned());
+            return json_response(&());
+        }
+        // Agents that answer uninstall raptor, and are gone then.
+        let ExecRequest { on, argv, .. } = request.parse().unwrap();
+        let answers = !on.matches(&self.members()[2]) || self.third == Status::Alive;
+        let exit_status = (answers && argv[0] == "sh").then_some(0);
+        let event = ExecEvent::Finished { node: "m".parse().unwrap(), exit_status, error: None };
+        Ok(RawResponse::new(format!("{}\n", serde_json::json!(event)).into()))
     }
 }
 
@@ -163,7 +147,6 @@ async fn remove(
             binary: "/nowhere".into(),
             member: None,
         },
-        connector: Arc::<ThreeMembers>::clone(&cluster),
         progress: Arc::new(NoProgress),
         interrupt,
     });
@@ -182,7 +165,7 @@ async fn remove(
         uninstalls: true,
         own: None,
     };
-    let outcomes = executor.destroy_all(&context, Some(Arc::<ThreeMembers>::clone(&cluster))).await;
+    let outcomes = executor.destroy_all(&context, Some(ApiClient::over(cluster.clone()))).await;
     let failed = outcomes.into_iter().filter(|outcome| outcome.failure.is_some());
     let evicted = cluster.evicted.lock().unwrap().len();
     (failed.map(|outcome| outcome.machine).collect(), evicted)

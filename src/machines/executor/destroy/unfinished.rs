@@ -1,21 +1,21 @@
 //! What `destroy` says about machines on which raptor stays installed.
 
 use anyhow::anyhow;
+use raptor_api::ApiClient;
 use raptor_model::{NodeId, Status};
 
-use crate::executor::cluster_client::ClusterClient;
 use crate::executor::failure::WithHint;
 use crate::executor::uninstall::UninstallError;
 
 /// True if the member `node` has the latest document, in which the rules have ended.
-pub(super) async fn is_told(client: &dyn ClusterClient, node: NodeId) -> bool {
+pub(super) async fn is_told(client: &ApiClient, node: NodeId) -> bool {
     let Ok(members) = client.members().await else { return false };
     let member = members.iter().find(|member| member.id == node);
     member.is_none_or(|member| member.status == Status::Alive)
 }
 
 /// True if the member `node` has left the cluster by itself, as `raptor clean` on its machine does.
-pub(super) async fn has_left(client: Option<&dyn ClusterClient>, node: Option<NodeId>) -> bool {
+pub(super) async fn has_left(client: Option<&ApiClient>, node: Option<NodeId>) -> bool {
     let Some(client) = client else { return false };
     let members = client.members().await.unwrap_or_default();
     members.iter().any(|member| Some(member.id) == node && member.status == Status::Left)

@@ -1,11 +1,12 @@
-//! Answers of one JSON value per line, such as the [`ExecEvent`]s of `POST /v1/exec`.
+//! Answers of one JSON value per line, such as the events of `POST /v1/exec`.
 
 use std::marker::PhantomData;
 
+use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 
-use crate::client::ClientError;
-use crate::types::ExecEvent;
+use crate::ClientError;
+use crate::transport::Body;
 
 /// Longest accepted line, in bytes. 64 KiB of output are 88 KiB in base64.
 const LINE_LENGTH_MAX: usize = 1024 * 1024;
@@ -37,28 +38,21 @@ impl LineSplitter {
     }
 }
 
-/// The events of one run, in order.
-pub type ExecEvents = JsonLines<ExecEvent>;
-
 /// The values of an answer, in order.
 #[derive(Debug)]
 pub struct JsonLines<T> {
-    response: reqwest::Response,
+    body: Body,
     request: &'static str,
     lines: LineSplitter,
     value: PhantomData<T>,
 }
 
 impl<T: DeserializeOwned> JsonLines<T> {
-    pub(crate) fn new(response: reqwest::Response, request: &'static str) -> Self {
-        Self { response, request, lines: LineSplitter::default(), value: PhantomData }
+    pub(crate) fn new(body: Body, request: &'static str) -> Self {
+        Self { body, request, lines: LineSplitter::default(), value: PhantomData }
     }
 
     /// The next value, or `None` at the end.
-    ///
-    /// # Errors
-    /// [`ClientError::BrokenOff`] when the connection ends early, [`ClientError::Malformed`] when a line is
-    /// not such a value.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         loop {
             if let Some(line) = self.lines.next_line() {
@@ -70,13 +64,13 @@ impl<T: DeserializeOwned> JsonLines<T> {
             if self.lines.pending() > LINE_LENGTH_MAX {
                 return Err(malformed(self.request, "a line is longer than 1 MiB".to_owned()));
             }
-            match self.response.chunk().await {
-                Ok(Some(bytes)) => self.lines.push(&bytes),
-                Ok(None) if self.lines.pending() > 0 => {
+            match self.body.frame().await {
+                Some(Ok(frame)) => self.lines.push(&frame.into_data().unwrap_or_default()),
+                None if self.lines.pending() > 0 => {
                     return Err(malformed(self.request, "the last line is incomplete".to_owned()));
                 }
-                Ok(None) => return Ok(None),
-                Err(error) => return Err(ClientError::broken_off(self.request, &error)),
+                None => return Ok(None),
+                Some(Err(error)) => return Err(ClientError::broken_off(self.request, &error)),
             }
         }
     }
@@ -93,6 +87,7 @@ fn malformed(request: &str, why: String) -> ClientError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ExecEvent;
 
     #[test]
     fn lines_split_across_reads_are_reassembled() {

@@ -1,0 +1,72 @@
+//! Artefacts and images: who has them, and how their files come to this member.
+
+use axum::Json;
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt;
+use raptor_api::error::chain;
+use raptor_api::request::{GetArtefact, ListImages, PutArtefact, PutImageFile};
+use raptor_api::transport::file_body;
+use raptor_api::{AgentError, FindImages, PrefetchImage};
+use raptor_machines::config::{ArtefactError, ArtefactStore};
+
+use crate::http::routes::Routes;
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .raw(|agent, GetArtefact { digest }, _| async move { send(agent.artefacts(), &digest).await })
+        .raw(|agent, PutArtefact { digest }, http| async move {
+            receive(agent.artefacts(), &digest, http.into_body()).await
+        })
+        .raw(|agent, PutImageFile { digest }, http| async move {
+            receive(agent.images().store(), &digest, http.into_body()).await
+        })
+        .json(|agent, ListImages| async move { agent.images().list().await })
+        .json(|agent, find: FindImages| async move { Ok(agent.images().find(&find.images).await) })
+        .json(|agent, pin| async move { agent.images().pin(&pin).await })
+        .json(|agent, find| async move { agent.images().find_layers(&find).await })
+        .json(|agent, PrefetchImage { image }| {
+            detached(async move { agent.images().prefetch(&image).await })
+        })
+        .json(|agent, export| detached(async move { agent.images().export(&export).await }))
+        .json(|agent, content| detached(async move { agent.images().load(&content).await }))
+        .json(|agent, bring| detached(async move { agent.images().bring(&bring).await }))
+}
+
+/// Goes on when the caller hangs up: somebody else may need the image.
+async fn detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T, AgentError>> + Send + 'static,
+) -> Result<T, AgentError> {
+    tokio::spawn(work).await.map_err(|error| AgentError::Bug(error.to_string()))?
+}
+
+async fn send(store: &ArtefactStore, digest: &str) -> Result<Response, AgentError> {
+    let missing = || {
+        let what = format!("this member does not have the artefact {digest} yet; try again later");
+        AgentError::NotFound(what)
+    };
+    let path = store.find(digest).ok_or_else(missing)?;
+    let file = tokio::fs::File::open(path).await.map_err(|_| missing())?;
+    Ok(Body::new(file_body(file)).into_response())
+}
+
+async fn receive(store: &ArtefactStore, digest: &str, body: Body) -> Result<Response, AgentError> {
+    let refusal = |error: ArtefactError| match error {
+        ArtefactError::File(_) => AgentError::Unavailable(chain(&error)),
+        other => AgentError::Invalid(other.to_string()),
+    };
+    let mut incoming = store.begin(digest).map_err(refusal)?;
+    let mut chunks = body.into_data_stream();
+    while let Some(chunk) = chunks.next().await {
+        match chunk {
+            Ok(chunk) => incoming.write(&chunk).map_err(refusal)?,
+            Err(error) => {
+                incoming.discard();
+                return Err(AgentError::Unavailable(error.to_string()));
+            }
+        }
+    }
+    let finished = tokio::task::spawn_blocking(|| incoming.finish()).await;
+    finished.map_err(|error| AgentError::Bug(error.to_string()))?.map_err(refusal)?;
+    Ok(Json(()).into_response())
+}

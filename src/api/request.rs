@@ -1,0 +1,360 @@
+//! Every request that an agent answers: its method, its path and its answer.
+//!
+//! A request is one value. The fields that its path names go there. The others go into the query of a `GET`,
+//! and otherwise into a JSON body. `docs/api.md` describes the routes for users.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use raptor_model::{Member, NodeId};
+use raptor_planner::machines::FleetPlan;
+use raptor_planner::services::Step;
+use raptor_store::document::HistoryEntry;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{
+    AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
+    CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
+    ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport, IssuedTicket,
+    JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport, MeshView,
+    MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, SshInfo, TaskAction,
+    TaskCommand, TerminalRequest, TicketRequest, TicketRow, UpgradedStream, VolumeReport,
+    VolumeRequest, WriteRequest,
+};
+
+/// A request to an agent.
+pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// A JSON value, [`JsonLines`], an [`UpgradedStream`], or the [`Bytes`] of a file.
+    type Answer;
+    const METHOD: Method;
+    /// `{name}` stands for the field of that name.
+    const PATH: &'static str;
+    /// How long a caller on the agent's socket waits for the whole answer.
+    const TIMEOUT: Option<Duration>;
+    /// The `Upgrade` token, if the answer is an [`UpgradedStream`].
+    const PROTOCOL: &'static str = "raptor-stream";
+}
+
+/// For answers that need no other machine.
+const QUICK: Option<Duration> = Some(Duration::from_secs(10));
+
+/// For requests that involve other machines or the disk.
+const SLOW: Option<Duration> = Some(Duration::from_secs(60));
+
+/// For streams, and for work that grows with the size of a file.
+const UNLIMITED: Option<Duration> = None;
+
+/// How long an agent holds back the answer to [`WatchApps`] while nothing changes.
+pub const WATCH_TIME: Duration = Duration::from_secs(10);
+
+/// [`WATCH_TIME`], and the time that the agent may wait for a new coordinator.
+const WATCH: Option<Duration> = Some(Duration::from_secs(30));
+
+macro_rules! routes {
+    ($($method:ident $path:literal $request:ty => $answer:ty, $timeout:ident $(, $protocol:literal)?;)*) => {$(
+        impl Request for $request {
+            type Answer = $answer;
+            const METHOD: Method = Method::$method;
+            const PATH: &'static str = $path;
+            const TIMEOUT: Option<Duration> = $timeout;
+            $(const PROTOCOL: &'static str = $protocol;)?
+        }
+    )*};
+}
+
+routes! {
+    GET    "/v1/status"                       GetStatus => AgentStatus, QUICK;
+    GET    "/v1/metrics"                      GetMetrics => Vec<MetricFamily>, QUICK;
+    POST   "/v1/stop"                         StopAgent => (), SLOW;
+
+    GET    "/v1/members"                      ListMembers => Vec<Member>, QUICK;
+    POST   "/v1/members"                      AdmitRequest => BootstrapInfo, SLOW;
+    DELETE "/v1/members/{node}"               Evict => Member, SLOW;
+    POST   "/v1/peers"                        BootstrapInfo => (), SLOW;
+    POST   "/v1/rejoin"                       Rejoin => (), SLOW;
+    GET    "/v1/tickets"                      ListTickets => Vec<TicketRow>, QUICK;
+    POST   "/v1/tickets"                      TicketRequest => IssuedTicket, SLOW;
+    DELETE "/v1/tickets/{id}"                 RevokeTicket => (), SLOW;
+    GET    "/v1/plan"                         GetFleetPlan => FleetPlan, QUICK;
+
+    GET    "/v1/document"                     GetDocument => Value, QUICK;
+    POST   "/v1/document"                     WriteRequest => (), SLOW;
+    GET    "/v1/document/log"                 GetDocumentLog => Vec<DocumentLogLine>, QUICK;
+    GET    "/v1/document/log/{id}"            GetDocumentEntry => HistoryEntry, QUICK;
+    GET    "/v1/artefacts/{digest}"           GetArtefact => Bytes, UNLIMITED;
+    PUT    "/v1/artefacts/{digest}"           PutArtefact => (), UNLIMITED;
+
+    GET    "/v1/mesh"                         GetMesh => MeshView, SLOW;
+    POST   "/v1/echo"                         EchoRequest => EchoReport, SLOW;
+    GET    "/v1/ssh/{node}"                   GetSshInfo => SshInfo, QUICK;
+    POST   "/v1/exec"                         ExecRequest => JsonLines<ExecEvent>, UNLIMITED;
+    GET    "/v1/terminal/{node}"              OpenTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
+    GET    "/v1/connect/{node}/{port}"        OpenPort => UpgradedStream, UNLIMITED;
+    GET    "/v1/service-ports/{node}/{*port}" OpenServicePort => UpgradedStream, UNLIMITED;
+    GET    "/v1/relay/{node}"                 OpenRelay => UpgradedStream, UNLIMITED;
+
+    GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
+    GET    "/v1/apps/watch"                   WatchApps => Versioned<Vec<AppStatus>>, WATCH;
+    POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
+    POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
+    GET    "/v1/apps/{app}/logs"              LogsRequest => JsonLines<LogRecord>, UNLIMITED;
+    GET    "/v1/certificates"                 ListCertificates => Vec<CertificateStatus>, QUICK;
+    GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, QUICK;
+    POST   "/v1/volumes"                      CreateVolume => (), SLOW;
+    DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
+
+    GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;
+    POST   "/v1/images/find"                  FindImages => Vec<ImageReport>, SLOW;
+    POST   "/v1/images/pin"                   PinImage => PinnedImage, SLOW;
+    POST   "/v1/images/layers"                FindLayers => LayerReport, SLOW;
+    PUT    "/v1/images/files/{digest}"        PutImageFile => (), UNLIMITED;
+    POST   "/v1/images/load"                  ImageContent => LoadReport, UNLIMITED;
+
+    // Between members.
+    GET    "/v1/apps/reports"                 GetAppReports => Versioned<BTreeMap<String, AppReport>>, QUICK;
+    GET    "/v1/apps/member"                  GetMemberReport => MemberReport, SLOW;
+    POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;
+    GET    "/v1/apps/member/log"              GetLastLines => Vec<String>, QUICK;
+    POST   "/v1/apps/{app}/task-command"      GetOwnCommand => TaskCommand, QUICK;
+    POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
+    GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
+    POST   "/v1/images/prefetch"              PrefetchImage => (), UNLIMITED;
+    POST   "/v1/images/export"                ExportImage => ImageContent, UNLIMITED;
+    POST   "/v1/images/bring"                 BringImage => LoadReport, UNLIMITED;
+}
+
+/// The state of the agent.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetStatus;
+
+/// The metrics of the agent, its tasks and the gateway.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetMetrics;
+
+/// Stops the agent.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StopAgent {
+    /// Whether it first announces that it will not restart by itself.
+    #[serde(default)]
+    pub leave: bool,
+}
+
+/// All members in the document.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListMembers;
+
+/// Removes a member's key from the cluster. See [`crate::ApiClient::evict`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Evict {
+    /// A name, an id, or a unique prefix of an id.
+    pub node: String,
+}
+
+/// Makes the agent reconnect to missing members at once.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Rejoin;
+
+/// The valid tickets.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListTickets;
+
+/// Makes a ticket invalid.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RevokeTicket {
+    pub id: String,
+}
+
+/// Which machines the members are about to create or destroy.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetFleetPlan;
+
+/// The whole document. It is answered when all of it is on disk.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetDocument;
+
+/// The latest changes of the document, newest first.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetDocumentLog {
+    /// How many; 100 by default.
+    pub limit: Option<u32>,
+}
+
+/// One change of the document.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetDocumentEntry {
+    /// Its id, or a unique prefix of it.
+    pub id: String,
+}
+
+/// Downloads a file.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetArtefact {
+    /// Its SHA-256.
+    pub digest: String,
+}
+
+/// Uploads a file, which is the body.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PutArtefact {
+    /// Its SHA-256.
+    pub digest: String,
+}
+
+/// The links and routes of the mesh.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetMesh {
+    /// The member whose view is wanted; none: the one that is asked.
+    pub node: Option<String>,
+}
+
+/// How to reach a member's `sshd`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetSshInfo {
+    /// A name, an id, or a unique prefix of an id.
+    pub node: String,
+}
+
+/// Opens a terminal on a member. The stream carries [`crate::terminal_frame`] frames.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenTerminal {
+    node: String,
+    rows: u16,
+    columns: u16,
+    term: String,
+    /// A JSON list, because a query has no lists.
+    #[serde(default)]
+    argv: String,
+}
+
+impl OpenTerminal {
+    pub fn new(node: &str, terminal: TerminalRequest) -> Self {
+        let TerminalRequest { rows, columns, term, argv } = terminal;
+        Self { node: node.to_owned(), rows, columns, term, argv: Value::from(argv).to_string() }
+    }
+
+    /// The member and its terminal. Fails if `argv` is not a JSON list.
+    pub fn into_parts(self) -> serde_json::Result<(String, TerminalRequest)> {
+        let Self { node, rows, columns, term, argv } = self;
+        let argv = if argv.is_empty() { Vec::new() } else { serde_json::from_str(&argv)? };
+        Ok((node, TerminalRequest { rows, columns, term, argv }))
+    }
+}
+
+/// Opens a byte stream to a TCP port of a member.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenPort {
+    /// A name, an id, or a unique prefix of an id.
+    pub node: String,
+    pub port: u16,
+}
+
+/// Opens a byte stream to a ready task on another member, for the gateway of this computer.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenServicePort {
+    pub node: NodeId,
+    /// See [`raptor_model::gateway::service_port`].
+    pub port: String,
+}
+
+/// Opens a stream of datagrams between the agent and a member that UDP does not reach.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenRelay {
+    pub node: NodeId,
+}
+
+/// All apps of the cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListApps;
+
+/// All apps, as soon as they differ from what the caller has seen, or after [`WATCH_TIME`]. See
+/// [`crate::ApiClient::wait_until`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WatchApps {
+    /// The version of the last answer. Without it the answer comes at once.
+    pub after: Option<String>,
+}
+
+/// The state of all apps, with a version that a long poll can wait on.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Versioned<T> {
+    /// A hash of `apps`, not a counter: it keeps its meaning when the agent restarts, when the coordinator
+    /// changes, and on another member.
+    pub version: String,
+    pub apps: T,
+}
+
+impl<T: Serialize> Versioned<T> {
+    pub fn new(apps: T) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&serde_json::to_vec(&apps).unwrap_or_default());
+        Self { version: format!("{:016x}", hasher.finish()), apps }
+    }
+}
+
+/// The certificates of all hosts that are published as `https`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListCertificates;
+
+/// The volumes of all members.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListVolumes;
+
+/// Creates an empty volume.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CreateVolume(pub VolumeRequest);
+
+/// Removes a volume with its data.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemoveVolume(pub VolumeRequest);
+
+/// The images that apps need, and who has them.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListImages;
+
+/// Uploads a file of an image, which is the body.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PutImageFile {
+    /// Its SHA-256.
+    pub digest: String,
+}
+
+/// What the coordinator knows about the apps. Other members refuse it as unavailable.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetAppReports {
+    /// While the reports have this version, the answer is held back for a second.
+    pub after: Option<String>,
+}
+
+/// What a member runs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetMemberReport {
+    /// While the report has this version, the answer is held back for some seconds.
+    pub after: u64,
+}
+
+/// The coordinator's orders to a member. The answer is what it runs then.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PerformActions(pub Vec<TaskAction>);
+
+/// The last lines that a task of the member wrote.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetLastLines {
+    pub task: String,
+}
+
+/// Like its content, but only for the tasks of the member that is asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetOwnCommand(pub CommandRequest);
+
+/// The log of the member's own tasks. `null` follows the lines that were there when it was asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetOwnLogs(pub LogsRequest);
+
+/// The volumes of the member that is asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListOwnVolumes;

@@ -1,0 +1,204 @@
+//! How a request gets to an agent: its form on the wire, and the transport over a unix socket.
+
+use std::any::Any;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hyper::Method;
+use hyper::header::{CONNECTION, HOST, UPGRADE};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use raptor_model::root_cause::innermost;
+use raptor_sys::files::SocketPath;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{AgentError, BODY_SIZE_MAX, ClientError, Request};
+
+pub use reqwest::Body;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each idle connection may be a session on an SSH connection, and `sshd` allows ten.
+const IDLE_CONNECTIONS_MAX: usize = 3;
+
+/// Size of the chunks in which a file is read, in bytes.
+const CHUNK_SIZE: usize = 64 * 1024;
+
+/// All but the unreserved characters of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+pub type RawResponse = hyper::Response<Body>;
+
+/// Carries requests to one agent: over its socket, over the mesh, or within its process.
+#[async_trait]
+pub trait Transport: Send + Sync {
+    /// Returns the response whatever its status; the client reads refusals.
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError>;
+}
+
+/// A [`Request`] whose type is erased.
+#[derive(Debug)]
+pub struct RawRequest {
+    method: Method,
+    route: &'static str,
+    pub(crate) path: String,
+    query: String,
+    pub(crate) body: Body,
+    pub(crate) upgrade: Option<&'static str>,
+    timeout: Option<Duration>,
+}
+
+impl RawRequest {
+    pub fn new<R: Request>(request: &R) -> Result<Self, ClientError> {
+        let fields = serde_json::to_value(request).map_err(|error| bug(&error))?;
+        Self::encode(R::METHOD, R::PATH, R::TIMEOUT, fields)
+    }
+
+    fn encode(
+        method: Method,
+        route: &'static str,
+        timeout: Option<Duration>,
+        mut fields: Value,
+    ) -> Result<Self, ClientError> {
+        let mut segments = Vec::new();
+        for segment in route.split('/') {
+            let name = segment.trim_matches(['{', '*', '}']);
+            let object = fields.as_object_mut().filter(|_| name != segment);
+            let field = object.and_then(|object| object.remove(name));
+            segments.push(field.map_or_else(|| segment.to_owned(), |field| field_text(&field)));
+        }
+        let (mut pairs, mut body) = (Vec::new(), String::new());
+        match fields {
+            Value::Null => {}
+            Value::Object(fields) if method == Method::GET || fields.is_empty() => {
+                for (name, field) in fields.iter().filter(|(_, field)| !field.is_null()) {
+                    pairs.push(format!("{name}={}", field_text(field)));
+                }
+            }
+            fields => body = fields.to_string(),
+        }
+        // An agent may close the connection on such a body before the caller reads the reason.
+        if body.len() > BODY_SIZE_MAX {
+            return Err(ClientError::TooLarge { bytes: body.len() });
+        }
+        let (path, query) = (segments.join("/"), pairs.join("&"));
+        Ok(Self { method, route, path, query, body: body.into(), upgrade: None, timeout })
+    }
+
+    pub fn is<R: Request>(&self) -> bool {
+        self.method == R::METHOD && self.route == R::PATH
+    }
+
+    /// The request, if it is an `R` with all its fields in the body.
+    pub fn parse<R: Request>(&self) -> Option<R> {
+        let body = self.body.as_bytes().filter(|_| self.is::<R>())?;
+        serde_json::from_slice(body).ok()
+    }
+
+    /// The path, with the values of its fields.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    pub fn into_http(self) -> Result<hyper::Request<Body>, ClientError> {
+        self.into_http_at("")
+    }
+
+    fn into_http_at(self, origin: &str) -> Result<hyper::Request<Body>, ClientError> {
+        let separator = if self.query.is_empty() { "" } else { "?" };
+        let uri = format!("{origin}{}{separator}{}", self.path, self.query);
+        let mut request = hyper::Request::builder()
+            .method(self.method)
+            .uri(uri)
+            .header(HOST, "agent")
+            .header(hyper::header::CONTENT_TYPE, "application/json");
+        if let Some(protocol) = self.upgrade {
+            request = request.header(CONNECTION, "Upgrade").header(UPGRADE, protocol);
+        }
+        request.body(self.body).map_err(|error| bug(&error))
+    }
+}
+
+/// Text as a segment of a path, or as a value in a query.
+pub fn escape(text: &str) -> String {
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+fn field_text(field: &Value) -> String {
+    field.as_str().map_or_else(|| escape(&field.to_string()), escape)
+}
+
+fn bug(error: &dyn std::error::Error) -> ClientError {
+    AgentError::Bug(format!("a request cannot be encoded: {error}")).into()
+}
+
+/// A body that reads the file while it is sent.
+pub fn file_body(file: tokio::fs::File) -> Body {
+    Body::wrap_stream(tokio_util::io::ReaderStream::with_capacity(file, CHUNK_SIZE))
+}
+
+/// The response of a transport that has the answer itself.
+pub fn json_response(answer: &impl Serialize) -> Result<RawResponse, ClientError> {
+    let body = serde_json::to_vec(answer).map_err(|error| bug(&error))?;
+    Ok(RawResponse::new(body.into()))
+}
+
+/// HTTP over a unix socket, with a pool of connections.
+pub(crate) struct SocketTransport {
+    http: reqwest::Client,
+    socket: PathBuf,
+    /// What the socket needs: its shortened path, and perhaps an SSH tunnel.
+    _held: (SocketPath, Box<dyn Any + Send + Sync>),
+}
+
+impl SocketTransport {
+    pub(crate) fn new(
+        socket: &Path,
+        tunnel: Box<dyn Any + Send + Sync>,
+    ) -> Result<Self, ClientError> {
+        let unreachable = |why: String| ClientError::Unreachable { socket: socket.to_owned(), why };
+        let path = SocketPath::new(socket).map_err(|error| unreachable(error.to_string()))?;
+        let tls = no_tls().map_err(|error| unreachable(error.to_string()))?;
+        let http = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .unix_socket(path.as_path())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .build()
+            .map_err(|error| unreachable(innermost(&error)))?;
+        Ok(Self { http, socket: socket.to_owned(), _held: (path, tunnel) })
+    }
+}
+
+#[async_trait]
+impl Transport for SocketTransport {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let (path, timeout) = (request.path.clone(), request.timeout);
+        // The host name is never looked up.
+        let request = reqwest::Request::try_from(request.into_http_at("http://agent")?);
+        let mut request = request.map_err(|error| bug(&error))?;
+        *request.timeout_mut() = timeout;
+        match self.http.execute(request).await {
+            Ok(response) => Ok(response.into()),
+            Err(error) if error.is_connect() => Err(ClientError::Unreachable {
+                socket: self.socket.clone(),
+                why: innermost(&error),
+            }),
+            Err(error) if error.is_timeout() => {
+                Err(ClientError::TimedOut { socket: self.socket.clone(), request: path })
+            }
+            Err(error) => Err(ClientError::broken_off(&path, &error)),
+        }
+    }
+}
+
+/// TLS without root certificates: a unix socket needs none, and loading the system's takes time.
+fn no_tls() -> Result<rustls::ClientConfig, rustls::Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    Ok(rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth())
+}

@@ -1,0 +1,270 @@
+//! A unix socket on this computer that leads to an agent on another machine, over SSH.
+//!
+//! The socket is temporary and lies in a private folder. Each connection to it goes to a session of
+//! `raptor agent connect` on the other machine, so the API's client pools sessions as it pools connections.
+
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use raptor_api::error::chain;
+use raptor_api::{ApiClient, ClientError, Duplex};
+use raptor_sys::files::SocketPath;
+use raptor_sys::sync::lock;
+use tempfile::TempDir;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+
+use crate::ssh::{Host, InstallPaths, SshCause};
+
+/// Parallel sessions on one SSH connection: `sshd` refuses the 11th (`MaxSessions`).
+const SESSIONS_MAX: usize = 8;
+
+/// The temporary socket. It closes when this value and its clients are dropped.
+pub struct SshTunnel {
+    _folder: TempDir,
+    socket: PathBuf,
+    failure: Arc<Mutex<Option<SessionError>>>,
+    task: tokio::task::JoinHandle<()>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot open a temporary socket in {}: {cause}", parent.display())]
+pub struct TunnelError {
+    parent: PathBuf,
+    cause: io::Error,
+}
+
+impl TunnelError {
+    pub const HINT: &str = "check that you can write to this folder and that its disk is not full";
+}
+
+#[derive(Debug, Clone)]
+struct SessionError {
+    why: String,
+    /// True if another session would fail, too.
+    is_permanent: bool,
+}
+
+impl SshTunnel {
+    /// Opens the socket for an existing login. `sudo`: the agent runs as root, and the login is not root's.
+    pub fn open(host: Arc<dyn Host>, sudo: bool) -> Result<Arc<Self>, TunnelError> {
+        let parent = runtime_folder();
+        let tunnel = Self::listen(&parent, Box::new(Login { host, sudo }));
+        tunnel.map(Arc::new).map_err(|cause| TunnelError { parent, cause })
+    }
+
+    fn listen(parent: &Path, opener: Box<dyn SessionOpener>) -> io::Result<Self> {
+        let folder = tempfile::Builder::new()
+            .prefix("raptor-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(parent)?;
+        let socket = folder.path().join("agent.sock");
+        let listener =
+            SocketPath::new(&socket).and_then(|path| UnixListener::bind(path.as_path()))?;
+        let failure = Arc::new(Mutex::new(None));
+        let task = tokio::spawn(serve(listener, Arc::from(opener), failure.clone()));
+        Ok(Self { _folder: folder, socket, failure, task })
+    }
+
+    /// A client that keeps the tunnel open.
+    pub fn client(self: &Arc<Self>) -> Result<ApiClient, ClientError> {
+        ApiClient::through(&self.socket, Arc::clone(self))
+    }
+
+    /// Why the last session could not be opened; the socket's own error does not say it.
+    pub fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone().map(|failure| failure.why)
+    }
+
+    /// The same, but only if another session would fail, too.
+    pub(super) fn permanent_failure(&self) -> Option<String> {
+        lock(&self.failure)
+            .clone()
+            .filter(|failure| failure.is_permanent)
+            .map(|failure| failure.why)
+    }
+}
+
+impl Drop for SshTunnel {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Opens sessions to the socket of a remote agent.
+#[async_trait]
+trait SessionOpener: Send + Sync {
+    /// The name by which the user knows the machine.
+    fn machine(&self) -> &str {
+        "the machine"
+    }
+
+    async fn open(&self) -> Result<Box<dyn Duplex>, String>;
+}
+
+struct Login {
+    host: Arc<dyn Host>,
+    sudo: bool,
+}
+
+#[async_trait]
+impl SessionOpener for Login {
+    fn machine(&self) -> &str {
+        self.host.name()
+    }
+
+    async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+        let argv = InstallPaths::default().agent_command("connect", self.sudo).argv;
+        match self.host.bridge(argv, self.sudo).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => Err(describe(&error.cause, self.host.name())),
+        }
+    }
+}
+
+/// The cause and what helps. The caller names the machine.
+fn describe(cause: &SshCause, machine: &str) -> String {
+    let (why, hint) = (chain(cause), cause.hint(machine));
+    if hint.is_empty() { why } else { format!("{why}; {hint}") }
+}
+
+/// The user's runtime folder, if there is one; the system removes it at logout.
+fn runtime_folder() -> PathBuf {
+    std::env::var_os("XDG_RUNTIME_DIR")
+        .map(PathBuf::from)
+        .filter(|path| path.is_dir())
+        .unwrap_or_else(std::env::temp_dir)
+}
+
+async fn serve(
+    listener: UnixListener,
+    opener: Arc<dyn SessionOpener>,
+    failure: Arc<Mutex<Option<SessionError>>>,
+) {
+    let sessions = Arc::new(Semaphore::new(SESSIONS_MAX));
+    while let Ok((stream, _)) = listener.accept().await {
+        let Ok(permit) = sessions.clone().acquire_owned().await else {
+            return;
+        };
+        let (opener, failure) = (opener.clone(), failure.clone());
+        tokio::spawn(async move {
+            if let Err(why) = join(stream, opener.as_ref()).await {
+                *lock(&failure) = Some(why);
+            }
+            drop(permit);
+        });
+    }
+}
+
+async fn join(mut near: UnixStream, opener: &dyn SessionOpener) -> Result<(), SessionError> {
+    let mut far = opener.open().await.map_err(|why| SessionError { why, is_permanent: false })?;
+    // Either side may close first. If no agent was reached, the remote side reports it. Other errors are
+    // reported by the request in progress.
+    let ended = tokio::io::copy_bidirectional(&mut near, &mut far).await;
+    let cause = ended.err().and_then(|error| error.downcast::<SshCause>().ok());
+    let Some(cause) = cause else { return Ok(()) };
+    Err(SessionError {
+        why: describe(&cause, opener.machine()),
+        is_permanent: cause.is_permanent(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    struct Echo;
+
+    #[async_trait]
+    impl SessionOpener for Echo {
+        async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+            let (near, far) = tokio::io::duplex(64);
+            tokio::spawn(async move {
+                let (mut reader, mut writer) = tokio::io::split(far);
+                tokio::io::copy(&mut reader, &mut writer).await.unwrap();
+                writer.shutdown().await.unwrap();
+            });
+            Ok(Box::new(near))
+        }
+    }
+
+    struct Dead;
+
+    #[async_trait]
+    impl SessionOpener for Dead {
+        async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+            Err("box: raptor is not there".to_owned())
+        }
+    }
+
+    #[tokio::test]
+    async fn each_connection_gets_a_session_and_the_socket_folder_is_deleted() {
+        let parent = tempfile::tempdir().unwrap();
+        let listener = SshTunnel::listen(parent.path(), Box::new(Echo)).unwrap();
+        let folder = listener.socket.parent().unwrap().to_owned();
+        assert_eq!(std::fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+        for _ in 0..20 {
+            let mut stream = UnixStream::connect(&listener.socket).await.unwrap();
+            stream.write_all(b"hello").await.unwrap();
+            stream.shutdown().await.unwrap();
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).await.unwrap();
+            assert_eq!(answer, "hello");
+        }
+        drop(listener);
+        assert!(!folder.exists());
+    }
+
+    #[tokio::test]
+    async fn reason_of_a_failed_ssh_session_is_kept() {
+        let parent = tempfile::tempdir().unwrap();
+        let listener = SshTunnel::listen(parent.path(), Box::new(Dead)).unwrap();
+        let mut stream = UnixStream::connect(&listener.socket).await.unwrap();
+        let mut answer = Vec::new();
+        let _ = stream.read_to_end(&mut answer).await;
+        assert_eq!(listener.failure().as_deref(), Some("box: raptor is not there"));
+    }
+
+    /// Answers HTTP requests with an empty list. The first answers wait until all sessions are in use.
+    struct Busy(Arc<tokio::sync::Barrier>);
+
+    #[async_trait]
+    impl SessionOpener for Busy {
+        async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+            let (near, mut far) = tokio::io::duplex(4096);
+            let taken = Arc::clone(&self.0);
+            tokio::spawn(async move {
+                let mut request = vec![0; 4096];
+                while far.read(&mut request).await.is_ok_and(|length| length > 0) {
+                    // After this time, no waiting session is left to count.
+                    let _ = tokio::time::timeout(Duration::from_millis(100), taken.wait()).await;
+                    let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]";
+                    if far.write_all(answer).await.is_err() {
+                        break;
+                    }
+                }
+            });
+            Ok(Box::new(near))
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_over_the_session_limit_wait_for_a_free_session() {
+        let parent = tempfile::tempdir().unwrap();
+        let taken = Arc::new(tokio::sync::Barrier::new(SESSIONS_MAX));
+        let listener = SshTunnel::listen(parent.path(), Box::new(Busy(taken))).unwrap();
+        let client = ApiClient::new(&listener.socket).unwrap();
+        let requests = (0..2 * SESSIONS_MAX).map(|_| client.members());
+        for answer in futures_util::future::join_all(requests).await {
+            assert_eq!(answer.unwrap(), []);
+        }
+    }
+}
