@@ -17,7 +17,6 @@ pub const EXIT_NO_RESTART: i32 = 78;
 
 /// First pause before a restart. It doubles after each early crash.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// After running this long, the pause starts again at the minimum.
 const SETTLED: Duration = Duration::from_secs(30);
@@ -44,9 +43,6 @@ async fn watch_log(path: &Path) {
 
 /// Runs `raptor ARGUMENTS` until it exits normally or this process gets a signal, and returns the exit
 /// status. Also rotates the `log` of both.
-///
-/// # Errors
-/// When signals cannot be received.
 pub async fn supervise(arguments: &[String], log: &Path) -> io::Result<i32> {
     tokio::select! {
         status = restart(arguments) => status,

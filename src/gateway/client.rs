@@ -18,13 +18,12 @@ use tokio::time::{Instant, sleep, timeout};
 /// The control socket in the gateway's folder.
 pub const SOCKET_NAME: &str = "gateway.sock";
 
-/// Time limit for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a gateway may take to hand over to a newer one.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause before the next look for the newer one.
+/// Pause before the next poll for the newer one.
 const MOVE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why the gateway did not do what was asked.
@@ -33,7 +32,6 @@ pub enum GatewayClientError {
     /// No gateway runs, or it cannot be reached.
     #[error("no gateway answers at {}", socket.display())]
     Unreachable {
-        /// Path of its socket.
         socket: PathBuf,
         /// The system's reason.
         #[source]
@@ -42,15 +40,11 @@ pub enum GatewayClientError {
     /// It did not answer, or not in time.
     #[error("the gateway did not answer")]
     BrokenOff(#[source] io::Error),
-    /// It refused.
     #[error("the gateway refused: {0}")]
     Refused(String),
 }
 
 /// Reads a message. None: the other side has ended the connection.
-///
-/// # Errors
-/// The connection fails, or the message is too long or invalid.
 pub async fn read_message<T: DeserializeOwned>(
     stream: &mut BufReader<UnixStream>,
 ) -> io::Result<Option<T>> {
@@ -65,12 +59,8 @@ pub async fn read_message<T: DeserializeOwned>(
     parse_message(&line).map(Some)
 }
 
-/// Reads a line.
-///
-/// # Errors
-/// It is no message of this version.
 pub fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
-    /// Looks at the version before the rest, which may have another form.
+    /// Checks the version before the rest, which may have another form.
     #[derive(serde::Deserialize)]
     struct Version {
         version: u32,
@@ -84,10 +74,6 @@ pub fn parse_message<T: DeserializeOwned>(line: &[u8]) -> io::Result<T> {
     Ok(message.message)
 }
 
-/// Writes a message.
-///
-/// # Errors
-/// The connection fails.
 pub async fn write_message<T: Serialize>(
     stream: &mut BufReader<UnixStream>,
     message: T,
@@ -97,26 +83,18 @@ pub async fn write_message<T: Serialize>(
     stream.write_all(&line).await
 }
 
-/// A connection to a gateway.
 #[derive(Debug)]
 pub struct GatewayConnection {
     stream: BufReader<UnixStream>,
 }
 
 impl GatewayConnection {
-    /// Connects to the socket.
-    ///
-    /// # Errors
-    /// Nothing listens there.
     pub async fn open(socket: &Path) -> io::Result<Self> {
         let short = SocketPath::new(socket)?;
         Ok(Self { stream: BufReader::new(UnixStream::connect(short.as_path()).await?) })
     }
 
     /// Sends a request and waits for the answer.
-    ///
-    /// # Errors
-    /// The connection fails or ends, or the answer takes too long.
     pub async fn ask(&mut self, request: &GatewayRequest) -> io::Result<GatewayAnswer> {
         let answer = async {
             write_message(&mut self.stream, request).await?;
@@ -126,9 +104,6 @@ impl GatewayConnection {
     }
 
     /// Sends a request that no line answers.
-    ///
-    /// # Errors
-    /// The connection fails.
     pub async fn send(&mut self, request: &GatewayRequest) -> io::Result<()> {
         write_message(&mut self.stream, request).await
     }

@@ -1,6 +1,9 @@
 //! Listening sockets inside a network of containers. The gateway has a network namespace of its own on the
 //! network's bridge. So only containers of this network reach it, and the machine's firewall does not stop
 //! them. The kernel removes everything with the namespace.
+//!
+//! `ip` runs up to nine times for one network. It does so on another thread: the gateway has only one for
+//! all requests.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,6 +15,7 @@ use std::{io, thread};
 
 use raptor_model::gateway::ContainerNetwork;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::task::spawn_blocking;
 
 use crate::listener;
 
@@ -28,19 +32,29 @@ fn namespace(network: &ContainerNetwork) -> String {
     format!("raptor-{}", network.bridge)
 }
 
-/// The end of the `veth` pair on the bridge. Names have at most 15 letters.
+/// The end of the `veth` pair on the bridge. Names have at most 15 characters.
 fn device(network: &ContainerNetwork) -> String {
     let id = network.bridge.strip_prefix("br-").unwrap_or(&network.bridge);
     format!("rp-{}", id.chars().take(12).collect::<String>())
 }
 
 /// Listens on an address of the network.
-pub(crate) fn bind(network: &ContainerNetwork, address: SocketAddr) -> io::Result<OwnedFd> {
+pub(crate) async fn bind(network: ContainerNetwork, address: SocketAddr) -> io::Result<OwnedFd> {
+    spawn_blocking(move || bind_blocking(&network, address)).await?
+}
+
+/// Removes the namespace, if there is one. It ends with its last socket.
+pub(crate) async fn remove(network: ContainerNetwork) {
+    // It only fails when the gateway ends.
+    let _ = spawn_blocking(move || remove_blocking(&network)).await;
+}
+
+fn bind_blocking(network: &ContainerNetwork, address: SocketAddr) -> io::Result<OwnedFd> {
     let place = Path::new(NAMESPACES).join(namespace(network));
     let is_connected = Path::new(DEVICES).join(device(network)).join("master").exists();
     if !is_connected || !place.exists() {
-        remove(network);
-        create(network).inspect_err(|_| remove(network))?;
+        remove_blocking(network);
+        create(network).inspect_err(|_| remove_blocking(network))?;
     }
     let namespace = File::open(place)?;
     let binding = thread::spawn(move || {
@@ -66,8 +80,7 @@ fn create(network: &ContainerNetwork) -> io::Result<()> {
     ip(["-n", &name, "route", "add", "local", &network.gateway(), "dev", "lo"])
 }
 
-/// Removes the namespace, if there is one. It ends with its last socket.
-pub(crate) fn remove(network: &ContainerNetwork) {
+fn remove_blocking(network: &ContainerNetwork) {
     // Often there is none.
     let _ = ip(["link", "delete", &device(network)]);
     let _ = ip(["netns", "delete", &namespace(network)]);
@@ -81,6 +94,39 @@ fn ip(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::Result<()> 
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("`ip`: {}", said.trim())))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("`ip`: {}", stderr.trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// The only other thread is busy. So a call that ends has done its work on the thread of the requests.
+    #[test]
+    fn thread_of_the_requests_never_runs_ip() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().max_blocking_threads(1).build().unwrap();
+        let (release, released) = mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        let network = ContainerNetwork {
+            bridge: "br-none".to_owned(),
+            subnet: [192, 0, 2, 0].into(),
+            prefix_length: 24,
+        };
+        runtime.block_on(async {
+            let moment = Duration::from_millis(20);
+            let address = SocketAddr::from(([192, 0, 2, 129], 80));
+            assert!(timeout(moment, bind(network.clone(), address)).await.is_err());
+            assert!(timeout(moment, remove(network)).await.is_err());
+        });
+        // The thread stays busy until the process ends: the test must not change this machine's network.
+        std::mem::forget(release);
+        runtime.shutdown_background();
+    }
 }

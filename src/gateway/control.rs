@@ -1,23 +1,34 @@
-//! The control socket. Only this user's programs reach it.
+//! The control socket, which only this user's programs reach, and both sides of a takeover through it.
+//!
+//! A newer gateway takes over the listening sockets from an older one. Both have the same sockets for a
+//! moment, so that no connection is refused; with sockets of their own (`SO_REUSEPORT`) those that wait
+//! would be reset.
 
 use std::fs::Permissions;
-use std::io;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::gateway::{GatewayAnswer, GatewayRequest};
+use raptor_model::BUILD;
+use raptor_model::gateway::{GatewayAnswer, GatewayPart, GatewayRequest, GatewayStatus};
 use raptor_sys::files::{FileError, SocketPath};
-use tokio::io::BufReader;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use tokio::io::{BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use crate::client::{read_message, write_message};
-use crate::running::Gateway;
-use crate::takeover;
+use crate::client::{GatewayConnection, read_message, write_message};
+use crate::running::{Gateway, InheritedSocket};
+use crate::tls::TlsParts;
 
-/// How long a newer gateway may take for each step before the older one goes on.
+/// How long the other gateway may take for each step of a takeover.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens the control socket in place of the one that may be there.
@@ -106,7 +117,7 @@ async fn hand_over(gateway: &Gateway, stream: &mut BufReader<UnixStream>) -> io:
     let tls = state.tls.clone();
     write_message(stream, GatewayAnswer::HandOver { sockets: list, tls }).await?;
     expect(stream, &GatewayRequest::Sockets).await?;
-    takeover::send(stream.get_ref(), &sockets).await?;
+    send_sockets(stream.get_ref(), &sockets).await?;
     drop(sockets);
     expect(stream, &GatewayRequest::Leave).await?;
     gateway.leave(&mut state);
@@ -120,5 +131,141 @@ async fn expect(stream: &mut BufReader<UnixStream>, wanted: &GatewayRequest) -> 
         }
         Some(request) if request == *wanted => Ok(()),
         Some(_) => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Why the running gateway did not hand over.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    #[error("the connection to it failed")]
+    Io(#[from] io::Error),
+    #[error("it answered {0}")]
+    Unexpected(String),
+}
+
+/// What a new gateway starts with.
+#[derive(Debug, Default)]
+pub(crate) struct Inherited {
+    pub(crate) sockets: Vec<InheritedSocket>,
+    pub(crate) tls: TlsParts,
+    pub(crate) predecessor: Option<Predecessor>,
+}
+
+impl Inherited {
+    /// Takes over from the gateway that answers on the socket. None: it shall go on.
+    pub(crate) async fn take(socket: &Path, replace: bool) -> Result<Option<Self>, TakeoverError> {
+        // Nothing listens: this is the first.
+        let Ok(mut connection) = GatewayConnection::open(socket).await else {
+            return Ok(Some(Self::default()));
+        };
+        match connection.ask(&GatewayRequest::Status).await? {
+            GatewayAnswer::Status(status) if !replace && !is_newer(BUILD, &status.build) => {
+                return Ok(None);
+            }
+            GatewayAnswer::Status(_) => {}
+            other => return Err(unexpected(&other)),
+        }
+        let (handed, tls) = match connection.ask(&GatewayRequest::TakeOver).await? {
+            GatewayAnswer::HandOver { sockets, tls } => (sockets, tls),
+            other => return Err(unexpected(&other)),
+        };
+        let descriptors = connection.receive(handed.len()).await?;
+        let sockets = handed.into_iter().zip(descriptors).collect();
+        Ok(Some(Self { sockets, tls, predecessor: Some(Predecessor { connection }) }))
+    }
+}
+
+fn unexpected(answer: &GatewayAnswer) -> TakeoverError {
+    TakeoverError::Unexpected(format!("{answer:?}"))
+}
+
+/// Compares versions such as `0.10.2`.
+fn is_newer(version: &str, other: &str) -> bool {
+    let numbers = |text: &str| -> Vec<u64> {
+        text.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect()
+    };
+    numbers(version) > numbers(other)
+}
+
+/// The gateway before, which finishes its connections. It hears of changes to the table, because a
+/// connection that is open there can still bring a request.
+#[derive(Debug)]
+pub(crate) struct Predecessor {
+    connection: GatewayConnection,
+}
+
+impl Predecessor {
+    /// Asks it to accept no more connections.
+    pub(crate) async fn leave(mut self) -> Option<Self> {
+        self.connection.ask(&GatewayRequest::Leave).await.ok().map(|_| self)
+    }
+
+    /// Passes a part on. None: it has ended.
+    pub(crate) async fn put(mut self, owner: String, part: GatewayPart) -> Option<Self> {
+        self.connection.ask(&GatewayRequest::Put { owner, part }).await.ok().map(|_| self)
+    }
+
+    /// What is open there. None: it has ended.
+    pub(crate) async fn status(&mut self) -> Option<GatewayStatus> {
+        match self.connection.ask(&GatewayRequest::Status).await {
+            Ok(GatewayAnswer::Status(status)) => Some(status),
+            _ => None,
+        }
+    }
+}
+
+impl GatewayConnection {
+    /// Receives descriptors, one with each byte.
+    async fn receive(&mut self, count: usize) -> io::Result<Vec<OwnedFd>> {
+        self.send(&GatewayRequest::Sockets).await?;
+        let stream = self.stream().get_ref();
+        let mut descriptors = Vec::new();
+        while descriptors.len() < count {
+            let receiving = stream.async_io(Interest::READABLE, || receive_one(stream));
+            descriptors.push(timeout(STEP_TIMEOUT, receiving).await??);
+        }
+        Ok(descriptors)
+    }
+}
+
+fn receive_one(stream: &UnixStream) -> io::Result<OwnedFd> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut byte = [0];
+    let buffers = &mut [IoSliceMut::new(&mut byte)];
+    recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let descriptors = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    descriptors.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
+
+/// Sends descriptors, one with each byte.
+async fn send_sockets(stream: &UnixStream, sockets: &[InheritedSocket]) -> io::Result<()> {
+    for (_, socket) in sockets {
+        let sending = stream.async_io(Interest::WRITABLE, || send_one(stream, socket.as_fd()));
+        timeout(STEP_TIMEOUT, sending).await??;
+    }
+    Ok(())
+}
+
+fn send_one(stream: &UnixStream, socket: BorrowedFd<'_>) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    let sockets = [socket];
+    control.push(SendAncillaryMessage::ScmRights(&sockets));
+    sendmsg(stream, &[IoSlice::new(b".")], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        assert!(is_newer("0.10.0", "0.9.9") && is_newer("1.0.0", "0.9"));
+        assert!(!is_newer("0.1.0", "0.1.0") && !is_newer("0.1.0", "0.2.0"));
     }
 }

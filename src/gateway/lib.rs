@@ -2,27 +2,25 @@
 //!
 //! Members hand in what they publish through the control socket (`control.rs`), and `table.rs` merges it. A
 //! backend that drains gets nothing new and finishes what is open. The process outlives the agents; a newer
-//! program takes over its listening sockets (`takeover.rs`).
+//! program takes over its listening sockets (`control.rs`).
+//!
+//! It must not know about apps, the document or the mesh, and nothing may block its one thread.
 
 pub mod client;
 mod container_network;
 mod control;
-mod datagram_stream;
 mod http;
-mod latency;
 mod listener;
-mod port_owner;
 mod route;
 mod running;
 mod stream;
-mod takeover;
 mod target;
 mod tcp;
 mod tls;
 mod udp;
 mod upstream;
 
-pub(crate) mod table;
+mod table;
 
 #[cfg(test)]
 mod tests;
@@ -37,19 +35,18 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
 use crate::client::SOCKET_NAME;
+use crate::control::{Inherited, TakeoverError};
 use crate::running::{Gateway, TABLE_NAME};
-use crate::takeover::{Inherited, TakeoverError};
 
 /// The gateway ends when its table has been empty for this long.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often it looks whether it can end, and whether a taken port has become free.
+/// How often it checks whether it can end, and whether a taken port has become free.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The same after a newer gateway has taken over.
 const LEAVING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why the gateway does not run.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     /// Its folder or a file in it is unusable.
@@ -72,7 +69,7 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
         tracing::info!("a gateway runs already");
         return Ok(());
     };
-    let gateway = Gateway::load(folder.join(TABLE_NAME), inherited.sockets, inherited.tls)?;
+    let gateway = Gateway::load(folder.join(TABLE_NAME), inherited.sockets, inherited.tls).await?;
     let control = control::listen(&socket)?;
     if let Some(predecessor) = inherited.predecessor {
         gateway.follow(predecessor).await;

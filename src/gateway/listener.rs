@@ -1,4 +1,4 @@
-//! Listening sockets, and the connections that they accept.
+//! Listening sockets, the connections that they accept, and who has a port that is taken.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -9,20 +9,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hyper::http::uri::Scheme;
-use raptor_model::gateway::Protocol;
+use raptor_model::gateway::{ListenerError, ListenerReport, Protocol};
+use raptor_sys::{process, sockets};
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http::{self, Client, HttpConnection};
+use crate::http::{self, HttpConnection, Visitor};
 use crate::route::{Clients, Routes};
+use crate::tcp;
 use crate::tls::{self, CertificateStore};
 use crate::udp::{self, UdpListener};
-use crate::{datagram_stream, tcp};
 
 /// Limit of open connections of one listener. Others wait in the system's queue.
 const CONNECTIONS_MAX: usize = 8192;
@@ -33,7 +34,7 @@ const BACKLOG: i32 = 1024;
 /// Pause after the system had no descriptor or memory for a connection.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// Counts what is open, and tells connections when a newer gateway has taken over.
+/// Counts what is open, and notifies connections when a newer gateway has taken over.
 pub(crate) struct Connections {
     open: AtomicUsize,
     is_leaving: watch::Sender<bool>,
@@ -226,7 +227,7 @@ async fn serve(
         let connections = Arc::clone(&guard.0.connections);
         tokio::select! {
             // An error means that one side went away.
-            _ = datagram_stream::serve(stream, routes, connections) => {}
+            _ = udp::serve_stream(stream, routes, connections) => {}
             // The next datagram opens a stream to the newer gateway. A busy one would never end.
             () = guard.leaving() => {}
         }
@@ -254,12 +255,47 @@ async fn serve(
     let is_trusted = is_tcp || address.is_loopback();
     let is_direct = clients != Clients::Anybody;
     if protocol != Protocol::Https {
-        let client = Client { address, scheme: Scheme::HTTP, is_trusted, is_direct };
-        return http::serve(stream, HttpConnection { routes, client, guard }).await;
+        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };
+        return http::serve(stream, HttpConnection { routes, visitor, guard }).await;
     }
     let Some(acceptor) = guard.0.connections.tls.clone() else { return };
-    let client = Client { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
+    let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
-        http::serve_tls(stream, HttpConnection { routes, client, guard }).await;
+        http::serve_tls(stream, HttpConnection { routes, visitor, guard }).await;
+    }
+}
+
+/// The name and process id of who listens on the port, if this user may know it.
+fn port_owner(port: u16, is_udp: bool) -> Option<String> {
+    let inodes =
+        if is_udp { sockets::udp_sockets_at(port) } else { sockets::tcp_listeners_at(port) };
+    let owner = process::all().find(|process| process.has_socket(&inodes))?;
+    Some(format!("{} (process {})", owner.name()?, owner.pid))
+}
+
+/// Looks up who has the taken ports. This reads much of `/proc`.
+pub(crate) async fn name_port_owners(reports: Vec<ListenerReport>) -> Vec<ListenerReport> {
+    let named = spawn_blocking(|| reports.into_iter().map(name_port_owner).collect());
+    named.await.unwrap_or_default()
+}
+
+fn name_port_owner(mut report: ListenerReport) -> ListenerReport {
+    if let Some(ListenerError::Taken { port, by }) = &mut report.error {
+        *by = port_owner(*port, false).or_else(|| port_owner(*port, true));
+    }
+    report
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn program_that_holds_a_port_is_named() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let owner = port_owner(listener.local_addr().unwrap().port(), false).unwrap();
+        assert!(owner.contains(&format!("process {}", std::process::id())), "{owner}");
     }
 }

@@ -5,12 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raptor_model::gateway::Protocol;
+use raptor_sys::sync::lock;
 
 use crate::table::RouteKey;
-use crate::target::lock;
 use crate::upstream::Upstream;
 
-/// A route and its backends.
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
     pub(crate) key: RouteKey,
@@ -75,12 +74,10 @@ impl Routes {
         lock(&self.current).0
     }
 
-    /// All routes.
     pub(crate) fn all(&self) -> Arc<[Arc<ActiveRoute>]> {
         Arc::clone(&lock(&self.current).1)
     }
 
-    /// Replaces them.
     pub(crate) fn set(&self, protocol: Protocol, mut routes: Vec<Arc<ActiveRoute>>) {
         routes.sort_by_key(|route| {
             let host = route.key.host.as_deref();

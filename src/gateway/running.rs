@@ -21,11 +21,10 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 
 use crate::container_network;
-use crate::listener::{Connections, Listening, bind};
-use crate::port_owner::name_port_owners;
+use crate::control::Predecessor;
+use crate::listener::{Connections, Listening, bind, name_port_owners};
 use crate::route::{ActiveRoute, Routes, Totals};
 use crate::table::{self, Merged, PortKey, SocketKey};
-use crate::takeover::Predecessor;
 use crate::target::Target;
 use crate::tls::{self, TlsParts, WebPorts};
 use crate::upstream::Upstream;
@@ -42,7 +41,6 @@ pub(crate) type InheritedSocket = (HandedSocket, OwnedFd);
 /// Identifies a backend: its task and its address.
 type TargetKey = (String, BackendAddress);
 
-/// A running gateway.
 #[derive(Debug)]
 pub(crate) struct Gateway {
     table_file: PathBuf,
@@ -82,7 +80,7 @@ struct SavedTable {
 
 impl Gateway {
     /// Opens what the table on disk says.
-    pub(crate) fn load(
+    pub(crate) async fn load(
         table_file: PathBuf,
         inherited: Vec<InheritedSocket>,
         tls: TlsParts,
@@ -101,7 +99,7 @@ impl Gateway {
         }
         let connections = Connections::new();
         connections.certificates.replace(&state.tls);
-        state.apply(&connections, true);
+        state.apply(&connections, true).await;
         state.inherited.clear();
         let has_left = AtomicBool::new(false);
         Ok(Arc::new(Self { table_file, connections, has_left, state: Mutex::new(state) }))
@@ -115,7 +113,7 @@ impl Gateway {
     ) -> Result<Vec<ListenerReport>, String> {
         table::check(&part)?;
         let mut state = self.state.lock().await;
-        let reports = state.put(&owner, &part, &self.connections, !self.has_left());
+        let reports = state.put(&owner, &part, &self.connections, !self.has_left()).await;
         if !self.has_left() {
             self.save(&state).await;
         }
@@ -135,7 +133,7 @@ impl Gateway {
         let mut state = self.state.lock().await;
         tls::put(&mut state.tls, owner, part)?;
         self.connections.certificates.replace(&state.tls);
-        state.apply(&self.connections, !self.has_left());
+        state.apply(&self.connections, !self.has_left()).await;
         let reports = state.web_reports();
         if !self.has_left() {
             self.save(&state).await;
@@ -181,7 +179,7 @@ impl Gateway {
     pub(crate) async fn retry(&self) -> bool {
         let mut state = self.state.lock().await;
         if !self.has_left() && !state.errors.is_empty() {
-            state.apply(&self.connections, true);
+            state.apply(&self.connections, true).await;
         }
         !state.parts.is_empty() || !state.tls.is_empty()
     }
@@ -206,7 +204,7 @@ impl Gateway {
         self.connections.open()
     }
 
-    /// Tells the gateway before that this one accepts connections.
+    /// Notifies the gateway before that this one accepts connections.
     pub(crate) async fn follow(&self, predecessor: Predecessor) {
         self.state.lock().await.predecessor = predecessor.leave().await;
     }
@@ -219,11 +217,13 @@ impl State {
         self.tls = saved.tls;
         if saved.boot_id != boot_id() {
             let listeners = self.parts.values_mut().flat_map(|part| &mut part.listeners);
-            listeners.flat_map(|it| &mut it.routes).for_each(|route| route.backends.clear());
+            for route in listeners.flat_map(|listener| &mut listener.routes) {
+                route.backends.clear();
+            }
         }
     }
 
-    fn put(
+    async fn put(
         &mut self,
         owner: &str,
         part: &GatewayPart,
@@ -235,7 +235,7 @@ impl State {
         } else {
             self.parts.insert(owner.to_owned(), part.clone());
         }
-        self.apply(connections, may_listen);
+        self.apply(connections, may_listen).await;
         let part = WebPorts::of(&self.tls).place_part(part);
         let report = |listener: &Listener| {
             let key = SocketKey::of(&part.cluster, listener);
@@ -259,9 +259,16 @@ impl State {
         WebPorts::of(&self.tls).sockets().map(report).into()
     }
 
-    /// Makes sockets, routes and backends match the parts. Nothing awaits in between, so that every request
-    /// sees the table before or after.
-    fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
+    /// Makes routes, backends and sockets match the parts.
+    async fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
+        self.update_routes();
+        if may_listen {
+            self.update_sockets(connections).await;
+        }
+    }
+
+    /// Does not await, so that every request sees the table before or after.
+    fn update_routes(&mut self) {
         let web = WebPorts::of(&self.tls);
         self.merged = table::merge(&web.place(&self.parts), &self.merged);
         web.open(&self.tls, &mut self.merged);
@@ -273,16 +280,16 @@ impl State {
             target.set_dead(&dead);
         }
         self.targets.retain(|key, target| is_ready.contains_key(key) || target.open() != (0, 0));
-        if !may_listen {
-            return;
-        }
-        let networks = |keys: &mut dyn Iterator<Item = &SocketKey>| -> BTreeSet<ContainerNetwork> {
-            keys.filter_map(|key| key.network.clone()).collect()
-        };
-        let before = networks(&mut self.listening.keys());
+    }
+
+    /// Requests go on while this waits for a network of containers: they never lock the state.
+    async fn update_sockets(&mut self, connections: &Arc<Connections>) {
+        let before = networks(&self.listening);
         self.listening.retain(|key, _| self.merged.sockets.contains_key(key));
-        let needed = networks(&mut self.merged.sockets.keys());
-        before.difference(&needed).for_each(container_network::remove);
+        let needed = networks(&self.merged.sockets);
+        for network in before.difference(&needed) {
+            container_network::remove(network.clone()).await;
+        }
         self.ports.retain(|key, _| self.merged.sockets.contains_key(key));
         self.errors.clear();
         let missing: Vec<SocketKey> = self.merged.sockets.keys().cloned().collect();
@@ -290,7 +297,7 @@ impl State {
             if self.listening.contains_key(&key) {
                 continue;
             }
-            match self.listen(&key, connections) {
+            match self.listen(&key, connections).await {
                 Ok(listening) => {
                     if matches!(key.port, PortKey::Any { .. }) {
                         self.ports.insert(key.clone(), listening.address.port());
@@ -347,7 +354,7 @@ impl State {
         }
     }
 
-    fn listen(
+    async fn listen(
         &mut self,
         key: &SocketKey,
         connections: &Arc<Connections>,
@@ -360,7 +367,7 @@ impl State {
         let socket = match self.inherit(address, key.is_udp) {
             Some(socket) => Ok(socket),
             None => match &key.network {
-                Some(network) => container_network::bind(network, address),
+                Some(network) => container_network::bind(network.clone(), address).await,
                 None => bind(address, key.is_udp).or_else(|error| match &key.port {
                     // Another program took the port meanwhile.
                     PortKey::Any { .. } if port != 0 => bind((key.address, 0).into(), key.is_udp),
@@ -419,6 +426,10 @@ impl State {
             routes: routes.collect(),
         }
     }
+}
+
+fn networks<T>(sockets: &BTreeMap<SocketKey, T>) -> BTreeSet<ContainerNetwork> {
+    sockets.keys().filter_map(|key| key.network.clone()).collect()
 }
 
 fn targets_of(

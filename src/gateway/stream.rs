@@ -26,7 +26,7 @@ const MEMBER_TIMEOUT_SHORT: Duration = Duration::from_millis(400);
 /// Longest head of the agent's answer, in bytes.
 const HEAD_SIZE_MAX: usize = 1024;
 
-/// Pause before another look for the rest of the head.
+/// Pause before another poll for the rest of the head.
 const HEAD_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A connection over TCP or a unix socket.
@@ -68,8 +68,8 @@ async fn connect_member(MemberPort { node, port, agent }: &MemberPort) -> io::Re
     let mut head = [0; HEAD_SIZE_MAX];
     loop {
         // What follows the head is the task's.
-        let look = || -> io::Result<usize> { Ok(recv(&stream, &mut head, RecvFlags::PEEK)?.1) };
-        let length = stream.async_io(Interest::READABLE, look).await?;
+        let peek = || -> io::Result<usize> { Ok(recv(&stream, &mut head, RecvFlags::PEEK)?.1) };
+        let length = stream.async_io(Interest::READABLE, peek).await?;
         if length == 0 || !head.starts_with(&b"HTTP/1.1 101 "[..length.min(13)]) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }

@@ -1,9 +1,10 @@
-//! A backend, and what is open to it.
+//! A backend: whether it gets requests, what is open to it, and how long it takes. Requests read all of that
+//! without a lock.
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raptor_model::gateway::BackendAddress;
@@ -11,19 +12,39 @@ use raptor_model::identity::NodeId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::datagram_stream::KnownLink;
 use crate::http::BackendConnections;
-use crate::latency::{AtomicTime, Latency};
 use crate::stream::{self, Stream};
+use crate::udp::KnownLink;
 
-/// How long another member may be silent about a request before the gateway asks whether it is there. The
+/// How long another member may be silent about a request before the gateway probes it. The
 /// time doubles up to the second value, because some answers do take long.
 const SILENCE_MIN: Duration = Duration::from_millis(300);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Locks without failing: no code panics while it holds one of these locks.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// How long a backend that failed is skipped while others are healthy.
+const SUSPECT_TIME: Duration = Duration::from_secs(1);
+
+/// How soon it is tried again if there is no other.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How long the measured latency of a member counts. Otherwise a slow moment would keep requests away for
+/// ever.
+const LATENCY_VALIDITY: Duration = Duration::from_secs(10);
+
+/// Whether a backend gets new requests. It follows from the table and from the time since its last failure,
+/// so that no timer and no lock is needed: `Failed` becomes `Suspect`, then `Recovering`; a success makes
+/// each of them `Healthy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TargetState {
+    Healthy,
+    /// It failed less than [`RETRY_DELAY`] ago, and gets nothing.
+    Failed,
+    /// It failed less than [`SUSPECT_TIME`] ago, and is only tried if there is no other.
+    Suspect,
+    /// It takes its turn again, with one request on trial.
+    Recovering,
+    /// It finishes what is open, and gets nothing new.
+    Draining,
 }
 
 /// A backend, in all routes that lead to it.
@@ -32,17 +53,16 @@ pub(crate) struct Target {
     pub(crate) task: String,
     pub(crate) address: BackendAddress,
     is_draining: AtomicBool,
-    /// Whether the members say that its machine has died.
-    is_dead: AtomicBool,
-    deaths: watch::Sender<()>,
-    /// Tells UDP sources that it drains.
+    /// Whether the members say that its machine has died. Only a death wakes the receivers.
+    is_dead: watch::Sender<bool>,
+    /// Wakes UDP flows and idle connections when it begins to drain.
     pub(crate) drains: Notify,
     requests: AtomicU64,
     connections: AtomicU64,
-    pub(crate) refused_at: AtomicTime,
+    failed_at: AtomicTime,
     pub(crate) latency: Latency,
-    /// When a member was asked last whether it is there, and what it said. Locked while it is asked.
-    answered: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    /// Time and result of the last probe of a member. Locked while one runs, so that all requests share it.
+    last_probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
     pub(crate) datagrams: KnownLink,
     /// HTTP connections to it that can be used again.
     pub(crate) http: BackendConnections,
@@ -54,14 +74,13 @@ impl Target {
             task,
             address,
             is_draining: AtomicBool::new(false),
-            is_dead: AtomicBool::new(false),
-            deaths: watch::Sender::default(),
+            is_dead: watch::Sender::new(false),
             drains: Notify::new(),
             requests: AtomicU64::new(0),
             connections: AtomicU64::new(0),
-            refused_at: AtomicTime::never(),
+            failed_at: AtomicTime::never(),
             latency: Latency::unknown(),
-            answered: tokio::sync::Mutex::default(),
+            last_probe: tokio::sync::Mutex::default(),
             datagrams: KnownLink::default(),
             http: BackendConnections::default(),
         }
@@ -69,6 +88,16 @@ impl Target {
 
     pub(crate) fn is_member(&self) -> bool {
         matches!(self.address, BackendAddress::Member(_))
+    }
+
+    pub(crate) fn state(&self, now: Instant) -> TargetState {
+        match self.failed_at.elapsed(now) {
+            _ if self.is_draining() => TargetState::Draining,
+            Duration::MAX => TargetState::Healthy,
+            since if since < RETRY_DELAY => TargetState::Failed,
+            since if since < SUSPECT_TIME => TargetState::Suspect,
+            _ => TargetState::Recovering,
+        }
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -88,11 +117,15 @@ impl Target {
     pub(crate) fn set_dead(&self, dead: &BTreeSet<&NodeId>) {
         let BackendAddress::Member(member) = &self.address else { return };
         let is_dead = dead.contains(&member.node);
-        if self.is_dead.swap(is_dead, Ordering::SeqCst) != is_dead && is_dead {
-            self.refuse();
+        let has_died = is_dead && !*self.is_dead.borrow();
+        if has_died {
+            self.mark_failed();
             self.http.close_idle();
-            self.deaths.send_replace(());
         }
+        self.is_dead.send_if_modified(|state| {
+            *state = is_dead;
+            has_died
+        });
     }
 
     /// Open requests and connections.
@@ -100,22 +133,26 @@ impl Target {
         (self.requests.load(Ordering::SeqCst), self.connections.load(Ordering::SeqCst))
     }
 
-    /// Notes that it refused a connection.
-    pub(crate) fn refuse(&self) {
-        self.refused_at.set(Instant::now());
+    /// It refused a connection, or did not answer.
+    pub(crate) fn mark_failed(&self) {
+        self.failed_at.set(Instant::now());
     }
 
-    /// Notes that it accepted or answered.
-    pub(crate) fn accept(&self) {
-        self.refused_at.clear();
+    /// One request finds out whether it works again. Until that succeeds, the others take it for failed.
+    pub(crate) fn begin_trial(&self) {
+        self.mark_failed();
+    }
+
+    pub(crate) fn mark_healthy(&self) {
+        self.failed_at.clear();
     }
 
     /// Connects to it, and notes if it refuses. `is_hurried`: there are others to try.
     pub(crate) async fn connect(&self, is_hurried: bool) -> io::Result<Stream> {
         let connected = stream::connect(&self.address, is_hurried).await;
         match &connected {
-            Ok(_) => self.accept(),
-            Err(_) => self.refuse(),
+            Ok(_) => self.mark_healthy(),
+            Err(_) => self.mark_failed(),
         }
         connected
     }
@@ -129,26 +166,25 @@ impl Target {
 
     /// Ends when a member that owes an answer does not react any more. Tasks of this machine cannot fall
     /// silent like this: their system closes their connections.
-    pub(crate) async fn is_silent(&self) {
+    pub(crate) async fn until_unresponsive(&self) {
         let mut silence = SILENCE_MIN;
         loop {
             sleep(silence).await;
-            if !self.does_answer().await {
+            if !self.probe().await {
                 return;
             }
             silence = SILENCE_MAX.min(silence * 2);
         }
     }
 
-    /// All requests share the question.
-    async fn does_answer(&self) -> bool {
+    async fn probe(&self) -> bool {
         let BackendAddress::Member(port) = &self.address else { return true };
-        let mut answered = self.answered.lock().await;
-        match *answered {
+        let mut last_probe = self.last_probe.lock().await;
+        match *last_probe {
             Some((at, does_answer)) if at.elapsed() < SILENCE_MIN => does_answer,
             _ => {
                 let does_answer = stream::does_answer(port).await;
-                *answered = Some((Instant::now(), does_answer));
+                *last_probe = Some((Instant::now(), does_answer));
                 does_answer
             }
         }
@@ -169,15 +205,15 @@ pub(crate) struct Lease {
     kind: LeaseKind,
     /// Whether another backend could take its place.
     has_others: bool,
-    deaths: watch::Receiver<()>,
+    deaths: watch::Receiver<bool>,
 }
 
 impl Lease {
-    /// None if the backend drains. The count goes up before the look: whoever lets it drain and then reads
+    /// None if the backend drains. The count goes up before the check: whoever lets it drain and then reads
     /// the count misses nothing.
     pub(crate) fn new(target: &Arc<Target>, kind: LeaseKind, has_others: bool) -> Option<Self> {
         target.counter(kind).fetch_add(1, Ordering::SeqCst);
-        let deaths = target.deaths.subscribe();
+        let deaths = target.is_dead.subscribe();
         let lease = Self { target: Arc::clone(target), kind, has_others, deaths };
         (!target.is_draining()).then_some(lease)
     }
@@ -213,5 +249,83 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.target.counter(self.kind).fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// A time that several threads read and write. It is kept as microseconds from 1; 0 stands for never.
+#[derive(Debug)]
+pub(crate) struct AtomicTime {
+    base: Instant,
+    microseconds: AtomicU64,
+}
+
+impl AtomicTime {
+    pub(crate) fn never() -> Self {
+        Self { base: Instant::now(), microseconds: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn set(&self, now: Instant) {
+        let since = now.saturating_duration_since(self.base).as_micros();
+        let since = u64::try_from(since).unwrap_or(u64::MAX).saturating_add(1);
+        self.microseconds.store(since, Ordering::Relaxed);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.microseconds.store(0, Ordering::Relaxed);
+    }
+
+    /// [`Duration::MAX`] for never.
+    pub(crate) fn elapsed(&self, now: Instant) -> Duration {
+        match self.microseconds.load(Ordering::Relaxed) {
+            0 => Duration::MAX,
+            since => now.saturating_duration_since(self.base + Duration::from_micros(since - 1)),
+        }
+    }
+}
+
+/// The smoothed time until an answer begins.
+#[derive(Debug)]
+pub(crate) struct Latency {
+    microseconds: AtomicU64,
+    measured_at: AtomicTime,
+}
+
+impl Latency {
+    pub(crate) fn unknown() -> Self {
+        Self { microseconds: AtomicU64::new(0), measured_at: AtomicTime::never() }
+    }
+
+    /// Two threads may lose one of their values, which does no harm.
+    pub(crate) fn add(&self, now: Instant, time: Duration) {
+        let time = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1);
+        let smoothed = match self.get(now) {
+            None => time,
+            Some(before) => (before.saturating_mul(7).saturating_add(time)) / 8,
+        };
+        self.microseconds.store(smoothed, Ordering::Relaxed);
+        self.measured_at.set(now);
+    }
+
+    /// In microseconds. None: it was not measured lately.
+    pub(crate) fn get(&self, now: Instant) -> Option<u64> {
+        let is_valid = self.measured_at.elapsed(now) < LATENCY_VALIDITY;
+        is_valid.then(|| self.microseconds.load(Ordering::Relaxed).max(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn latency_follows_the_answers_and_is_forgotten() {
+        let latency = Latency::unknown();
+        assert_eq!(latency.get(Instant::now()), None);
+        latency.add(Instant::now(), Duration::from_micros(800));
+        assert_eq!(latency.get(Instant::now()), Some(800));
+        latency.add(Instant::now(), Duration::from_micros(1600));
+        assert_eq!(latency.get(Instant::now()), Some(900));
+        tokio::time::advance(LATENCY_VALIDITY).await;
+        assert_eq!(latency.get(Instant::now()), None);
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn prepare(stream: &TcpStream) {
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
-    // A connection that the peer has closed already refuses options. Reading from it tells.
+    // A connection that the peer has closed already refuses options. The next read reports it.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
@@ -92,7 +92,7 @@ enum Speaker {
     Http,
     /// The backend, or the client with something else.
     Tcp,
-    /// The backend drains. Nothing was said, so another can take its place.
+    /// The backend drains. Nothing was sent, so another can take its place.
     Nobody,
 }
 
@@ -125,7 +125,7 @@ async fn connect_any(route: &ActiveRoute, deadline: Instant) -> Result<Connected
     }
 }
 
-/// Tells another member's gateway that a task is ready, or ends the connection. Returns the task that has
+/// Notifies another member's gateway that a task is ready, or ends the connection. Returns the task that has
 /// accepted.
 pub(crate) async fn greet(client: &mut TcpStream, routes: &Routes) -> Option<Connected> {
     let route = routes.only()?;

@@ -4,12 +4,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use raptor_model::gateway::{
     GATEWAY_ENTRIES_MAX, GatewayPart, GatewayTls, HTTP_PORT, HTTPS_PORT, Protocol, TlsCertificate,
 };
+use raptor_sys::sync::lock;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
@@ -124,7 +125,7 @@ impl WebPorts {
 /// The certificates that new connections get.
 #[derive(Debug, Default)]
 pub(crate) struct CertificateStore {
-    current: RwLock<Arc<Certificates>>,
+    current: Mutex<Arc<Certificates>>,
 }
 
 #[derive(Debug, Default)]
@@ -168,11 +169,11 @@ impl CertificateStore {
             hosts.insert(host, TlsHost { port: *port, acme_thumbprint, certificate });
         }
         let new = Certificates { hosts, self_signed: OnceLock::new() };
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        *lock(&self.current) = Arc::new(new);
     }
 
     fn current(&self) -> Arc<Certificates> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&lock(&self.current))
     }
 
     /// Whether no host is published as `https`.

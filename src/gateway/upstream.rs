@@ -9,17 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raptor_sys::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::latency::Latency;
-use crate::target::{Lease, LeaseKind, Target, lock};
-
-/// How long a backend that refused a connection is skipped while others are ready. Then one request tries it.
-const REFUSED_REST: Duration = Duration::from_secs(1);
-
-/// How soon it is tried again if there is no other.
-const REFUSED_RETRY: Duration = Duration::from_millis(50);
+use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
 
 /// Limit of requests and connections that wait for a backend of one route.
 const WAITING_MAX: usize = 1024;
@@ -80,49 +74,51 @@ impl Upstream {
     }
 
     /// Notes how long a successful answer took to begin.
-    pub(crate) fn measured(&self, target: &Target, now: Instant, time: Duration) {
+    pub(crate) fn record_latency(&self, target: &Target, now: Instant, time: Duration) {
         let latency = if target.is_member() { &target.latency } else { &self.latency };
         latency.add(now, time);
     }
 
-    /// The ready backend that is the least busy; those that are equally busy take turns. Prefers others than
-    /// `avoid`, and others than those that refused a connection a moment ago.
-    pub(crate) fn choose(&self, kind: LeaseKind, avoid: Option<&Arc<Target>>) -> Option<Lease> {
+    /// Claims the least busy backend; those that are equally busy take turns. A suspect one is the last
+    /// resort, and `avoid` the one before.
+    pub(crate) fn claim(&self, kind: LeaseKind, avoid: Option<&Arc<Target>>) -> Option<Lease> {
         let targets = lock(&self.targets);
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         let by_time = kind == LeaseKind::Request && self.has_members();
         let own_latency = if by_time { self.latency.get(now).unwrap_or(1) } else { 1 };
         let (mut best, mut usable) = (None, 0);
-        for place in 0..targets.len() {
-            let target = &targets[turn.wrapping_add(place) % targets.len()];
-            let rest = target.refused_at.elapsed(now);
-            if target.is_draining() || rest < REFUSED_RETRY {
+        for offset in 0..targets.len() {
+            let target = &targets[turn.wrapping_add(offset) % targets.len()];
+            let state = target.state(now);
+            if matches!(state, TargetState::Draining | TargetState::Failed) {
                 continue;
             }
-            let is_resting = rest < REFUSED_REST;
-            usable += u32::from(!is_resting);
+            let is_suspect = state == TargetState::Suspect;
+            usable += u32::from(!is_suspect);
             let (requests, connections) = target.open();
-            let latency = match (by_time, target.is_member()) {
-                (true, true) => target.latency.get(now).unwrap_or(MEMBER_LATENCY),
-                _ => own_latency,
+            let latency = if by_time && target.is_member() {
+                target.latency.get(now).unwrap_or(MEMBER_LATENCY)
+            } else {
+                own_latency
             };
-            let time = (requests + connections + 1).saturating_mul(latency);
+            let expected_time = (requests + connections + 1).saturating_mul(latency);
             let is_avoided = avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, target));
-            let rank = (is_resting, is_avoided, time, target.is_member());
+            // The lowest wins. At equal times a task of this machine saves the way over the mesh.
+            let rank = (is_suspect, is_avoided, expected_time, target.is_member());
             if best.as_ref().is_none_or(|(least, _)| rank < *least) {
-                best = Some((rank, target));
+                best = Some((rank, (target, state)));
             }
         }
-        let ((is_resting, ..), target) = best?;
-        if target.refused_at.elapsed(now) != Duration::MAX {
-            // One request tries whether it accepts again; the others wait for the result.
-            target.refuse();
+        let (_, (target, state)) = best?;
+        if state != TargetState::Healthy {
+            target.begin_trial();
         }
-        Lease::new(target, kind, usable > u32::from(!is_resting))
+        let has_others = usable > u32::from(state != TargetState::Suspect);
+        Lease::new(target, kind, has_others)
     }
 
-    /// Like [`Upstream::choose`], but waits until a backend is ready.
+    /// Like [`Upstream::claim`], but waits until a backend is ready.
     ///
     /// # Errors
     /// [`NoneReady`] at the deadline, or when too many wait.
@@ -132,39 +128,38 @@ impl Upstream {
         avoid: Option<&Arc<Target>>,
         deadline: Instant,
     ) -> Result<Lease, NoneReady> {
-        if let Some(lease) = self.choose(kind, avoid) {
+        if let Some(lease) = self.claim(kind, avoid) {
             return Ok(lease);
         }
-        let _place = Place::take(&self.waiting).ok_or(NoneReady)?;
+        let _slot = QueueSlot::take(&self.waiting).ok_or(NoneReady)?;
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(lease) = self.choose(kind, avoid) {
+            if let Some(lease) = self.claim(kind, avoid) {
                 return Ok(lease);
             }
             let now = Instant::now();
             if now >= deadline {
                 return Err(NoneReady);
             }
-            let is_resting = lock(&self.targets).iter().any(|target| !target.is_draining());
-            let until = if is_resting { deadline.min(now + REFUSED_RETRY) } else { deadline };
-            // Whether something changed or not: look again.
+            // Nothing wakes us when a failed backend may be tried again.
+            let until = if self.has_ready() { deadline.min(now + RETRY_DELAY) } else { deadline };
             let _ = timeout_at(until, changed).await;
         }
     }
 }
 
 /// A place among those who wait.
-struct Place<'a>(&'a AtomicUsize);
+struct QueueSlot<'a>(&'a AtomicUsize);
 
-impl<'a> Place<'a> {
+impl<'a> QueueSlot<'a> {
     fn take(waiting: &'a AtomicUsize) -> Option<Self> {
-        let place = Self(waiting);
-        (waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX).then_some(place)
+        let slot = Self(waiting);
+        (waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX).then_some(slot)
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -196,13 +191,13 @@ mod tests {
     async fn requests_go_to_the_backend_with_the_fewest() {
         let (upstream, _targets) = upstream(3);
         let mut leases: Vec<_> =
-            (0..3).map(|_| upstream.choose(LeaseKind::Request, None).unwrap()).collect();
+            (0..3).map(|_| upstream.claim(LeaseKind::Request, None).unwrap()).collect();
         let mut tasks: Vec<_> = leases.iter().map(task).collect();
         tasks.sort();
         assert_eq!(tasks, ["1", "2", "3"]);
         for _ in 0..4 {
             let free = task(&leases.remove(0));
-            leases.push(upstream.choose(LeaseKind::Request, None).unwrap());
+            leases.push(upstream.claim(LeaseKind::Request, None).unwrap());
             assert_eq!(task(&leases[2]), free);
         }
     }
@@ -211,10 +206,10 @@ mod tests {
     async fn draining_backend_gets_nothing_new_and_is_counted_until_its_last_request_ends() {
         let (upstream, targets) = upstream(2);
         let leases: Vec<_> =
-            (0..2).map(|_| upstream.choose(LeaseKind::Request, None).unwrap()).collect();
+            (0..2).map(|_| upstream.claim(LeaseKind::Request, None).unwrap()).collect();
         targets[0].set_draining(true);
         for _ in 0..5 {
-            assert_eq!(task(&upstream.choose(LeaseKind::Request, None).unwrap()), "2");
+            assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "2");
         }
         assert_eq!(targets[0].open(), (1, 0));
         drop(leases);
@@ -224,15 +219,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn backend_that_refused_is_skipped_for_a_second_unless_it_is_the_only_one() {
         let (upstream, targets) = upstream(2);
-        targets[0].refuse();
-        tokio::time::advance(REFUSED_RETRY).await;
+        targets[0].mark_failed();
+        tokio::time::advance(RETRY_DELAY).await;
         for _ in 0..4 {
-            assert_eq!(task(&upstream.choose(LeaseKind::Request, None).unwrap()), "2");
+            assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "2");
         }
         targets[1].set_draining(true);
-        assert_eq!(task(&upstream.choose(LeaseKind::Request, None).unwrap()), "1");
-        targets[0].refuse();
-        assert!(upstream.choose(LeaseKind::Request, None).is_none());
+        assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "1");
+        targets[0].mark_failed();
+        assert!(upstream.claim(LeaseKind::Request, None).is_none());
         let deadline = Instant::now() + WAITING_TIME;
         assert!(upstream.wait(LeaseKind::Request, None, deadline).await.is_ok());
     }

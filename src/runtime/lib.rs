@@ -8,6 +8,7 @@ pub mod error;
 #[cfg(test)]
 mod fixtures;
 mod health;
+mod long_lines;
 mod names;
 pub mod process;
 mod restart;

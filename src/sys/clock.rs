@@ -18,12 +18,10 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Starts at zero.
     pub fn start() -> Self {
         Self { start: Instant::now() }
     }
 
-    /// Monotonic time since the start.
     pub fn now(&self) -> Moment {
         Moment::at(self.start.elapsed())
     }
@@ -43,10 +41,6 @@ pub fn wall_clock() -> Timestamp {
 #[error("the operating system returned no randomness: {0}")]
 pub struct RandomError(getrandom::Error);
 
-/// Random bytes from the operating system.
-///
-/// # Errors
-/// [`RandomError`] when there are none.
 pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
     let mut bytes = [0u8; N];
     getrandom::fill(&mut bytes).map_err(RandomError)?;

@@ -5,7 +5,6 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 
-/// The state `LISTEN`.
 const LISTEN: &str = "0A";
 
 /// One line of a table.
@@ -34,7 +33,6 @@ impl Socket {
     }
 }
 
-/// All sockets of a table.
 pub fn all(table: impl BufRead) -> impl Iterator<Item = Socket> {
     let lines = table.lines().skip(1).map_while(Result::ok);
     lines.filter_map(|line| Socket::parse(&line))

@@ -12,17 +12,14 @@ use crate::exec::process;
 /// Limit of output that is kept, in bytes. The rest is dropped.
 const OUTPUT_LENGTH_MAX: usize = 64 * 1024;
 
-/// The result of a hook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum HookOutcome {
     /// The predicate failed, so the command did not run.
     Skipped,
-    /// The command succeeded.
     Done,
     /// The command failed, or the predicate or the command could not run or took too long.
     Failed {
-        /// The reason.
         why: String,
     },
 }
@@ -30,7 +27,6 @@ pub enum HookOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HookRun {
     pub hook: String,
-    /// Its result.
     #[serde(flatten)]
     pub outcome: HookOutcome,
     /// The command's output and error output.

@@ -27,12 +27,10 @@ pub const EVENT_QUEUE: usize = 32;
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// An event of a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessEvent {
     /// The machine has accepted the program.
     Started,
-    /// Output of the program.
     Output(ExecStream, Bytes),
     /// The exit status, or 128 + N after signal N.
     Exited(i32),
@@ -63,9 +61,6 @@ pub async fn run(
 
 /// Standard input with the content `bytes`. It is a file in memory, so a program that does not read it causes
 /// no waiting.
-///
-/// # Errors
-/// When the system has no memory for it.
 pub fn readable(bytes: &[u8]) -> std::io::Result<Stdio> {
     if bytes.is_empty() {
         return Ok(Stdio::null());

@@ -109,7 +109,7 @@ async fn relay(
     let (gone, is_gone) = watch::channel(false);
     let writer = Mutex::new(writer);
     let ended = async {
-        let (status, said, complained) = tokio::join!(
+        let (status, stdout_copied, stderr_copied) = tokio::join!(
             async {
                 let status = group.child.wait().await;
                 gone.send_replace(true);
@@ -118,7 +118,7 @@ async fn relay(
             send_output(output, &writer, is_gone.clone(), ServerFrame::Data),
             send_output(errors, &writer, is_gone.clone(), ServerFrame::Error),
         );
-        said.and(complained)?;
+        stdout_copied.and(stderr_copied)?;
         status.ok().map(exit_code)
     };
     let status = tokio::select! {

@@ -47,9 +47,6 @@ pub(crate) fn is_systemd_unit() -> bool {
 }
 
 /// How to start `argv` here.
-///
-/// # Errors
-/// When the program does not exist.
 pub(crate) fn program(argv: &[String], channel: UnitStdio<'_>) -> std::io::Result<TransientUnit> {
     if !is_systemd_unit() {
         return Ok(TransientUnit { argv: argv.to_vec(), unit: None });

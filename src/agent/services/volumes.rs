@@ -13,7 +13,6 @@ use raptor_sys::files::create_folder;
 
 use crate::services::DOCKER;
 
-/// Longest name of a volume.
 const NAME_LENGTH_MAX: usize = 128;
 
 /// Most files that are counted for the size of a volume.
@@ -23,7 +22,6 @@ const FILES_MAX: usize = 200_000;
 const INSPECT_FORMAT: &str = "{{.Name}}\t{{.Mountpoint}}\t{{index .Labels \"raptor.volume\"}}\t\
                               {{index .Labels \"raptor.cluster\"}}";
 
-/// The apps that use each volume.
 type Users = BTreeMap<(VolumeDriver, String), Vec<String>>;
 
 /// All volumes that the apps of `me` use or that are in `folder`, and those of the Docker engine that
@@ -102,15 +100,10 @@ fn users(me: NodeId, apps: &AppRecords) -> Users {
     users
 }
 
-/// Who keeps a volume.
 pub(crate) fn driver(volume: &AppVolume) -> VolumeDriver {
     if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
 }
 
-/// Makes an empty volume.
-///
-/// # Errors
-/// The name is invalid, or the volume cannot be made.
 pub(crate) async fn create(
     folder: &Path,
     driver: VolumeDriver,

@@ -8,10 +8,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use raptor_sys::sync::lock;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::http::body::RequestBody;
-use crate::target::{Lease, Target, lock};
+use crate::http::forward::RequestBody;
+use crate::target::{Lease, Target};
 
 /// How long an idle connection is kept. Some servers close theirs after 5 s, and a request must not meet
 /// that.
@@ -75,7 +76,6 @@ impl Sender {
 }
 
 impl BackendConnections {
-    /// Closes the idle connections.
     pub(crate) fn close_idle(&self) {
         lock(&self.idle).connections.clear();
         *lock(&self.http2) = None;

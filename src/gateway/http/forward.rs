@@ -1,9 +1,13 @@
-//! Passes a request on to a backend, and the answer back.
+//! Passes a request on to a backend, and the answer back. Bodies go through piece by piece.
 
+use std::error::Error;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use hyper::body::{Bytes, Incoming};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use hyper::client::conn::TrySendError;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::http::request::Parts;
@@ -12,12 +16,11 @@ use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use crate::http::body::{AnswerBody, BackendBody, RequestBody};
-use crate::http::connections::Sender;
+use crate::http::connections::{Http1Sender, Sender};
 use crate::http::headers::{self, Refused};
-use crate::http::{HttpConnection, redirect};
+use crate::http::{HttpConnection, own_answer};
 use crate::listener::ConnectionGuard;
 use crate::route::{ActiveRoute, Clients};
 use crate::stream::Stream;
@@ -29,7 +32,7 @@ use crate::upstream::{Upstream, WAITING_TIME};
 /// request that crashes its backend must not crash them all.
 const REPEATS_MAX: u32 = 2;
 
-/// Tells the answer [`NOT_HERE`] of a gateway from one of a task.
+/// Distinguishes the answer [`NOT_HERE`] of a gateway from one of a task.
 const NOT_HERE_HEADER: &str = "raptor-not-here";
 
 const NO_ROUTE: Refused = (StatusCode::NOT_FOUND, "no service answers for this address");
@@ -42,7 +45,12 @@ const MEMBER_DIED: Refused =
     (StatusCode::BAD_GATEWAY, "the machine that had this request does not answer any more");
 const BODY_ENDED: Refused = (StatusCode::BAD_REQUEST, "the request is not complete");
 
-/// Answers a request.
+/// How long a client may pause in the middle of a body.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Longest body that is kept so that it can be sent a second time, in bytes.
+const BUFFERED_MAX: u64 = 16 * 1024;
+
 pub(super) async fn answer(
     connection: &HttpConnection,
     request: Request<Incoming>,
@@ -50,7 +58,7 @@ pub(super) async fn answer(
     let started = Instant::now();
     let version = request.version();
     let (parts, body) = request.into_parts();
-    let own = redirect::answer(connection, &parts);
+    let own = own_answer(connection, &parts);
     let mut answer = match own.map_or_else(|| find(connection, &parts).map_err(text), Err) {
         Err(answer) => answer,
         Ok((route, host)) => {
@@ -103,13 +111,13 @@ async fn pass_on(
     parts.extensions.clear();
     let is_http2 = headers::is_grpc(&parts);
     let is_repeatable = parts.method.is_idempotent();
-    headers::to_backend(&mut parts, &connection.client, host, protocol, is_http2)?;
+    headers::to_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
     let may_repeat = is_repeatable || route.upstream.has_members();
     let body = RequestBody::new(body, may_repeat).await.map_err(|_| BODY_ENDED)?;
     let request = Request::from_parts(parts, body);
     let is_internal = connection.routes.clients() == Clients::Gateways;
-    let patience = if is_internal { Duration::ZERO } else { WAITING_TIME };
-    let deadline = Instant::now() + patience;
+    let waiting_time = if is_internal { Duration::ZERO } else { WAITING_TIME };
+    let deadline = Instant::now() + waiting_time;
     let sent = send(&route.upstream, request, is_http2, is_repeatable, deadline).await;
     let (answer, sender, lease) =
         sent.map_err(|why| if is_internal && why == NONE_READY { NOT_HERE } else { why })?;
@@ -144,31 +152,31 @@ async fn send(
         let lease = lease.map_err(|_| NONE_READY)?;
         let target = lease.target();
         let copy = if is_repeatable || target.is_member() { copy(&request) } else { None };
-        // A member may have no ready task any more. A new connection tells that before the request is sent.
+        // A member may have no ready task any more. A new connection shows that before the request is sent.
         let may_reuse = copy.is_some() || !target.is_member();
         let connected = lease.connect_http(is_http2, is_repeatable, may_reuse).await;
         let Ok((mut sender, is_new)) = connected else {
-            target.refuse();
+            target.mark_failed();
             continue;
         };
         let started = upstream.has_members().then(Instant::now);
         let mut failure = match send_watched(&mut sender, request, &lease, is_repeatable).await {
             Some(Ok(answer)) if !is_not_here(&answer, target) => {
-                target.accept();
+                target.mark_healthy();
                 if let Some(started) = started.filter(|_| !answer.status().is_server_error()) {
-                    upstream.measured(target, started, started.elapsed());
+                    upstream.record_latency(target, started, started.elapsed());
                 }
                 return Ok((answer, sender, lease));
             }
             Some(Err(failure)) => failure,
             Some(Ok(_)) => {
-                target.refuse();
+                target.mark_failed();
                 request = copy.ok_or(NONE_READY)?;
                 continue;
             }
             // Its task may have begun with the request.
             None => {
-                target.refuse();
+                target.mark_failed();
                 request = copy.filter(|_| is_repeatable).ok_or(MEMBER_DIED)?;
                 continue;
             }
@@ -177,7 +185,7 @@ async fn send(
         request = match (failure.take_message(), copy.filter(|_| is_repeatable)) {
             (Some(unsent), _) => {
                 if is_new {
-                    target.refuse();
+                    target.mark_failed();
                 }
                 unsent
             }
@@ -206,7 +214,7 @@ async fn send_watched(
     let may_move = is_repeatable && request.body().is_buffered();
     tokio::select! {
         sent = sender.send(request) => Some(sent),
-        () = target.is_silent(), if may_move => {
+        () = target.until_unresponsive(), if may_move => {
             target.http.close_idle();
             None
         }
@@ -251,4 +259,163 @@ async fn join(client: OnUpgrade, backend: OnUpgrade, lease: Lease, guard: Connec
         }
     }
     drop((lease, guard));
+}
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+#[derive(Debug)]
+pub(super) enum RequestBody {
+    /// All of it.
+    Buffered(Bytes),
+    /// As it comes from the client.
+    Stream(Incoming, Option<Pin<Box<Sleep>>>),
+}
+
+impl RequestBody {
+    /// Reads a short body whole if `is_repeatable`.
+    pub(super) async fn new(mut body: Incoming, is_repeatable: bool) -> Result<Self, BoxError> {
+        if body.is_end_stream() {
+            return Ok(Self::Buffered(Bytes::new()));
+        }
+        if !is_repeatable || body.size_hint().upper().is_none_or(|size| size > BUFFERED_MAX) {
+            return Ok(Self::Stream(body, None));
+        }
+        let mut buffer = Vec::new();
+        while let Some(frame) = timeout(STALL_TIMEOUT, body.frame()).await? {
+            if let Ok(data) = frame?.into_data() {
+                buffer.extend_from_slice(&data);
+            }
+        }
+        Ok(Self::Buffered(buffer.into()))
+    }
+
+    pub(super) fn is_buffered(&self) -> bool {
+        matches!(self, Self::Buffered(_))
+    }
+
+    /// The same body again, if all of it is here.
+    pub(super) fn copy(&self) -> Option<Self> {
+        match self {
+            Self::Buffered(bytes) => Some(Self::Buffered(bytes.clone())),
+            Self::Stream(..) => None,
+        }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let (body, stall) = match &mut *self {
+            Self::Buffered(bytes) if bytes.is_empty() => return Poll::Ready(None),
+            Self::Buffered(bytes) => {
+                return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes)))));
+            }
+            Self::Stream(body, stall) => (body, stall),
+        };
+        if let Poll::Ready(frame) = Pin::new(body).poll_frame(context) {
+            *stall = None;
+            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+        }
+        let stall = stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
+        ready!(stall.as_mut().poll(context));
+        Poll::Ready(Some(Err("the client stopped in the middle of the request".into())))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Buffered(bytes) => bytes.is_empty(),
+            Self::Stream(body, _) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Buffered(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Stream(body, _) => body.size_hint(),
+        }
+    }
+}
+
+pub(crate) enum AnswerBody {
+    /// The gateway's own.
+    Text(Bytes),
+    Backend(BackendBody),
+}
+
+/// The body of a backend's answer. The request is open until this is dropped.
+pub(crate) struct BackendBody {
+    body: Incoming,
+    is_complete: bool,
+    /// The HTTP/1.1 connection that it comes from, which can be used again afterwards.
+    sender: Option<Http1Sender>,
+    lease: Lease,
+    /// Ends when the member dies from which it comes. Nothing else would notice for half a minute.
+    member_died: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl BackendBody {
+    pub(super) fn new(body: Incoming, sender: Option<Http1Sender>, lease: Lease) -> Self {
+        let is_far = lease.target().is_member() && !body.is_end_stream();
+        let member_died = is_far.then(|| Box::pin(lease.member_died()) as _);
+        Self { body, is_complete: false, sender, lease, member_died }
+    }
+
+    fn poll_frame(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
+            self.is_complete |= frame.is_none();
+            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+        }
+        let Some(member_died) = &mut self.member_died else { return Poll::Pending };
+        ready!(member_died.as_mut().poll(context));
+        self.member_died = None;
+        Poll::Ready(Some(Err("the machine of the task does not answer any more".into())))
+    }
+}
+
+impl Drop for BackendBody {
+    fn drop(&mut self) {
+        if (self.is_complete || self.body.is_end_stream())
+            && let Some(sender) = self.sender.take()
+        {
+            self.lease.target().give_back(sender, Instant::now());
+        }
+    }
+}
+
+impl Body for AnswerBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        match &mut *self {
+            Self::Text(bytes) if bytes.is_empty() => Poll::Ready(None),
+            Self::Text(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Self::Backend(backend) => backend.poll_frame(context),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Text(bytes) => bytes.is_empty(),
+            Self::Backend(backend) => backend.body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Text(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Backend(backend) => backend.body.size_hint(),
+        }
+    }
 }

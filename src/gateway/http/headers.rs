@@ -33,7 +33,7 @@ pub(super) type Refused = (StatusCode, &'static str);
 
 /// Who sent a request, and how.
 #[derive(Debug, Clone)]
-pub(crate) struct Client {
+pub(crate) struct Visitor {
     pub(crate) address: IpAddr,
     pub(crate) scheme: Scheme,
     /// Whether to pass on what it says about its own clients. Others could claim any address.
@@ -131,7 +131,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
 /// Makes the request that a backend gets.
 pub(super) fn to_backend(
     parts: &mut Parts,
-    client: &Client,
+    visitor: &Visitor,
     host: HeaderValue,
     upgrade: Option<HeaderValue>,
     is_http2: bool,
@@ -149,8 +149,8 @@ pub(super) fn to_backend(
     if parts.version == Version::HTTP_2 && !is_http2 {
         join_cookies(headers);
     }
-    if !client.is_direct {
-        add_forwarded(headers, client, &host);
+    if !visitor.is_direct {
+        add_forwarded(headers, visitor, &host);
     }
     let target = parts.uri.path_and_query().cloned();
     let target = target.unwrap_or_else(|| PathAndQuery::from_static("/"));
@@ -168,10 +168,10 @@ pub(super) fn to_backend(
     Ok(())
 }
 
-fn add_forwarded(headers: &mut HeaderMap, client: &Client, host: &HeaderValue) {
-    let address = client.address.to_string();
+fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue) {
+    let address = visitor.address.to_string();
     let mut chain = String::new();
-    if client.is_trusted {
+    if visitor.is_trusted {
         for value in headers.get_all(FORWARDED_FOR) {
             if let Ok(text) = value.to_str() {
                 chain.push_str(text);
@@ -191,7 +191,7 @@ fn add_forwarded(headers: &mut HeaderMap, client: &Client, host: &HeaderValue) {
         entry.insert(host.clone());
     }
     if let Entry::Vacant(entry) = headers.entry(FORWARDED_PROTO) {
-        let is_https = client.scheme == Scheme::HTTPS;
+        let is_https = visitor.scheme == Scheme::HTTPS;
         entry.insert(HeaderValue::from_static(if is_https { "https" } else { "http" }));
     }
 }
@@ -233,10 +233,10 @@ mod tests {
     fn sent(address: &str, mut parts: Parts) -> Vec<String> {
         let address: IpAddr = address.parse().unwrap();
         let is_trusted = address.is_loopback();
-        let client = Client { address, scheme: Scheme::HTTP, is_trusted, is_direct: false };
+        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct: false };
         let host = host(&parts).unwrap();
         let upgrade = wanted_upgrade(&parts);
-        to_backend(&mut parts, &client, host, upgrade, false).unwrap();
+        to_backend(&mut parts, &visitor, host, upgrade, false).unwrap();
         let line = |(name, value): (&HeaderName, &HeaderValue)| {
             format!("{name}: {}", value.to_str().unwrap())
         };

@@ -1,33 +1,37 @@
-//! HTTP/1.1 and HTTP/2 on one port.
+//! Serves HTTP/1.1 and HTTP/2 on one port. For a host that is published as `https`, the gateway answers
+//! plain HTTP itself: the challenges of ACME (RFC 8555, 8.3), and a redirect for everything else.
 
-mod body;
 mod connections;
 mod forward;
 mod headers;
-mod redirect;
 
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Request;
-use hyper::body::Incoming;
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
+use hyper::http::request::Parts;
+use hyper::http::uri::Scheme;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
+use crate::http::forward::AnswerBody;
 use crate::listener::ConnectionGuard;
 use crate::route::Routes;
 use crate::tls;
 
 pub(crate) use connections::BackendConnections;
-pub(crate) use headers::Client;
+pub(crate) use headers::Visitor;
 
 /// How long a client may take for the header of a request, and stay idle before it.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,17 +59,17 @@ const HTTP2_PREFACE: &[u8] = b"PRI ";
 const METHODS: [&[u8]; 7] =
     [b"GET /", b"HEAD /", b"POST /", b"PUT /", b"DELETE /", b"OPTIONS /", b"PATCH /"];
 
-/// How often to look for more of the first bytes. Nearly all clients send them at once.
-const START_LOOKS: usize = 100;
+/// How often to poll for more of the first bytes. Nearly all clients send them at once.
+const START_POLLS: usize = 100;
 
-/// How many bytes tell the protocol.
+/// How many bytes identify the protocol.
 const START_LENGTH: usize = 16;
 
 /// A client's connection.
 #[derive(Debug)]
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
-    pub(crate) client: Client,
+    pub(crate) visitor: Visitor,
     pub(crate) guard: ConnectionGuard,
 }
 
@@ -103,10 +107,10 @@ pub(crate) async fn is_http1(stream: &TcpStream) -> io::Result<bool> {
     begins(stream, is_request).await
 }
 
-/// Looks at the first bytes of a connection until `is_it` knows.
+/// Peeks at the first bytes of a connection until `is_it` knows.
 async fn begins(stream: &TcpStream, is_it: fn(&[u8]) -> Option<bool>) -> io::Result<bool> {
     let mut start = [0; START_LENGTH];
-    for _ in 0..START_LOOKS {
+    for _ in 0..START_POLLS {
         let length = stream.peek(&mut start).await?;
         if length == 0 {
             return Ok(false);
@@ -180,6 +184,44 @@ async fn serve_http2(
     serving.await
 }
 
+/// The gateway's own answer; none if the request is for a service.
+fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<AnswerBody>> {
+    let certificates = connection.guard.certificates();
+    if connection.visitor.scheme != Scheme::HTTP || certificates.is_empty() {
+        return None;
+    }
+    let host = headers::host_name(&headers::host(parts).ok()?);
+    let tls = certificates.host(&host)?;
+    let path = parts.uri.path();
+    if let (Some(token), Some(thumbprint)) = (challenge_token(path), &tls.acme_thumbprint) {
+        let mut answer = Response::new(text(format!("{token}.{thumbprint}")));
+        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        return Some(answer);
+    }
+    if connection.routes.find(&host, path).is_some() {
+        return None;
+    }
+    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
+    let port = if tls.port == HTTPS_PORT { String::new() } else { format!(":{}", tls.port) };
+    let place = HeaderValue::try_from(format!("https://{host}{port}{target}")).ok()?;
+    let mut answer = Response::new(text(String::new()));
+    // Unlike 301, this keeps the method and the body.
+    *answer.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    answer.headers_mut().insert(LOCATION, place);
+    Some(answer)
+}
+
+fn text(text: String) -> AnswerBody {
+    AnswerBody::Text(Bytes::from(text))
+}
+
+/// The token of a challenge. Only characters of base64url are sent back.
+fn challenge_token(path: &str) -> Option<&str> {
+    let token = path.strip_prefix(ACME_CHALLENGE_PATH)?;
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    (!token.is_empty() && token.bytes().all(is_valid)).then_some(token)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -200,5 +242,18 @@ mod tests {
             [is_preface(b"PR"), is_preface(b"PRI * H"), is_preface(b"PUT")],
             [None, Some(true), Some(false)]
         );
+    }
+
+    #[test]
+    fn only_a_token_of_base64url_is_sent_back() {
+        for (path, expected) in [
+            ("/.well-known/acme-challenge/aB3-_", Some("aB3-_")),
+            ("/.well-known/acme-challenge/", None),
+            ("/.well-known/acme-challenge/<script>", None),
+            ("/.well-known/acme-challenge/a/b", None),
+            ("/x/.well-known/acme-challenge/a", None),
+        ] {
+            assert_eq!(challenge_token(path), expected, "{path}");
+        }
     }
 }

@@ -143,7 +143,6 @@ impl Task {
         Self { name: name.to_string(), address, running: running.abort_handle() }
     }
 
-    /// Answers HTTP requests.
     pub(super) async fn http<F, B>(
         name: &str,
         answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,

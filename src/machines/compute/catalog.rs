@@ -28,7 +28,6 @@ pub struct CatalogEntry {
 pub struct MachineSize {
     /// Its name in the configuration.
     pub name: String,
-    /// Number of processors.
     pub processors: u64,
     /// Memory in MiB.
     pub memory_mb: u64,
@@ -43,7 +42,6 @@ pub struct MachineSize {
 /// A price for one month, before taxes if the provider says so.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Price {
-    /// The amount.
     pub monthly: f64,
     /// The currency's code, such as `USD`.
     pub currency: String,

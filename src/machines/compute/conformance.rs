@@ -19,7 +19,6 @@ const CRASHES: u32 = 6;
 pub struct CheckResult {
     /// The requirement, as a sentence about the driver.
     pub promise: &'static str,
-    /// How long the check took.
     pub took: Duration,
     /// How the driver violated it; none if it passed.
     pub fault: Option<ConformanceViolation>,
@@ -47,7 +46,6 @@ type Verdict<T = ()> = Result<T, ConformanceViolation>;
 /// Logs in to a machine, or returns why that fails.
 pub type LoginCheck<'a> = dyn Fn(Machine) -> BoxFuture<'a, Result<(), String>> + Send + Sync + 'a;
 
-/// Options of the suite.
 #[derive(Default)]
 pub struct ConformanceOptions<'a> {
     /// Public keys that may log in to the machines.

@@ -5,21 +5,26 @@
 
 mod container;
 mod image;
-mod reachability;
 mod service_containers;
 pub mod settings;
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
+use raptor_sys::retry::retry_until;
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::compute::docker::container::Container;
 use crate::compute::docker::image::DockerImage;
 use crate::compute::docker::settings::DockerSettings;
 use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::{Availability, Driver, DriverFuture, host_key_parser};
+use crate::compute::{Availability, Driver, host_key_parser};
 
 pub use service_containers::remove_service_containers;
 
@@ -43,17 +48,36 @@ const ANSWERS: &str = "raptor: sshd answers";
 const BOOT_TRIES: &str = "1500";
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// An older machine booted long ago, or is not ready at all.
-const LOOK_TRIES: &str = "50";
+const CHECK_TRIES: &str = "50";
 
 /// How long a container that another process is creating for the same request may take to appear.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Containers to read host keys from at the same time.
-const LOOKS_AT_ONCE: usize = 8;
+const CONCURRENT_CHECKS: usize = 8;
 
 /// All keys together; a line of `authorized_keys` has some hundred bytes.
 const AUTHORIZED_KEYS_SIZE_MAX: usize = 64 * 1024;
+
+/// The environment variable with the authorized keys for [`BOOT_SCRIPT`].
+const AUTHORIZED_KEYS_VARIABLE: &str = "RAPTOR_AUTHORIZED_KEYS";
+
+/// A machine's disk may be large.
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// How long a new container may be unreachable: another one may have had its address a moment ago.
+const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit of one connection attempt, and the pause after it.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
+
+/// Since this version, engines report unknown system calls as missing (moby/moby #42681). Programs of Debian
+/// 12 and later cannot start threads under older ones.
+const THREADS_SINCE: [u64; 3] = [20, 10, 10];
+
+const DEFAULT_NETWORK: &str = "bridge";
 
 /// A compute type with the driver `docker`.
 #[derive(Debug)]
@@ -65,20 +89,10 @@ pub struct DockerDriver {
 }
 
 impl DockerDriver {
-    /// Opens `compute_type` with `settings`.
     pub fn new(compute_type: &str, settings: DockerSettings) -> Self {
         let client = DockerClient::new(&settings.program);
         let image = DockerImage::new(&settings);
         Self { compute_type: compute_type.to_owned(), client, image, settings }
-    }
-
-    fn error(
-        &self,
-        machine: Option<&Name>,
-        step: &'static str,
-        cause: ComputeCause,
-    ) -> ComputeError {
-        ComputeError::new(&self.compute_type, machine, step, cause)
     }
 
     /// Checks the image only if the engine lacks it: this saves one call for each machine.
@@ -150,12 +164,12 @@ impl DockerDriver {
                 None => self.host_keys(id, BOOT_TRIES).await,
             }
         };
-        let (looked, keys) = tokio::join!(self.inspect(&subject), keys);
+        let (inspected, keys) = tokio::join!(self.inspect(&subject), keys);
         let keys = match keys {
             Ok(keys) => keys,
             Err(cause) => return Err(("boot it", self.give_up(id, cause).await)),
         };
-        let container = looked.map_err(|cause| ("inspect its container", cause))?.pop();
+        let container = inspected.map_err(|cause| ("inspect its container", cause))?.pop();
         let machine = container.and_then(|container| container.machine(keys));
         machine.ok_or_else(|| {
             let holder = format!("container {}", container_name(spec.request_id));
@@ -263,9 +277,9 @@ impl DockerDriver {
     }
 
     /// The machine in a container; without access while its sshd does not answer.
-    async fn look_at(&self, container: Container) -> Option<Machine> {
+    async fn machine_of(&self, container: Container) -> Option<Machine> {
         let keys = if container.state.running {
-            self.host_keys(&container.id, LOOK_TRIES).await.ok()
+            self.host_keys(&container.id, CHECK_TRIES).await.ok()
         } else {
             None
         };
@@ -276,9 +290,10 @@ impl DockerDriver {
 
     async fn machines(&self, key: &str, value: &str) -> Result<Vec<Machine>, ComputeCause> {
         let containers = self.containers(key, value).await?;
-        let looks = stream::iter(containers).map(|container| self.look_at(container));
-        let looked: Vec<Option<Machine>> = looks.buffer_unordered(LOOKS_AT_ONCE).collect().await;
-        let mut machines: Vec<Machine> = looked.into_iter().flatten().collect();
+        let checks = stream::iter(containers).map(|container| self.machine_of(container));
+        let inspected: Vec<Option<Machine>> =
+            checks.buffer_unordered(CONCURRENT_CHECKS).collect().await;
+        let mut machines: Vec<Machine> = inspected.into_iter().flatten().collect();
         machines.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(machines)
     }
@@ -309,10 +324,35 @@ impl DockerDriver {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-}
 
-/// The environment variable with the authorized keys for [`BOOT_SCRIPT`].
-const AUTHORIZED_KEYS_VARIABLE: &str = "RAPTOR_AUTHORIZED_KEYS";
+    /// Waits until this computer can connect to the sshd of a container.
+    async fn reach(&self, machine: &Machine) -> Result<(), ComputeCause> {
+        let Some(MachineAccess::Ssh { destination, .. }) = &machine.access else { return Ok(()) };
+        let Ok(address) = destination.host.parse::<IpAddr>() else { return Ok(()) };
+        let place = (address, destination.port.unwrap_or(22));
+        let connect =
+            || async move { timeout(ATTEMPT_TIMEOUT, TcpStream::connect(place)).await.ok()?.ok() };
+        if retry_until(REACH_TIMEOUT, ATTEMPT_PAUSE, connect).await.is_some() {
+            return Ok(());
+        }
+        let mut why = self.engine_obstacles().await;
+        if why.is_empty() {
+            why.push("this computer's firewall may drop packets to containers".to_owned());
+        }
+        Err(ComputeCause::ContainerUnreachable { address, why: why.join("; ") })
+    }
+
+    /// Known problems of the engine's setup.
+    async fn engine_obstacles(&self) -> Vec<String> {
+        let info = self.client.query("info").await.unwrap_or_default();
+        let endpoint = self.client.endpoint().await.unwrap_or_default();
+        let name = self.settings.network.as_deref().unwrap_or(DEFAULT_NETWORK);
+        let network = ["network", "inspect", name];
+        let network = self.client.run(DockerCommand::new(&network)).await.unwrap_or_default();
+        let network = serde_json::from_slice(&network).unwrap_or_default();
+        obstacles(&info, &endpoint, name, &network)
+    }
+}
 
 enum StartedContainer {
     /// The id of a new container.
@@ -321,48 +361,39 @@ enum StartedContainer {
     Before,
 }
 
-/// A machine's disk may be large.
-const IMAGE_TIMEOUT: Duration = Duration::from_secs(900);
-
+#[async_trait]
 impl Driver for DockerDriver {
     fn name(&self) -> &str {
         &self.compute_type
     }
 
-    fn check(&self) -> DriverFuture<'_, Availability> {
-        Box::pin(async move {
-            let fail = |cause| self.error(None, "connect to the Docker engine", cause);
-            let (engine, image) =
-                tokio::join!(self.client.engine_version(), self.image.describe(&self.client));
-            let (engine, image) =
-                (engine.map_err(|cause| fail(cause.into()))?, image.map_err(fail)?);
-            let obstacles = self.obstacles().await;
-            let but = if obstacles.is_empty() { "" } else { "; but " };
-            let summary = format!("Docker {engine}, {image}{but}{}", obstacles.join("; "));
-            Ok(Availability { summary })
-        })
+    async fn check(&self) -> Result<Availability, ComputeError> {
+        let fail = |cause| self.error(None, "connect to the Docker engine", cause);
+        let (engine, image) =
+            tokio::join!(self.client.engine_version(), self.image.describe(&self.client));
+        let (engine, image) = (engine.map_err(|cause| fail(cause.into()))?, image.map_err(fail)?);
+        let obstacles = self.engine_obstacles().await;
+        let but = if obstacles.is_empty() { "" } else { "; but " };
+        let summary = format!("Docker {engine}, {image}{but}{}", obstacles.join("; "));
+        Ok(Availability { summary })
     }
 
-    fn obstacles(&self) -> DriverFuture<'_, Vec<String>> {
-        Box::pin(async move { Ok(self.obstacles().await) })
+    async fn obstacles(&self) -> Result<Vec<String>, ComputeError> {
+        Ok(self.engine_obstacles().await)
     }
 
-    fn scope(&self) -> DriverFuture<'_, String> {
-        Box::pin(async move {
-            let id = self.client.engine_id().await;
-            id.map_err(|cause| self.error(None, "read the id of the Docker engine", cause.into()))
-        })
+    async fn scope(&self) -> Result<String, ComputeError> {
+        let id = self.client.engine_id().await;
+        id.map_err(|cause| self.error(None, "read the id of the Docker engine", cause.into()))
     }
 
-    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
-        Box::pin(async move {
-            let made = match self.start(spec).await {
-                Ok(StartedContainer::New(id)) => self.booted_in_reach(spec, &id).await,
-                Ok(StartedContainer::Before) => self.adopt(spec).await,
-                Err(failure) => Err(failure),
-            };
-            made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
-        })
+    async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
+        let made = match self.start(spec).await {
+            Ok(StartedContainer::New(id)) => self.booted_in_reach(spec, &id).await,
+            Ok(StartedContainer::Before) => self.adopt(spec).await,
+            Err(failure) => Err(failure),
+        };
+        made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
     }
 
     fn has_images(&self) -> bool {
@@ -370,59 +401,47 @@ impl Driver for DockerDriver {
     }
 
     /// The image must not contain the labels and variables that identify a machine of raptor.
-    fn create_image<'a>(&'a self, machine: &'a Machine, image: &'a str) -> DriverFuture<'a, bool> {
-        Box::pin(async move {
-            let labels =
-                [container::REQUEST_LABEL, container::CLUSTER_LABEL, container::NAME_LABEL];
-            let mut changes: Vec<String> =
-                labels.iter().map(|label| format!("LABEL {label}=")).collect();
-            changes.push(format!("ENV {AUTHORIZED_KEYS_VARIABLE}="));
-            // An entrypoint cannot be removed. This one runs any command.
-            changes.push("ENTRYPOINT [\"/usr/bin/env\"]".to_owned());
-            changes.push("CMD [\"/bin/sh\"]".to_owned());
-            let mut arguments = vec!["commit", "--message", "created by raptor"];
-            arguments.extend(changes.iter().flat_map(|change| ["--change", change.as_str()]));
-            arguments.extend([machine.id.as_str(), image]);
-            let call = DockerCommand::new(&arguments).timeout(IMAGE_TIMEOUT);
-            let made = self.client.run(call).await;
-            made.map(|_| true).map_err(|cause| {
-                self.error(Some(&machine.name), "create an image of it", cause.into())
-            })
-        })
+    async fn create_image(&self, machine: &Machine, image: &str) -> Result<bool, ComputeError> {
+        let labels = [container::REQUEST_LABEL, container::CLUSTER_LABEL, container::NAME_LABEL];
+        let mut changes: Vec<String> =
+            labels.iter().map(|label| format!("LABEL {label}=")).collect();
+        changes.push(format!("ENV {AUTHORIZED_KEYS_VARIABLE}="));
+        // An entrypoint cannot be removed. This one runs any command.
+        changes.push("ENTRYPOINT [\"/usr/bin/env\"]".to_owned());
+        changes.push("CMD [\"/bin/sh\"]".to_owned());
+        let mut arguments = vec!["commit", "--message", "created by raptor"];
+        arguments.extend(changes.iter().flat_map(|change| ["--change", change.as_str()]));
+        arguments.extend([machine.id.as_str(), image]);
+        let call = DockerCommand::new(&arguments).timeout(IMAGE_TIMEOUT);
+        let made = self.client.run(call).await;
+        made.map(|_| true)
+            .map_err(|cause| self.error(Some(&machine.name), "create an image of it", cause.into()))
     }
 
-    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
-        Box::pin(async move {
-            let found = self.machines(container::REQUEST_LABEL, &request_id.to_string()).await;
-            let found = found.map_err(|cause| self.error(None, "find a container", cause))?;
-            Ok(found.into_iter().next())
-        })
+    async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
+        let found = self.machines(container::REQUEST_LABEL, &request_id.to_string()).await;
+        let found = found.map_err(|cause| self.error(None, "find a container", cause))?;
+        Ok(found.into_iter().next())
     }
 
-    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
-        Box::pin(async move {
-            let found = self.machines(container::CLUSTER_LABEL, &cluster.to_string()).await;
-            found.map_err(|cause| self.error(None, "list the containers", cause))
-        })
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
+        let found = self.machines(container::CLUSTER_LABEL, &cluster.to_string()).await;
+        found.map_err(|cause| self.error(None, "list the containers", cause))
     }
 
-    fn power_on<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, bool> {
-        Box::pin(async move {
-            let started = async {
-                for container in self.inspect(&[&machine.id]).await? {
-                    self.switch_on(&container).await?;
-                }
-                Ok(true)
-            };
-            started.await.map_err(|cause| self.error(Some(&machine.name), "start it", cause))
-        })
+    async fn power_on(&self, machine: &Machine) -> Result<bool, ComputeError> {
+        let started = async {
+            for container in self.inspect(&[&machine.id]).await? {
+                self.switch_on(&container).await?;
+            }
+            Ok(true)
+        };
+        started.await.map_err(|cause| self.error(Some(&machine.name), "start it", cause))
     }
 
-    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
-        Box::pin(async move {
-            let done = self.remove(machine).await;
-            done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
-        })
+    async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
+        let done = self.remove(machine).await;
+        done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
     }
 }
 
@@ -441,6 +460,47 @@ fn joined_keys(keys: &[String]) -> Result<String, ComputeCause> {
         return Err(ComputeCause::Request { what, why: "is longer than 64 KiB" });
     }
     Ok(text)
+}
+
+fn obstacles(info: &Value, endpoint: &str, network_name: &str, network: &Value) -> Vec<String> {
+    let mut found = Vec::new();
+    let text = |key: &str| info.get(key).and_then(Value::as_str).unwrap_or_default();
+    let options = info.get("SecurityOptions").and_then(Value::as_array);
+    let is_rootless = options.is_some_and(|all| all.iter().any(|one| *one == "name=rootless"))
+        || info.pointer("/host/security/rootless") == Some(&Value::Bool(true));
+    if is_rootless {
+        found.push(
+            "the engine is rootless, so this computer cannot reach its containers' addresses"
+                .to_owned(),
+        );
+    }
+    if text("OperatingSystem") == "Docker Desktop" {
+        found.push("Docker Desktop runs containers in a virtual machine".to_owned());
+    }
+    if !endpoint.is_empty() && !endpoint.starts_with("unix://") {
+        found.push(format!("the engine is on another computer ({endpoint})"));
+    }
+    let apart = network.pointer("/0/Options/com.docker.network.bridge.enable_icc");
+    if apart.and_then(Value::as_str) == Some("false") {
+        found.push(format!(
+            "the network {network_name} isolates containers from each other (enable_icc=false): \
+             set `network` of the compute type to another one"
+        ));
+    }
+    let version = text("ServerVersion");
+    if is_too_old(version) {
+        found.push(format!(
+            "the engine ({version}) is too old for Debian 12 and later: their programs cannot start \
+             threads; update it, or set `base_image` to debian:bullseye"
+        ));
+    }
+    found
+}
+
+fn is_too_old(version: &str) -> bool {
+    let plain = version.split(['-', '+']).next().unwrap_or_default();
+    let parts: Vec<u64> = plain.split('.').map_while(|part| part.parse().ok()).collect();
+    parts.len() == THREADS_SINCE.len() && parts[..] < THREADS_SINCE[..]
 }
 
 #[cfg(test)]

@@ -22,7 +22,6 @@ pub struct ComputeError {
     pub machine: Option<Name>,
     /// The step as an infinitive: `start the container`.
     pub step: &'static str,
-    /// Why.
     #[source]
     pub cause: Box<ComputeCause>,
 }
@@ -55,27 +54,18 @@ impl fmt::Display for ComputeError {
     }
 }
 
-/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ComputeCause {
-    /// The configuration names an unknown driver.
     #[error("{driver:?} is not a driver ({})", DRIVERS.join(", "))]
     UnknownDriver { driver: String },
-    /// A setting of the compute type is wrong.
     #[error("{path}: {message}")]
     Settings {
         /// The setting's path, `.` for all of them.
         path: String,
         message: String,
     },
-    /// The machine request cannot be fulfilled.
     #[error("{what} {why}")]
-    Request {
-        /// The part of the request.
-        what: &'static str,
-        /// What is wrong with it.
-        why: &'static str,
-    },
+    Request { what: &'static str, why: &'static str },
     /// Something else has the machine's name or folder.
     #[error("{holder} is already in use by something else")]
     NameTaken {

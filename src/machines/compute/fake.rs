@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use async_trait::async_trait;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId, SshDestination};
 use raptor_sys::sync::lock;
 
-use crate::compute::{Availability, Driver, DriverFuture};
+use crate::compute::error::ComputeError;
+use crate::compute::{Availability, Driver};
 
 /// A requirement that a fake violates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,61 +84,54 @@ impl FakeDriver {
     }
 }
 
+#[async_trait]
 impl Driver for FakeDriver {
     fn name(&self) -> &'static str {
         "fake"
     }
 
-    fn check(&self) -> DriverFuture<'_, Availability> {
-        Box::pin(async { Ok(Availability { summary: "memory".to_owned() }) })
+    async fn check(&self) -> Result<Availability, ComputeError> {
+        Ok(Availability { summary: "memory".to_owned() })
     }
 
-    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
-        Box::pin(async {
-            tokio::task::yield_now().await;
-            let machine = self.make(spec);
-            tokio::task::yield_now().await;
-            Ok(machine)
-        })
+    async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
+        tokio::task::yield_now().await;
+        let machine = self.make(spec);
+        tokio::task::yield_now().await;
+        Ok(machine)
     }
 
-    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
-        Box::pin(async move {
-            Ok(self.with(|_, machines| {
-                machines.values().find(|machine| machine.request_id == request_id).cloned()
-            }))
-        })
+    async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
+        Ok(self.with(|_, machines| {
+            machines.values().find(|machine| machine.request_id == request_id).cloned()
+        }))
     }
 
-    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
-        Box::pin(async move {
-            let all = self.has(PlantedFault::ListsAllClusters);
-            let mut listed: Vec<Machine> = self.with(|_, machines| {
-                let shown = machines.values().filter(|machine| all || machine.cluster == cluster);
-                shown.cloned().collect()
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
+        let all = self.has(PlantedFault::ListsAllClusters);
+        let mut listed: Vec<Machine> = self.with(|_, machines| {
+            let shown = machines.values().filter(|machine| all || machine.cluster == cluster);
+            shown.cloned().collect()
+        });
+        listed.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(listed)
+    }
+
+    async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
+        let before = self.with(|_, machines| {
+            let before = machines.len();
+            machines.retain(|id, kept| {
+                let meant = if self.has(PlantedFault::DestroysById) {
+                    *id == machine.id
+                } else {
+                    kept.request_id == machine.request_id && kept.cluster == machine.cluster
+                };
+                !meant || self.has(PlantedFault::KeepsMachines)
             });
-            listed.sort_by(|left, right| left.name.cmp(&right.name));
-            Ok(listed)
-        })
-    }
-
-    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
-        Box::pin(async move {
-            let before = self.with(|_, machines| {
-                let before = machines.len();
-                machines.retain(|id, kept| {
-                    let meant = if self.has(PlantedFault::DestroysById) {
-                        *id == machine.id
-                    } else {
-                        kept.request_id == machine.request_id && kept.cluster == machine.cluster
-                    };
-                    !meant || self.has(PlantedFault::KeepsMachines)
-                });
-                before - machines.len()
-            });
-            assert!(before > 0 || !self.has(PlantedFault::MissesTheGone), "no such machine");
-            Ok(())
-        })
+            before - machines.len()
+        });
+        assert!(before > 0 || !self.has(PlantedFault::MissesTheGone), "no such machine");
+        Ok(())
     }
 }
 

@@ -3,27 +3,25 @@
 //! `MACHINES/<cluster id>/<name>/machine.json` is written first, atomically; the folder is the home of the
 //! machine's agent. This driver starts no process: the agent is installed as on any other machine.
 
-pub(super) mod record;
 pub mod supervisor;
 
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
-use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, Name, RequestId};
+use async_trait::async_trait;
+use raptor_model::{ClusterId, Labels, Machine, MachineAccess, MachineSpec, Name, RequestId};
 use raptor_sys::file_lock::FileLock;
-use raptor_sys::files::{create_folder, sync_folder};
-use serde::Deserialize;
+use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::compute::docker::remove_service_containers;
 use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::local::record::Record;
-use crate::compute::{Availability, Driver, DriverFuture};
-
-/// `local` has no settings.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct LocalSettings {}
+use crate::compute::{Availability, Driver};
 
 /// Prefix of a folder that is being created. Names of machines contain no dots.
 pub(super) const STAGING_PREFIX: &str = ".new-";
@@ -32,6 +30,16 @@ pub(super) const REMOVING_PREFIX: &str = ".gone-";
 
 /// How long an agent may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+const RECORD_FILE: &str = "machine.json";
+const RECORD_VERSION: u32 = 1;
+/// Far larger than any record.
+const RECORD_SIZE_MAX: u64 = 256 * 1024;
+
+/// `local` has no settings.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LocalSettings {}
 
 /// A compute type with the driver `local`.
 #[derive(Debug)]
@@ -44,15 +52,6 @@ impl LocalDriver {
     /// Opens `compute_type` with the folder `machines`, which is created when first needed.
     pub fn new(compute_type: &str, machines: &Path) -> Self {
         Self { compute_type: compute_type.to_owned(), machines: machines.to_owned() }
-    }
-
-    fn error(
-        &self,
-        machine: Option<&Name>,
-        step: &'static str,
-        cause: ComputeCause,
-    ) -> ComputeError {
-        ComputeError::new(&self.compute_type, machine, step, cause)
     }
 
     fn cluster_folder(&self, cluster: ClusterId) -> PathBuf {
@@ -160,56 +159,45 @@ impl LocalDriver {
     }
 }
 
+#[async_trait]
 impl Driver for LocalDriver {
     fn name(&self) -> &str {
         &self.compute_type
     }
 
-    fn check(&self) -> DriverFuture<'_, Availability> {
-        Box::pin(async move {
-            create_folder(&self.machines)
-                .map_err(|error| self.error(None, "use its folder", error.into()))?;
-            Ok(Availability { summary: format!("processes under {}", self.machines.display()) })
-        })
+    async fn check(&self) -> Result<Availability, ComputeError> {
+        create_folder(&self.machines)
+            .map_err(|error| self.error(None, "use its folder", error.into()))?;
+        Ok(Availability { summary: format!("processes under {}", self.machines.display()) })
     }
 
-    fn scope(&self) -> DriverFuture<'_, String> {
-        Box::pin(async {
-            let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-            Ok(format!("{host}:{}", self.machines.display()))
-        })
+    async fn scope(&self) -> Result<String, ComputeError> {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Ok(format!("{host}:{}", self.machines.display()))
     }
 
-    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
-        Box::pin(async move {
-            let step = "create its folder";
-            let fail = |cause| self.error(Some(&spec.name), step, cause);
-            let lock = lock_machines(&self.machines).await.map_err(fail)?;
-            self.make(spec, &lock).map_err(fail)
-        })
+    async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
+        let step = "create its folder";
+        let fail = |cause| self.error(Some(&spec.name), step, cause);
+        let lock = lock_machines(&self.machines).await.map_err(fail)?;
+        self.make(spec, &lock).map_err(fail)
     }
 
-    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
-        Box::pin(async move {
-            let found = self.read_request_id(request_id);
-            let found = found.map_err(|cause| self.error(None, "find a machine", cause))?;
-            Ok(found.as_ref().map(LocalMachine::machine))
-        })
+    async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
+        let found = self.read_request_id(request_id);
+        let found = found.map_err(|cause| self.error(None, "find a machine", cause))?;
+        Ok(found.as_ref().map(LocalMachine::machine))
     }
 
-    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
-        Box::pin(async move {
-            let found = self.read_cluster(cluster);
-            let found = found.map_err(|cause| self.error(None, "list the machines", cause))?;
-            Ok(found.iter().map(LocalMachine::machine).collect())
-        })
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
+        let found = self.read_cluster(cluster);
+        let found = found.map_err(|cause| self.error(None, "list the machines", cause))?;
+        Ok(found.iter().map(LocalMachine::machine).collect())
     }
 
-    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
-        Box::pin(async move {
-            let done = self.take_down(machine).await;
-            done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
-        })
+    async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
+        let done = self.take_down(machine).await;
+        done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 }
 
@@ -269,11 +257,59 @@ pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
 /// Waits for the lock that guards changes to the folder `machines`, which is created if needed.
 pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCause> {
     const TIMEOUT: Duration = Duration::from_secs(30);
-    raptor_sys::files::create_folder(machines)?;
+    create_folder(machines)?;
     let path = machines.join(".lock");
     let lock = tokio::time::timeout(TIMEOUT, FileLock::wait(&path)).await;
     let what = format!("waiting for the lock {}", path.display());
     Ok(lock.map_err(|_| ComputeCause::timed_out(what, TIMEOUT))??)
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::compute) struct Record {
+    version: u32,
+    pub(in crate::compute) request_id: RequestId,
+    pub(in crate::compute) cluster: ClusterId,
+    pub(in crate::compute) name: Name,
+    #[serde(default)]
+    pub(in crate::compute) labels: Labels,
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
+impl Record {
+    pub(in crate::compute) fn of(spec: &MachineSpec) -> Self {
+        Self {
+            version: RECORD_VERSION,
+            request_id: spec.request_id,
+            cluster: spec.cluster,
+            name: spec.name.clone(),
+            labels: spec.labels.clone(),
+            rest: Map::new(),
+        }
+    }
+
+    /// Reads the record of `folder`; refuses a symbolic link.
+    pub(in crate::compute) fn read(folder: &Path) -> io::Result<Self> {
+        let no_follow = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0);
+        let file =
+            OpenOptions::new().read(true).custom_flags(no_follow).open(folder.join(RECORD_FILE))?;
+        let mut text = Vec::new();
+        file.take(RECORD_SIZE_MAX).read_to_end(&mut text)?;
+        let record: Self = serde_json::from_slice(&text)?;
+        if record.version != RECORD_VERSION {
+            let message = format!("version {} is not {RECORD_VERSION}", record.version);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        Ok(record)
+    }
+
+    /// Writes the record into the new folder `staging` and waits until it is on disk.
+    pub(in crate::compute) fn write(&self, staging: &Path) -> Result<(), ComputeCause> {
+        let path = staging.join(RECORD_FILE);
+        let text = serde_json::to_vec_pretty(self)
+            .map_err(|error| ComputeCause::io("write", &path, error.into()))?;
+        Ok(write_atomic(&path, &text)?)
+    }
 }
 
 #[cfg(test)]

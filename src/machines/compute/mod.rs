@@ -19,8 +19,8 @@ pub mod vagrant;
 use std::path::Path;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
-use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
+use async_trait::async_trait;
+use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use zeroize::Zeroizing;
@@ -41,99 +41,82 @@ pub use cloud::settings::BOOT_TIMEOUT_DEFAULT;
 pub use conformance::{CheckResult, ConformanceOptions};
 pub use local::supervisor::SupervisorRecord;
 
-pub type DriverFuture<'a, T> = BoxFuture<'a, Result<T, ComputeError>>;
-
 /// A compute type: creates, finds and destroys machines.
 ///
 /// Every future may be dropped at any point. [`Driver::create`] with the same request then continues what
 /// was started.
+#[async_trait]
 pub trait Driver: Send + Sync {
     /// The compute type's name in the configuration.
     fn name(&self) -> &str;
+
+    /// Its error for a `step` that failed: `start the container`.
+    fn error(
+        &self,
+        machine: Option<&Name>,
+        step: &'static str,
+        cause: ComputeCause,
+    ) -> ComputeError {
+        ComputeError::new(self.name(), machine, step, cause)
+    }
 
     /// Checks whether it can create machines at the moment.
     ///
     /// # Errors
     /// The cause says what prevents it.
-    fn check(&self) -> DriverFuture<'_, Availability>;
+    async fn check(&self) -> Result<Availability, ComputeError>;
 
     /// Creates and starts the machine for `spec.request_id`. A second call returns the same machine.
     ///
     /// # Errors
     /// There is no machine. The driver removes incomplete ones if it can; others can be found by their
     /// request id.
-    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine>;
+    async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError>;
 
     /// The machine with this request id, if it exists.
-    ///
-    /// # Errors
-    /// The driver cannot look it up.
-    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>>;
+    async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError>;
 
     /// All machines with this cluster's id, by name.
-    ///
-    /// # Errors
-    /// The driver cannot list them.
-    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>>;
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError>;
 
     /// Destroys a machine and all its data. A missing machine counts as success. It never touches a machine
     /// with another request id or cluster.
     ///
     /// # Errors
     /// The machine may still exist.
-    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()>;
+    async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
     /// Starts a stopped machine. Returns false if this compute type cannot start machines.
-    ///
-    /// # Errors
-    /// When the machine does not start.
-    fn power_on<'a>(&'a self, _machine: &'a Machine) -> DriverFuture<'a, bool> {
-        Box::pin(async { Ok(false) })
+    async fn power_on(&self, _machine: &Machine) -> Result<bool, ComputeError> {
+        Ok(false)
     }
 
     /// Identifies the account or computer whose machines this compute type sees: equal for members that see
     /// the same machines, different otherwise. The default is the compute type's name, since all members with
     /// the cluster's settings use the same account.
-    ///
-    /// # Errors
-    /// The driver cannot determine it.
-    fn scope(&self) -> DriverFuture<'_, String> {
-        Box::pin(async { Ok(self.name().to_owned()) })
+    async fn scope(&self) -> Result<String, ComputeError> {
+        Ok(self.name().to_owned())
     }
 
     /// Known problems that keep its machines from reaching each other or from being reached, one sentence
     /// each. Called after a machine failed.
-    ///
-    /// # Errors
-    /// The driver cannot determine them.
-    fn obstacles(&self) -> DriverFuture<'_, Vec<String>> {
-        Box::pin(async { Ok(Vec::new()) })
+    async fn obstacles(&self) -> Result<Vec<String>, ComputeError> {
+        Ok(Vec::new())
     }
 
-    /// True if [`Self::create_image`] creates images.
     fn has_images(&self) -> bool {
         false
     }
 
     /// Creates an image called `image` from a machine's disk, for new machines. The caller has removed
     /// everything specific to the machine. False if this driver has no images.
-    ///
-    /// # Errors
-    /// The image cannot be created.
-    fn create_image<'a>(
-        &'a self,
-        _machine: &'a Machine,
-        _image: &'a str,
-    ) -> DriverFuture<'a, bool> {
-        Box::pin(async { Ok(false) })
+    async fn create_image(&self, _machine: &Machine, _image: &str) -> Result<bool, ComputeError> {
+        Ok(false)
     }
 
     /// The available regions, sizes and images; none if there is no choice.
-    ///
-    /// # Errors
-    /// The driver cannot read them.
-    fn catalog(&self) -> DriverFuture<'_, Option<Catalog>> {
-        Box::pin(async { Ok(None) })
+    async fn catalog(&self) -> Result<Option<Catalog>, ComputeError> {
+        Ok(None)
     }
 }
 
@@ -174,9 +157,6 @@ pub fn no_secrets() -> SecretLookup {
 /// driver's settings. `machines` is the folder of `local` machines; next to it are the user's plug-ins
 /// (`drivers`) and Vagrant's machines (`vagrant`). It starts, calls and writes nothing; `secrets` are
 /// decrypted when they are needed.
-///
-/// # Errors
-/// An unknown driver, or invalid settings.
 pub fn open_with(
     compute_type: &str,
     settings: &Value,

@@ -12,7 +12,8 @@ pub mod wire;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use async_trait::async_trait;
+use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -24,12 +25,11 @@ use crate::compute::plugin::error::PluginCause;
 use crate::compute::plugin::process::PluginCall;
 use crate::compute::plugin::settings::PluginSettings;
 use crate::compute::plugin::wire::{CallInput, Method, PluginDescription, PluginMachine, VERSION};
-use crate::compute::{Availability, Driver, DriverFuture, SecretLookup, no_secrets};
+use crate::compute::{Availability, Driver, SecretLookup, no_secrets};
 
 /// Most attempts when the plug-in says that a retry may work.
 const ATTEMPTS: u32 = 4;
 
-/// Where the program is.
 #[derive(Debug)]
 enum PluginLocation {
     /// The first with this name in these folders.
@@ -70,19 +70,6 @@ impl PluginDriver {
         Self { compute_type, place, settings, secrets: no_secrets(), description: OnceCell::new() }
     }
 
-    fn error(
-        &self,
-        machine: Option<&Name>,
-        step: &'static str,
-        cause: ComputeCause,
-    ) -> ComputeError {
-        ComputeError::new(&self.compute_type, machine, step, cause)
-    }
-
-    /// The program's path.
-    ///
-    /// # Errors
-    /// There is no such program.
     pub fn program(&self) -> Result<PathBuf, PluginCause> {
         match &self.place {
             PluginLocation::Named(name, folders) => find::find(name, folders),
@@ -227,7 +214,7 @@ impl PluginDriver {
         ))
     }
 
-    async fn look(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeCause> {
+    async fn get(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeCause> {
         let response: Option<PluginMachine> = self
             .ask(Method::Get, json!({"request_id": request_id}), self.settings.timeout())
             .await?;
@@ -241,7 +228,7 @@ impl PluginDriver {
         }
     }
 
-    async fn look_for_all(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeCause> {
+    async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeCause> {
         let parameters = json!({"cluster": cluster.to_string()});
         let responses: Vec<PluginMachine> =
             self.ask(Method::List, parameters, self.settings.timeout()).await?;
@@ -259,7 +246,7 @@ impl PluginDriver {
 
     /// Destroys the machine with both labels. It uses the machine's current id, not the one in a record.
     async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
-        let Some(found) = self.look(machine.request_id).await? else { return Ok(()) };
+        let Some(found) = self.get(machine.request_id).await? else { return Ok(()) };
         if found.cluster != machine.cluster {
             return Ok(());
         }
@@ -273,66 +260,51 @@ impl PluginDriver {
     }
 }
 
+#[async_trait]
 impl Driver for PluginDriver {
     fn name(&self) -> &str {
         &self.compute_type
     }
 
-    fn check(&self) -> DriverFuture<'_, Availability> {
-        Box::pin(async move {
-            let available = self.available().await;
-            available.map_err(|cause| self.error(None, "call its plug-in", cause))
-        })
+    async fn check(&self) -> Result<Availability, ComputeError> {
+        let available = self.available().await;
+        available.map_err(|cause| self.error(None, "call its plug-in", cause))
     }
 
-    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
-        Box::pin(async move {
-            let made = self.make(spec).await;
-            made.map_err(|cause| self.error(Some(&spec.name), "create it", cause))
-        })
+    async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
+        let made = self.make(spec).await;
+        made.map_err(|cause| self.error(Some(&spec.name), "create it", cause))
     }
 
-    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
-        Box::pin(async move {
-            let found = self.look(request_id).await;
-            found.map_err(|cause| self.error(None, "find a machine", cause))
-        })
+    async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
+        let found = self.get(request_id).await;
+        found.map_err(|cause| self.error(None, "find a machine", cause))
     }
 
-    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
-        Box::pin(async move {
-            let found = self.look_for_all(cluster).await;
-            found.map_err(|cause| self.error(None, "list the machines", cause))
-        })
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
+        let found = self.list_machines(cluster).await;
+        found.map_err(|cause| self.error(None, "list the machines", cause))
     }
 
-    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
-        Box::pin(async move {
-            let done = self.remove(machine).await;
-            done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
-        })
+    async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
+        let done = self.remove(machine).await;
+        done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
-    fn scope(&self) -> DriverFuture<'_, String> {
-        Box::pin(async move {
-            let described = self.describe().await;
-            let described =
-                described.map_err(|cause| self.error(None, "call its plug-in", cause))?;
-            Ok(described.scope.clone().unwrap_or_else(|| self.compute_type.clone()))
-        })
+    async fn scope(&self) -> Result<String, ComputeError> {
+        let described = self.describe().await;
+        let described = described.map_err(|cause| self.error(None, "call its plug-in", cause))?;
+        Ok(described.scope.clone().unwrap_or_else(|| self.compute_type.clone()))
     }
 
-    fn catalog(&self) -> DriverFuture<'_, Option<Catalog>> {
-        Box::pin(async move {
-            let fail = |cause| self.error(None, "read the catalog", cause);
-            if !self.describe().await.map_err(fail)?.knows(Method::Catalog) {
-                return Ok(None);
-            }
-            let timeout = self.settings.timeout();
-            let catalog: Catalog =
-                self.ask(Method::Catalog, json!({}), timeout).await.map_err(fail)?;
-            Ok(Some(catalog.sorted()))
-        })
+    async fn catalog(&self) -> Result<Option<Catalog>, ComputeError> {
+        let fail = |cause| self.error(None, "read the catalog", cause);
+        if !self.describe().await.map_err(fail)?.knows(Method::Catalog) {
+            return Ok(None);
+        }
+        let timeout = self.settings.timeout();
+        let catalog: Catalog = self.ask(Method::Catalog, json!({}), timeout).await.map_err(fail)?;
+        Ok(Some(catalog.sorted()))
     }
 }
 

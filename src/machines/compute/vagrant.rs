@@ -4,7 +4,6 @@
 //! and destroyed through that folder. `vagrant up` is never interrupted, since its result would then be
 //! unknown; the next caller waits for it.
 
-mod home;
 mod project;
 pub mod settings;
 
@@ -15,8 +14,9 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
-use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::process::ProcessStat;
 use raptor_sys::process_group::ProcessGroup;
@@ -31,7 +31,7 @@ use crate::compute::error::{ComputeCause, ComputeError};
 use crate::compute::local::lock_machines;
 use crate::compute::vagrant::project::{Project, SshAddress};
 use crate::compute::vagrant::settings::VagrantSettings;
-use crate::compute::{Availability, Driver, DriverFuture};
+use crate::compute::{Availability, Driver};
 
 /// Time limit for calls that create nothing.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two attempts while another Vagrant works on the same machine.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// Machines to check at the same time.
-const LOOKS_AT_ONCE: usize = 16;
+const CONCURRENT_CHECKS: usize = 16;
 /// Vagrant's message for a machine that another Vagrant works on (2.2 to 2.4).
 const BUSY: &str = "is already executing an action on the machine";
 /// Most bytes to read from the end of a log.
@@ -65,18 +65,9 @@ impl VagrantDriver {
         Self { compute_type, root: root.to_owned(), settings, working: Mutex::default() }
     }
 
-    fn error(
-        &self,
-        machine: Option<&Name>,
-        step: &'static str,
-        cause: ComputeCause,
-    ) -> ComputeError {
-        ComputeError::new(&self.compute_type, machine, step, cause)
-    }
-
     /// The folder for `VAGRANT_HOME`. None if it cannot be created: then Vagrant uses the user's own.
     fn home(&self) -> Option<PathBuf> {
-        let prepared = home::prepare(&self.root, &home::users_folder()?);
+        let prepared = project::prepare_home(&self.root, &project::users_home()?);
         prepared.inspect_err(|cause| tracing::warn!(%cause, "the user's VAGRANT_HOME is used")).ok()
     }
 
@@ -257,7 +248,7 @@ impl VagrantDriver {
         project.remove(&self.root, &lock)
     }
 
-    async fn look_at(&self, project: Project) -> Machine {
+    async fn machine_of(&self, project: Project) -> Machine {
         let endpoint = project.endpoint();
         let running = match &endpoint {
             Some(endpoint) => greets(endpoint).await,
@@ -287,71 +278,58 @@ fn end_of(log: &Path) -> String {
     String::from_utf8_lossy(&bytes[start..]).into_owned()
 }
 
+#[async_trait]
 impl Driver for VagrantDriver {
     fn name(&self) -> &str {
         &self.compute_type
     }
 
-    fn check(&self) -> DriverFuture<'_, Availability> {
-        Box::pin(async move {
-            let output = self.ask(Path::new("/"), &["--version"]).await;
-            let version = output.map_err(|cause| self.error(None, "run Vagrant", cause))?;
-            let provider = self.settings.provider.as_deref().unwrap_or("chosen by Vagrant");
-            Ok(Availability { summary: format!("{}, provider {provider}", version.trim()) })
-        })
+    async fn check(&self) -> Result<Availability, ComputeError> {
+        let output = self.ask(Path::new("/"), &["--version"]).await;
+        let version = output.map_err(|cause| self.error(None, "run Vagrant", cause))?;
+        let provider = self.settings.provider.as_deref().unwrap_or("chosen by Vagrant");
+        Ok(Availability { summary: format!("{}, provider {provider}", version.trim()) })
     }
 
-    fn scope(&self) -> DriverFuture<'_, String> {
-        Box::pin(async {
-            let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-            Ok(format!("{host}:{}", self.root.display()))
-        })
+    async fn scope(&self) -> Result<String, ComputeError> {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Ok(format!("{host}:{}", self.root.display()))
     }
 
-    fn create<'a>(&'a self, spec: &'a MachineSpec) -> DriverFuture<'a, Machine> {
-        Box::pin(async move {
-            let made = self.make(spec).await;
-            made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
-        })
+    async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
+        let made = self.make(spec).await;
+        made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
     }
 
-    fn find(&self, request_id: RequestId) -> DriverFuture<'_, Option<Machine>> {
-        Box::pin(async move {
-            let found = Project::find(&self.root, request_id);
-            let found = found.map_err(|cause| self.error(None, "find a machine", cause))?;
-            match found {
-                Some(project) => Ok(Some(self.look_at(project).await)),
-                None => Ok(None),
-            }
-        })
+    async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
+        let found = Project::find(&self.root, request_id);
+        let found = found.map_err(|cause| self.error(None, "find a machine", cause))?;
+        match found {
+            Some(project) => Ok(Some(self.machine_of(project).await)),
+            None => Ok(None),
+        }
     }
 
-    fn list(&self, cluster: ClusterId) -> DriverFuture<'_, Vec<Machine>> {
-        Box::pin(async move {
-            let found = Project::all(&self.root);
-            let found = found.map_err(|cause| self.error(None, "list the machines", cause))?;
-            let ours = found.into_iter().filter(|project| project.record.cluster == cluster);
-            let looks = stream::iter(ours).map(|project| self.look_at(project));
-            Ok(looks.buffered(LOOKS_AT_ONCE).collect().await)
-        })
+    async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
+        let found = Project::all(&self.root);
+        let found = found.map_err(|cause| self.error(None, "list the machines", cause))?;
+        let ours = found.into_iter().filter(|project| project.record.cluster == cluster);
+        let checks = stream::iter(ours).map(|project| self.machine_of(project));
+        Ok(checks.buffered(CONCURRENT_CHECKS).collect().await)
     }
 
-    fn power_on<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, bool> {
-        Box::pin(async move {
-            let to_error = |step, cause| self.error(Some(&machine.name), step, cause);
-            let found = Project::find(&self.root, machine.request_id);
-            if let Some(project) = found.map_err(|cause| to_error("look for it", cause))? {
-                self.boot(&project).await.map_err(|(step, cause)| to_error(step, cause))?;
-            }
-            Ok(true)
-        })
+    async fn power_on(&self, machine: &Machine) -> Result<bool, ComputeError> {
+        let to_error = |step, cause| self.error(Some(&machine.name), step, cause);
+        let found = Project::find(&self.root, machine.request_id);
+        if let Some(project) = found.map_err(|cause| to_error("look for it", cause))? {
+            self.boot(&project).await.map_err(|(step, cause)| to_error(step, cause))?;
+        }
+        Ok(true)
     }
 
-    fn destroy<'a>(&'a self, machine: &'a Machine) -> DriverFuture<'a, ()> {
-        Box::pin(async move {
-            let done = self.remove(machine).await;
-            done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
-        })
+    async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
+        let done = self.remove(machine).await;
+        done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 }
 

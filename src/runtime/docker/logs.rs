@@ -1,6 +1,10 @@
 //! Reads the log of a container, also over its restarts.
+//!
+//! The engine stores a line in pieces of at most 16 KiB. They all have the time of the first, only the last
+//! ends with a line break, and lines of the other stream may come in between. [`Decoder`] joins them.
 
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::time::{Duration, SystemTime};
 
 use hyper::Method;
 use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
@@ -9,14 +13,15 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::docker::status::Container;
+use crate::long_lines::take_overlong;
 
-/// A stopped container's log ends. Time until a look whether it runs again.
+/// A stopped container's log ends. Poll interval until it runs again.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
 /// `2026-12-22T23:53:31.123456789Z` and a blank.
-const TIME_LENGTH: usize = 30;
+const TIME_LENGTH: usize = 31;
 /// Type of the stream, three zeros and the length of the content.
 const HEADER_LENGTH: usize = 8;
-/// The engine cuts longer lines.
+/// A longer frame is no log.
 const FRAME_LENGTH_MAX: usize = 1024 * 1024;
 
 /// Sends the lines that `query` asks for, until nobody receives them.
@@ -27,48 +32,123 @@ pub(super) async fn send_lines(
     lines: &mpsc::Sender<LogLine>,
 ) -> Result<(), DockerError> {
     let path = format!("/containers/{name}/json");
-    let mut last = String::new();
+    let mut cursor = Cursor::default();
     loop {
         let Some(container) = engine.get::<Container>(&path).await? else { return Ok(()) };
-        let mut source = FrameReader {
-            answer: engine.call(Method::GET, &log_path(name, query, &last), None).await?,
-            bytes: Vec::new(),
-            has_terminal: container.has_terminal(),
-        };
-        loop {
-            let frame = tokio::select! {
-                frame = source.next() => frame,
-                () = lines.closed() => return Ok(()),
+        let log = Log { engine, name, has_terminal: container.has_terminal() };
+        let send = async {
+            let tail = match query.tail {
+                Some(count @ 1..) if cursor.newest.is_none() => {
+                    Some(log.pieces_of_last(count).await?)
+                }
+                tail => tail,
             };
-            let Some((stream, content)) = frame else { break };
-            // After a restart the engine repeats the lines of the last moment.
-            let Some((time, text)) = split_time(&content).filter(|(time, _)| *time > &*last) else {
-                continue;
-            };
-            last = time.to_owned();
-            let Ok(at) = humantime::parse_rfc3339_weak(time.trim_end_matches('Z')) else {
-                continue;
-            };
-            let line = LogLine { at: Timestamp::from(at), stream, text: text.to_owned() };
-            if lines.send(line).await.is_err() {
-                return Ok(());
+            let mut reader = log.open(LogQuery { tail, ..query }, cursor.newest).await?;
+            let mut repeated = cursor;
+            while let Some(Line { time, stream, text, .. }) = reader.next().await? {
+                if repeated.skips(time) {
+                    continue;
+                }
+                cursor.advance(time);
+                if lines.send(LogLine { at: Timestamp::from(time), stream, text }).await.is_err() {
+                    break;
+                }
             }
-        }
-        if !query.follow || container.has_ended_for_good() {
-            return Ok(());
+            Ok::<(), DockerError>(())
+        };
+        let sent = tokio::select! {
+            sent = send => sent,
+            () = lines.closed() => return Ok(()),
+        };
+        // A follower also continues after a broken connection, if the engine is still there.
+        if !query.follow || (sent.is_ok() && container.has_ended_for_good()) {
+            return sent;
         }
         sleep(RESTART_INTERVAL).await;
     }
 }
 
-fn log_path(name: &str, query: LogQuery, last: &str) -> String {
+/// How far a log has been sent. A time is not enough: several lines can have the same.
+#[derive(Debug, Clone, Copy, Default)]
+struct Cursor {
+    newest: Option<SystemTime>,
+    /// The lines with that time.
+    count: usize,
+}
+
+impl Cursor {
+    fn advance(&mut self, time: SystemTime) {
+        if self.newest < Some(time) {
+            *self = Self { newest: Some(time), count: 1 };
+        } else if self.newest == Some(time) {
+            self.count += 1;
+        }
+    }
+
+    /// Whether the next line of a new connection was sent before. Each line that was is counted off.
+    fn skips(&mut self, time: SystemTime) -> bool {
+        if self.newest == Some(time) && self.count > 0 {
+            self.count -= 1;
+            return true;
+        }
+        self.newest > Some(time)
+    }
+}
+
+struct Log<'a> {
+    engine: &'a Engine,
+    name: &'a str,
+    has_terminal: bool,
+}
+
+impl Log<'_> {
+    async fn open(
+        &self,
+        query: LogQuery,
+        newest: Option<SystemTime>,
+    ) -> Result<Reader, DockerError> {
+        let answer =
+            self.engine.call(Method::GET, &log_path(self.name, query, newest), None).await?;
+        // The engine refuses while it removes the container, or if its log driver keeps nothing.
+        let answer = answer.status().is_success().then_some(answer);
+        Ok(Reader { answer, decoder: Decoder::new(self.has_terminal) })
+    }
+
+    /// The engine's `tail` counts pieces. Returns how many the last `count` lines have.
+    async fn pieces_of_last(&self, count: usize) -> Result<usize, DockerError> {
+        // One line more shows that the first one is complete.
+        let mut tail = count.saturating_add(1);
+        loop {
+            let mut reader =
+                self.open(LogQuery { tail: Some(tail), ..LogQuery::default() }, None).await?;
+            let mut starts = Vec::new();
+            while let Some(line) = reader.next().await? {
+                starts.push(line.first_piece);
+            }
+            match pieces_from_end(starts, reader.decoder.pieces, count) {
+                Some(pieces) => return Ok(pieces),
+                // That was the whole log.
+                None if reader.decoder.pieces < tail => return Ok(tail),
+                None => tail = tail.saturating_mul(4),
+            }
+        }
+    }
+}
+
+/// How many of `total` pieces hold the last `count` lines; none unless a line comes before those.
+fn pieces_from_end(mut starts: Vec<usize>, total: usize, count: usize) -> Option<usize> {
+    starts.sort_unstable();
+    let first = starts.len().checked_sub(count).filter(|first| *first > 0)?;
+    Some(total - starts.get(first)?)
+}
+
+fn log_path(name: &str, query: LogQuery, newest: Option<SystemTime>) -> String {
     let mut path = format!("/containers/{name}/logs?stdout=true&stderr=true&timestamps=true");
-    let last = humantime::parse_rfc3339_weak(last.trim_end_matches('Z')).ok().map(Timestamp::from);
-    if let Some(since) = last.or(query.since) {
+    if let Some(since) = newest.map(Timestamp::from).or(query.since) {
         let millis = since.as_millis();
         path.extend([format!("&since={}.{:03}000000", millis / 1000, millis % 1000)]);
     }
-    if let (Some(tail), None) = (query.tail, last) {
+    if let (Some(tail), None) = (query.tail, newest) {
         path.extend([format!("&tail={tail}")]);
     }
     if query.follow {
@@ -77,66 +157,252 @@ fn log_path(name: &str, query: LogQuery, last: &str) -> String {
     path
 }
 
-fn split_time(content: &str) -> Option<(&str, &str)> {
-    let (time, text) = content.split_at_checked(TIME_LENGTH)?;
-    Some((time, text.strip_prefix(' ').unwrap_or(text).trim_end_matches(['\n', '\r'])))
+struct Reader {
+    /// None after its end.
+    answer: Option<Answer>,
+    decoder: Decoder,
 }
 
-struct FrameReader {
-    answer: Answer,
+impl Reader {
+    async fn next(&mut self) -> Result<Option<Line>, DockerError> {
+        while self.decoder.lines.is_empty()
+            && let Some(answer) = &mut self.answer
+        {
+            match answer.chunk().await? {
+                Some(bytes) if self.decoder.buffer.len() <= FRAME_LENGTH_MAX => {
+                    self.decoder.push(&bytes)
+                }
+                _ => {
+                    self.decoder.finish();
+                    self.answer = None;
+                }
+            }
+        }
+        Ok(self.decoder.lines.pop_front())
+    }
+}
+
+struct Line {
+    time: SystemTime,
+    stream: LogStream,
+    text: String,
+    /// The number of the piece with which it begins, counted from the start of the answer.
+    first_piece: usize,
+}
+
+/// A line whose end has not come. It stays bytes, because a piece may end inside a character.
+struct OpenLine {
+    time: SystemTime,
+    stream: LogStream,
     bytes: Vec<u8>,
-    /// Then the lines have no headers.
-    has_terminal: bool,
+    first_piece: usize,
 }
 
-impl FrameReader {
-    /// The next line, with its time; none at the end.
-    async fn next(&mut self) -> Option<(LogStream, String)> {
-        loop {
-            if let Some((stream, start, end)) = self.frame() {
-                let text = String::from_utf8_lossy(&self.bytes[start..end]).into_owned();
-                self.bytes.drain(..end);
-                return Some((stream, text));
-            }
-            if self.bytes.len() > FRAME_LENGTH_MAX {
-                return None;
-            }
-            self.bytes.extend_from_slice(&self.answer.chunk().await.ok()??);
-        }
+impl OpenLine {
+    fn line(&self, bytes: &[u8]) -> Line {
+        let text = String::from_utf8_lossy(bytes).into_owned();
+        Line { time: self.time, stream: self.stream, text, first_piece: self.first_piece }
+    }
+}
+
+/// Turns the bytes of the engine's answer into lines.
+#[derive(Default)]
+struct Decoder {
+    /// Then the pieces have no headers.
+    has_terminal: bool,
+    buffer: Vec<u8>,
+    /// At most one for each stream.
+    open: Vec<OpenLine>,
+    pieces: usize,
+    lines: VecDeque<Line>,
+}
+
+impl Decoder {
+    fn new(has_terminal: bool) -> Self {
+        Self { has_terminal, ..Self::default() }
     }
 
-    /// Where the first complete line in the buffer is.
-    fn frame(&self) -> Option<(LogStream, usize, usize)> {
-        if self.has_terminal {
-            let end = self.bytes.iter().position(|byte| *byte == b'\n')?;
-            return Some((LogStream::Stdout, 0, end + 1));
+    fn push(&mut self, bytes: &[u8]) {
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.extend_from_slice(bytes);
+        let split = if self.has_terminal { split_terminal_piece } else { split_frame };
+        let mut rest = buffer.as_slice();
+        while let Some((stream, piece, after)) = split(rest) {
+            self.add(stream, piece);
+            rest = after;
         }
-        let header = self.bytes.first_chunk::<HEADER_LENGTH>()?;
-        let length = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
-        let end = HEADER_LENGTH.checked_add(usize::try_from(length).ok()?)?;
-        let stream = if header[0] == 2 { LogStream::Stderr } else { LogStream::Stdout };
-        (end <= self.bytes.len()).then_some((stream, HEADER_LENGTH, end))
+        self.buffer = rest.to_vec();
     }
+
+    /// A program may end without a line break.
+    fn finish(&mut self) {
+        let rest = std::mem::take(&mut self.buffer);
+        if self.has_terminal && !rest.is_empty() {
+            self.add(LogStream::Stdout, &rest);
+        }
+        self.lines.extend(self.open.drain(..).map(|open| open.line(&open.bytes)));
+    }
+
+    fn add(&mut self, stream: LogStream, piece: &[u8]) {
+        self.pieces += 1;
+        let Some((time, content)) = split_time(piece) else { return };
+        let mut open = OpenLine { time, stream, bytes: Vec::new(), first_piece: self.pieces - 1 };
+        if let Some(index) = self.open.iter().position(|earlier| earlier.stream == stream) {
+            let earlier = self.open.remove(index);
+            if earlier.time == time {
+                open = earlier;
+            } else {
+                // The last words of the run before.
+                self.lines.push_back(earlier.line(&earlier.bytes));
+            }
+        }
+        open.bytes.extend_from_slice(content);
+        let is_complete = content.ends_with(b"\n");
+        while is_complete && open.bytes.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
+        while let Some(part) = take_overlong(&mut open.bytes) {
+            self.lines.push_back(open.line(&part));
+            open.first_piece = self.pieces - 1;
+        }
+        if is_complete {
+            self.lines.push_back(open.line(&open.bytes));
+        } else {
+            self.open.push(open);
+        }
+    }
+}
+
+/// The stream and content of the first frame, if it is complete, and what follows it.
+fn split_frame(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
+    let (header, rest) = bytes.split_first_chunk::<HEADER_LENGTH>()?;
+    let length = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
+    let (piece, rest) = rest.split_at_checked(usize::try_from(length).ok()?)?;
+    Some((if header[0] == 2 { LogStream::Stderr } else { LogStream::Stdout }, piece, rest))
+}
+
+/// Without frames, a piece ends with a line break or where its time is repeated.
+fn split_terminal_piece(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
+    let time = bytes.get(..TIME_LENGTH)?;
+    let end = (TIME_LENGTH..=bytes.len()).find(|end| {
+        let (piece, rest) = bytes.split_at(*end);
+        piece.ends_with(b"\n") || rest.starts_with(time)
+    })?;
+    let (piece, rest) = bytes.split_at(end);
+    Some((LogStream::Stdout, piece, rest))
+}
+
+fn split_time(piece: &[u8]) -> Option<(SystemTime, &[u8])> {
+    let (time, content) = piece.split_at_checked(TIME_LENGTH)?;
+    let time = std::str::from_utf8(time).ok()?.trim_end_matches([' ', 'Z']);
+    Some((humantime::parse_rfc3339_weak(time).ok()?, content))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::long_lines::LINE_LENGTH_MAX;
+
+    const OUT: u8 = 1;
+    const ERR: u8 = 2;
+
+    fn at(nanos: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)
+    }
+
+    /// Decodes pieces (stream, time, content) that arrive in chunks of an odd size.
+    fn decode(has_terminal: bool, pieces: &[(u8, u64, &[u8])]) -> Decoder {
+        let mut bytes = Vec::new();
+        for (stream, nanos, content) in pieces {
+            if !has_terminal {
+                bytes.extend([*stream, 0, 0, 0]);
+                bytes.extend(u32::try_from(TIME_LENGTH + content.len()).unwrap().to_be_bytes());
+            }
+            bytes.extend(format!("{} ", humantime::format_rfc3339_nanos(at(*nanos))).bytes());
+            bytes.extend_from_slice(content);
+        }
+        let mut decoder = Decoder::new(has_terminal);
+        for chunk in bytes.chunks(bytes.len() / 17 + 1) {
+            decoder.push(chunk);
+        }
+        decoder.finish();
+        decoder
+    }
+
+    fn texts(has_terminal: bool, pieces: &[(u8, u64, &[u8])]) -> Vec<String> {
+        decode(has_terminal, pieces).lines.into_iter().map(|line| line.text).collect()
+    }
 
     #[test]
     fn time_of_a_line_is_split_off() {
-        let line = "2026-12-22T23:53:31.123456789Z two words \r\n";
-        let (time, text) = split_time(line).unwrap();
-        assert_eq!((time, text), ("2026-12-22T23:53:31.123456789Z", "two words "));
-        assert_eq!(split_time("2026-12-22T23:53:31.123456789Z \n").unwrap().1, "");
-        assert_eq!(split_time("short"), None);
+        let (time, content) = split_time(b"1970-01-01T00:00:01.123456789Z x").unwrap();
+        assert_eq!((time, content), (at(1_123_456_789), &b"x"[..]));
+        assert_eq!(split_time(b"short"), None);
+        assert_eq!(
+            texts(false, &[(OUT, 1, b"two words \r\n"), (OUT, 2, b"\n")]),
+            ["two words ", ""]
+        );
+    }
+
+    #[test]
+    fn pieces_of_a_line_are_joined_also_inside_a_character() {
+        for has_terminal in [false, true] {
+            let pieces: [(u8, u64, &[u8]); 4] = [
+                (OUT, 1, b"caf\xC3"),
+                (OUT, 1, b"\xA9 "),
+                (OUT, 1, b"END\n"),
+                (OUT, 2, b"no break"),
+            ];
+            assert_eq!(texts(has_terminal, &pieces), ["caf\u{e9} END", "no break"]);
+        }
+    }
+
+    #[test]
+    fn lines_with_equal_times_and_of_the_other_stream_stay_apart() {
+        let pieces: [(u8, u64, &[u8]); 6] = [
+            (OUT, 1, b"a"),
+            (ERR, 2, b"x\n"),
+            (OUT, 1, b"b\n"),
+            (OUT, 1, b"c\n"),
+            (OUT, 3, b"killed"),
+            (OUT, 4, b"restarted\n"),
+        ];
+        assert_eq!(texts(false, &pieces), ["x", "ab", "c", "killed", "restarted"]);
+    }
+
+    #[test]
+    fn endless_line_is_cut_between_characters_and_loses_nothing() {
+        let text = "\u{20ac}".repeat(LINE_LENGTH_MAX);
+        let pieces: Vec<_> =
+            text.as_bytes().chunks(16 * 1024).map(|piece| (OUT, 1, piece)).collect();
+        let lines = texts(false, &pieces);
+        assert!(lines.iter().all(|line| line.len() <= LINE_LENGTH_MAX));
+        assert!(lines.concat() == text);
+    }
+
+    #[test]
+    fn tail_counts_lines_and_not_pieces() {
+        let decoder =
+            decode(false, &[(OUT, 1, b"a\n"), (OUT, 2, b"b"), (OUT, 2, b"b\n"), (OUT, 3, b"c\n")]);
+        let starts: Vec<usize> = decoder.lines.iter().map(|line| line.first_piece).collect();
+        let pieces = [1, 2, 3].map(|count| pieces_from_end(starts.clone(), decoder.pieces, count));
+        assert_eq!(pieces, [Some(1), Some(3), None]);
+    }
+
+    #[test]
+    fn new_connection_skips_exactly_the_lines_that_were_sent() {
+        let mut cursor = Cursor::default();
+        assert!(!cursor.skips(at(1)));
+        for nanos in [1, 3, 2, 3] {
+            cursor.advance(at(nanos));
+        }
+        let skipped = [1, 3, 2, 3, 3, 4].map(|nanos| cursor.skips(at(nanos)));
+        assert_eq!(skipped, [true, true, true, true, false, false]);
     }
 
     #[test]
     fn after_a_restart_the_log_continues_at_the_last_line() {
         let query = LogQuery { tail: Some(5), follow: true, since: None };
-        assert!(log_path("x", query, "").ends_with("timestamps=true&tail=5&follow=true"));
-        let path = log_path("x", query, "1970-01-01T00:00:07.250000001Z");
+        assert!(log_path("x", query, None).ends_with("timestamps=true&tail=5&follow=true"));
+        let path = log_path("x", query, Some(at(7_250_000_001)));
         assert!(path.ends_with("timestamps=true&since=7.250000000&follow=true"), "{path}");
     }
 }

@@ -9,13 +9,12 @@ use std::time::SystemTime;
 use raptor_model::{LogStream, Timestamp};
 use tokio::net::unix::pipe::{OpenOptions as PipeOptions, Receiver};
 
+use crate::long_lines::take_overlong;
 use crate::process::folder::TaskFolder;
 
 /// Size of one file, as of Docker's logs.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;
 const FILES_MAX: u64 = 3;
-/// A longer line becomes several.
-const LINE_LENGTH_MAX: usize = 16 * 1024;
 const CHUNK_SIZE: usize = 4 * 1024;
 /// A pipe holds 16 chunks. A program that writes without a pause must not keep the supervisor from its work.
 const CHUNKS_AT_ONCE: usize = 32;
@@ -112,8 +111,8 @@ impl OutputPipe {
                 rest = &rest[end + 1..];
             }
             self.line.extend_from_slice(rest);
-            if self.line.len() >= LINE_LENGTH_MAX {
-                self.end_line_always(log);
+            while let Some(part) = take_overlong(&mut self.line) {
+                log.append(self.stream, &part);
             }
         }
     }

@@ -1,52 +1,52 @@
-//! What differs between providers: paths, words and answers. `cloud.rs` does the rest.
+//! What differs between providers: paths, words, answers, and the SSH keys that some want registered before
+//! they create a machine. `cloud.rs` does the rest.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
+use data_encoding::HEXLOWER;
 use raptor_model::MachineSpec;
+use ring::digest;
 use serde_json::Value;
+use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
 use crate::compute::catalog::Catalog;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{TagFilter, Tags};
 
-/// The future answer of a provider.
-pub(super) type ApiCall<'a, T> = BoxFuture<'a, Result<T, CloudCause>>;
-
 /// One provider's API.
+#[async_trait]
 pub(super) trait CloudApi: Send + Sync {
     /// Checks the token and returns the name of its account.
-    fn account(&self) -> ApiCall<'_, String>;
+    async fn account(&self) -> Result<String, CloudCause>;
 
     /// Requests a machine once and returns its id.
-    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String>;
+    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause>;
 
     /// The machine with this id; none when the provider does not know it.
-    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>>;
+    async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause>;
 
-    /// The machines with a tag.
-    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>>;
+    async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause>;
 
     /// Destroys a machine. Returns whether the provider knew it.
-    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool>;
+    async fn delete(&self, id: &str) -> Result<bool, CloudCause>;
 
     /// Removes what remains of a destroyed machine, such as its tags.
-    fn forget<'a>(&'a self, _server: &'a Server) -> ApiCall<'a, ()> {
-        Box::pin(async { Ok(()) })
+    async fn forget(&self, _server: &Server) -> Result<(), CloudCause> {
+        Ok(())
     }
 
-    /// The available regions, sizes and images.
-    fn catalog(&self) -> ApiCall<'_, Catalog>;
+    async fn catalog(&self) -> Result<Catalog, CloudCause>;
 }
 
-/// The machine to create.
 pub(super) struct CreateRequest<'a> {
     pub(super) spec: &'a MachineSpec,
     /// Its unique name at the provider.
     pub(super) name: String,
-    pub(super) marks: Tags,
+    pub(super) tags: Tags,
     pub(super) user_data: Zeroizing<String>,
 }
 
@@ -66,7 +66,7 @@ pub(super) enum ServerState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Server {
     pub(super) id: String,
-    pub(super) marks: Tags,
+    pub(super) tags: Tags,
     pub(super) state: ServerState,
     /// When it was created: any text that sorts by time.
     pub(super) created: String,
@@ -107,7 +107,6 @@ pub(super) fn addresses<'t>(texts: impl IntoIterator<Item = &'t str>) -> Vec<IpA
     parsed.filter(|address| !address.is_unspecified()).collect()
 }
 
-/// The error for an incomplete answer.
 pub(super) fn lacks(request: &str, what: &str) -> CloudCause {
     CloudCause::Answer { request: request.to_owned(), why: format!("it has no {what}") }
 }
@@ -116,4 +115,65 @@ pub(super) fn lacks(request: &str, what: &str) -> CloudCause {
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // Clamped to what fits.
 pub(super) fn whole(number: f64) -> u64 {
     number.round().clamp(0.0, 1e15) as u64
+}
+
+/// A provider's list of keys.
+#[async_trait]
+pub(super) trait SshKeyApi: Send + Sync {
+    /// Registers a key and returns its id.
+    async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause>;
+
+    /// All registered keys: id and key.
+    async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause>;
+}
+
+#[derive(Default)]
+pub(super) struct SshKeyCache {
+    known: Mutex<BTreeMap<String, String>>,
+}
+
+impl SshKeyCache {
+    /// The ids of `keys`. Unknown keys are registered. If the provider has a key already, or may have it, its
+    /// id is looked up.
+    pub(super) async fn ids(
+        &self,
+        keys: &[String],
+        ring: &dyn SshKeyApi,
+    ) -> Result<Vec<String>, CloudCause> {
+        let mut known = self.known.lock().await;
+        let mut ids = Vec::new();
+        for key in keys {
+            if let Some(id) = known.get(key) {
+                ids.push(id.clone());
+                continue;
+            }
+            let id = match ring.register(&name_of(key), key).await {
+                Ok(id) if !id.is_empty() => id,
+                Ok(_) => return Err(lacks("the registration of an SSH key", "id")),
+                Err(cause) if cause.is_uncertain() || matches!(cause, CloudCause::Taken { .. }) => {
+                    let listed = ring.registered().await?;
+                    let mut listed = listed.into_iter();
+                    match listed.find(|(_, other)| body_of(other) == body_of(key)) {
+                        Some((id, _)) => id,
+                        None => return Err(cause),
+                    }
+                }
+                Err(cause) => return Err(cause),
+            };
+            known.insert(key.clone(), id.clone());
+            ids.push(id);
+        }
+        Ok(ids)
+    }
+}
+
+/// Type and key, without the comment.
+fn body_of(key: &str) -> Vec<&str> {
+    key.split_ascii_whitespace().take(2).collect()
+}
+
+/// The key's name at the provider: the same for everybody who has the key.
+fn name_of(key: &str) -> String {
+    let hash = digest::digest(&digest::SHA256, body_of(key).join(" ").as_bytes());
+    format!("raptor-{}", &HEXLOWER.encode(hash.as_ref())[..16])
 }

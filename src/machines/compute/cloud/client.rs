@@ -1,26 +1,30 @@
-//! The HTTP client of all cloud drivers. It signs requests, limits their rate, repeats them where that is
-//! harmless, and turns refusals into error causes.
+//! The HTTP client of all cloud drivers. It signs requests, repeats them where that is harmless, and turns
+//! refusals into error causes. Its token is read when first needed, and never logged.
 
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_model::root_cause::innermost;
+use raptor_model::text_decoding::{self, is_invisible};
 use raptor_sys::http;
 use raptor_sys::secret_string::SecretString;
 use reqwest::{Method, Url};
 use serde_json::Value;
+use zeroize::Zeroizing;
 
-use crate::compute::cloud::api_error::{self, ErrorKind};
-use crate::compute::cloud::api_token::{TokenSources, token};
-use crate::compute::cloud::error::CloudCause;
+use crate::compute::cloud::error::{self, CloudCause, ErrorKind};
 use crate::compute::cloud::retry::{self, RetryPolicy, RetryReason};
 use crate::compute::cloud::settings::CloudSettings;
+use crate::compute::{SecretLookup, private_file};
 
 /// Longest answer to read: a page of the longest lists has some hundred KiB.
 const ANSWER_SIZE_MAX: usize = 16 * 1024 * 1024;
 
-/// Most pages of one list.
 const PAGES_MAX: u32 = 500;
+
+/// Longest token: AWS session tokens are the longest, with about 1.5 KiB.
+const TOKEN_LENGTH_MAX: u64 = 8 * 1024;
 
 #[derive(Debug, Clone)]
 pub(super) struct Request {
@@ -30,7 +34,6 @@ pub(super) struct Request {
     pub(super) query: Vec<(&'static str, String)>,
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Option<Value>,
-    /// Whether repeating it is harmless.
     pub(super) is_repeatable: bool,
 }
 
@@ -89,31 +92,30 @@ pub(super) struct TokenSource {
 }
 
 /// Client of one provider's API with one token.
-pub(super) struct Client {
+pub(super) struct ApiClient {
     base: String,
     source: TokenSource,
     settings: CloudSettings,
     environment: Arc<TokenSources>,
     token: OnceLock<SecretString>,
     http: OnceLock<reqwest::Client>,
-    pub(super) pace: RetryPolicy,
+    pub(super) policy: RetryPolicy,
 }
 
-impl Client {
+impl ApiClient {
     /// Uses `settings.api`, or else `api`. Reads and opens nothing yet.
     pub(super) fn new(
         api: &str,
         source: TokenSource,
         settings: CloudSettings,
         environment: Arc<TokenSources>,
-        pace: RetryPolicy,
+        policy: RetryPolicy,
     ) -> Self {
         let base = settings.api.as_deref().unwrap_or(api).trim_end_matches('/').to_owned();
         let (token, http) = (OnceLock::new(), OnceLock::new());
-        Self { base, source, settings, environment, token, http, pace }
+        Self { base, source, settings, environment, token, http, policy }
     }
 
-    /// The API's address.
     pub(super) fn base(&self) -> &str {
         &self.base
     }
@@ -123,7 +125,7 @@ impl Client {
             return Ok(known);
         }
         let TokenSource { variables, named } = self.source;
-        let read = token(variables, named, &self.settings, &self.environment)?;
+        let read = read_token(variables, named, &self.settings, &self.environment)?;
         Ok(self.token.get_or_init(|| read))
     }
 
@@ -158,7 +160,10 @@ impl Client {
     }
 
     /// Like [`Self::json`]; none when the provider does not know the object.
-    pub(super) async fn if_there(&self, request: Request) -> Result<Option<Value>, CloudCause> {
+    pub(super) async fn json_if_exists(
+        &self,
+        request: Request,
+    ) -> Result<Option<Value>, CloudCause> {
         match self.json(request).await {
             Ok(answer) => Ok(Some(answer)),
             Err(CloudCause::Absent { .. }) => Ok(None),
@@ -207,11 +212,11 @@ impl Client {
     ) -> Result<Vec<u8>, CloudCause> {
         let http = self.http()?;
         for attempt in 1.. {
-            let (miss, cause) = match self.attempt(build(http), title).await {
+            let (reason, cause) = match self.attempt(build(http), title).await {
                 Ok(answer) => return Ok(answer),
                 Err(missed) => missed,
             };
-            match retry::next(&self.pace, miss, is_repeatable, attempt, chance()) {
+            match retry::next(&self.policy, reason, is_repeatable, attempt, chance()) {
                 Some(wait) => {
                     tracing::debug!(request = title, %cause, ?wait, "asking again");
                     tokio::time::sleep(wait).await;
@@ -230,7 +235,7 @@ impl Client {
         builder: reqwest::RequestBuilder,
         title: &str,
     ) -> Result<Vec<u8>, (RetryReason, CloudCause)> {
-        let sent = builder.timeout(self.pace.answer_timeout).send().await;
+        let sent = builder.timeout(self.policy.answer_timeout).send().await;
         let response = sent.map_err(|error| self.unsent(title, &error))?;
         let status = response.status().as_u16();
         let wait = {
@@ -252,12 +257,12 @@ impl Client {
         if error.is_connect() || error.is_builder() {
             let host = Url::parse(&self.base).ok();
             let host = host.and_then(|url| url.host_str().map(str::to_owned)).unwrap_or_default();
-            let miss = if error.is_builder() {
+            let reason = if error.is_builder() {
                 RetryReason::Refused
             } else {
                 RetryReason::NotDone { wait: None }
             };
-            return (miss, CloudCause::Unreachable { host, why });
+            return (reason, CloudCause::Unreachable { host, why });
         }
         (RetryReason::Unknown, CloudCause::Unanswered { request: title.to_owned(), why })
     }
@@ -284,20 +289,24 @@ fn refused(
     wait: Option<Duration>,
     title: &str,
 ) -> (RetryReason, CloudCause) {
-    let said = api_error::read(status, body);
-    let (request, said, kind) = (title.to_owned(), said.said, said.kind);
+    let message = error::read_error(status, body);
+    let (request, message, kind) = (title.to_owned(), message.message, message.kind);
     match kind {
         ErrorKind::Busy => {
             let after = wait.unwrap_or_default();
             (RetryReason::NotDone { wait }, CloudCause::RateLimited { after })
         }
-        ErrorKind::Broken => (RetryReason::Unknown, CloudCause::Broken { request, status, said }),
-        ErrorKind::Unauthorized => (RetryReason::Refused, CloudCause::Unauthorized { said }),
-        ErrorKind::Quota => (RetryReason::Refused, CloudCause::Quota { said }),
-        ErrorKind::SoldOut => (RetryReason::Refused, CloudCause::SoldOut { said }),
-        ErrorKind::Absent => (RetryReason::Refused, CloudCause::Absent { request, said }),
-        ErrorKind::Taken => (RetryReason::Refused, CloudCause::Taken { said }),
-        ErrorKind::Refused => (RetryReason::Refused, CloudCause::Refused { request, status, said }),
+        ErrorKind::Broken => {
+            (RetryReason::Unknown, CloudCause::Broken { request, status, message })
+        }
+        ErrorKind::Unauthorized => (RetryReason::Refused, CloudCause::Unauthorized { message }),
+        ErrorKind::Quota => (RetryReason::Refused, CloudCause::Quota { message }),
+        ErrorKind::SoldOut => (RetryReason::Refused, CloudCause::SoldOut { message }),
+        ErrorKind::Absent => (RetryReason::Refused, CloudCause::Absent { request, message }),
+        ErrorKind::Taken => (RetryReason::Refused, CloudCause::Taken { message }),
+        ErrorKind::Refused => {
+            (RetryReason::Refused, CloudCause::Refused { request, status, message })
+        }
     }
 }
 
@@ -314,27 +323,27 @@ async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, String
 
 /// An error and its causes in one line, without the address: its query may contain secrets.
 fn words(error: &reqwest::Error) -> String {
-    if error.is_timeout() {
-        "it timed out".to_owned()
-    } else {
-        api_error::one_line(&innermost(error))
-    }
+    if error.is_timeout() { "it timed out".to_owned() } else { error::one_line(&innermost(error)) }
 }
 
 /// Removes the token from an error: the provider may have repeated it, and errors are logged.
 fn redacted(cause: CloudCause, token: &SecretString) -> CloudCause {
-    let clean = |said: String| token.redact(&said);
+    let clean = |message: String| token.redact(&message);
     match cause {
-        CloudCause::Unauthorized { said } => CloudCause::Unauthorized { said: clean(said) },
-        CloudCause::Quota { said } => CloudCause::Quota { said: clean(said) },
-        CloudCause::SoldOut { said } => CloudCause::SoldOut { said: clean(said) },
-        CloudCause::Taken { said } => CloudCause::Taken { said: clean(said) },
-        CloudCause::Absent { request, said } => CloudCause::Absent { request, said: clean(said) },
-        CloudCause::Broken { request, status, said } => {
-            CloudCause::Broken { request, status, said: clean(said) }
+        CloudCause::Unauthorized { message } => {
+            CloudCause::Unauthorized { message: clean(message) }
         }
-        CloudCause::Refused { request, status, said } => {
-            CloudCause::Refused { request, status, said: clean(said) }
+        CloudCause::Quota { message } => CloudCause::Quota { message: clean(message) },
+        CloudCause::SoldOut { message } => CloudCause::SoldOut { message: clean(message) },
+        CloudCause::Taken { message } => CloudCause::Taken { message: clean(message) },
+        CloudCause::Absent { request, message } => {
+            CloudCause::Absent { request, message: clean(message) }
+        }
+        CloudCause::Broken { request, status, message } => {
+            CloudCause::Broken { request, status, message: clean(message) }
+        }
+        CloudCause::Refused { request, status, message } => {
+            CloudCause::Refused { request, status, message: clean(message) }
         }
         other => other,
     }
@@ -346,4 +355,150 @@ fn chance() -> f64 {
     // Without randomness, all clients wait equally long: slower, but correct.
     let _ = getrandom::fill(&mut byte);
     f64::from(byte[0]) / 256.0
+}
+
+/// Looks up an environment variable.
+type VariableLookup = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
+/// Sources of tokens other than files.
+pub(super) struct TokenSources {
+    variables: VariableLookup,
+    secrets: SecretLookup,
+}
+
+impl TokenSources {
+    /// Uses variables by name, and the cluster's secrets.
+    pub(super) fn new(
+        variables: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+        secrets: SecretLookup,
+    ) -> Self {
+        Self { variables: Box::new(variables), secrets }
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        (self.variables)(name)
+    }
+}
+
+/// The token in the first of `variables` that is set, or else the one in `settings`.
+pub(super) fn read_token(
+    variables: &[&str],
+    named: &'static str,
+    settings: &CloudSettings,
+    environment: &TokenSources,
+) -> Result<SecretString, CloudCause> {
+    for name in variables {
+        if let Some(secret) = token_variable(name, environment)? {
+            return Ok(secret);
+        }
+    }
+    stored_token(named, settings, environment, 1)
+}
+
+/// The secret in an environment variable; none if it is empty or not set.
+pub(super) fn token_variable(
+    name: &str,
+    environment: &TokenSources,
+) -> Result<Option<SecretString>, CloudCause> {
+    let given = environment.variable(name).map(Zeroizing::new);
+    let Some(text) = given.filter(|text| !text.chars().all(is_invisible)) else { return Ok(None) };
+    let refuse = |why| CloudCause::TokenVariable { variable: name.to_owned(), why };
+    text_decoding::token(&text, 1).map(|token| Some(SecretString::new(token))).map_err(refuse)
+}
+
+/// The secret or file that `settings` name, with at most `words` words.
+pub(super) fn stored_token(
+    named: &'static str,
+    settings: &CloudSettings,
+    environment: &TokenSources,
+    words: usize,
+) -> Result<SecretString, CloudCause> {
+    match (&settings.token_secret, &settings.token_file) {
+        (Some(name), _) => {
+            let refuse = |why| CloudCause::TokenSecret { name: name.clone(), why };
+            let text = (environment.secrets)(name).map_err(refuse)?;
+            text_decoding::token(&text, words).map(SecretString::new).map_err(refuse)
+        }
+        (None, Some(file)) => read_token_file(file, words),
+        (None, None) => Err(CloudCause::NoToken { variables: named }),
+    }
+}
+
+/// Reads a file that nobody else may read.
+fn read_token_file(path: &Path, words: usize) -> Result<SecretString, CloudCause> {
+    let refuse = |why: String| CloudCause::TokenFile { path: path.to_owned(), why };
+    let text = private_file::read(path, TOKEN_LENGTH_MAX).map_err(refuse)?;
+    text_decoding::token(&text, words).map(SecretString::new).map_err(refuse)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+    use std::sync::Arc;
+
+    use super::*;
+
+    fn environment(variable: Option<&'static str>) -> TokenSources {
+        let secrets: SecretLookup = Arc::new(|name| match name {
+            "token" => Ok(Zeroizing::new("from-secret\n".to_owned())),
+            _ => Err("there is no such secret".to_owned()),
+        });
+        TokenSources::new(move |name| variable.filter(|_| name == "T").map(str::to_owned), secrets)
+    }
+
+    #[test]
+    fn token_is_read_from_the_environment_then_the_secret_then_the_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("token");
+        fs::write(&file, " from-file\n").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+        let settings = |secret: Option<&str>, file: Option<&Path>| CloudSettings {
+            token_secret: secret.map(str::to_owned),
+            token_file: file.map(Path::to_owned),
+            ..CloudSettings::default()
+        };
+        let (both, only_file) = (settings(Some("token"), Some(&file)), settings(None, Some(&file)));
+        for (variable, settings, expected) in [
+            (Some("from-environment\n"), &both, "from-environment"),
+            (Some(" "), &both, "from-secret"),
+            (None, &both, "from-secret"),
+            (None, &only_file, "from-file"),
+        ] {
+            let found = read_token(&["T"], "T", settings, &environment(variable)).unwrap();
+            assert_eq!(found.reveal(), expected);
+        }
+        let odd = environment(Some("T=from-environment"));
+        let error = read_token(&["T"], "T", &both, &odd).unwrap_err().to_string();
+        assert!(
+            error.starts_with("cannot use the token in T: it starts with a variable name"),
+            "{error}"
+        );
+        let error = read_token(&["T"], "T", &settings(None, None), &environment(None)).unwrap_err();
+        assert!(error.to_string().contains("T is not set"), "{error}");
+        let error = read_token(&["T"], "T", &settings(Some("x"), Some(&file)), &environment(None));
+        let error = error.unwrap_err().to_string();
+        assert_eq!(error, "cannot use the secret \"x\": there is no such secret");
+    }
+
+    #[test]
+    fn token_file_that_is_empty_or_readable_by_others_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("token");
+        fs::write(&file, "secret").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+        let error = read_token_file(&file, 1).unwrap_err().to_string();
+        assert!(error.contains("mode 0640, expected 0600") && !error.contains("secret"), "{error}");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::write(&file, "\n").unwrap();
+        assert!(read_token_file(&file, 1).unwrap_err().to_string().contains("it is empty"));
+        assert!(read_token_file(&folder.path().join("none"), 1).is_err());
+    }
+
+    #[test]
+    fn secret_is_hidden_in_debug_output_and_messages() {
+        let secret = SecretString::new("hunter2");
+        assert_eq!(format!("{secret:?}"), "SecretString");
+        assert_eq!(secret.redact("token hunter2 is wrong"), "token [secret] is wrong");
+    }
 }

@@ -4,16 +4,16 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
 use crate::compute::cloud::api::{
-    ApiCall, CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, number, text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
+    number, text,
 };
-use crate::compute::cloud::api_token::TokenSources;
-use crate::compute::cloud::client::{Client, Paging, Request, TokenSource};
+use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::provider_ssh_keys::{SshKeyApi, SshKeyCache};
 use crate::compute::cloud::retry::RetryPolicy;
 use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
@@ -25,11 +25,10 @@ const TOKEN: TokenSource = TokenSource {
     named: "DIGITALOCEAN_TOKEN",
 };
 
-/// Longest tag.
 const TAG_LENGTH_MAX: usize = 255;
 
 pub(super) struct DigitalOcean {
-    client: Client,
+    client: ApiClient,
     settings: CloudSettings,
     keys: SshKeyCache,
 }
@@ -38,9 +37,9 @@ impl DigitalOcean {
     pub(super) fn new(
         settings: CloudSettings,
         environment: Arc<TokenSources>,
-        pace: RetryPolicy,
+        policy: RetryPolicy,
     ) -> Self {
-        let client = Client::new(API, TOKEN, settings.clone(), environment, pace);
+        let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings, keys: SshKeyCache::default() }
     }
 
@@ -57,20 +56,17 @@ impl DigitalOcean {
     }
 }
 
+#[async_trait]
 impl SshKeyApi for DigitalOcean {
-    fn register<'a>(&'a self, name: &'a str, key: &'a str) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let body = json!({"name": name, "public_key": key});
-            let answer = self.client.json(Request::post("/v2/account/keys", body)).await?;
-            Ok(text(&answer["ssh_key"]["id"]))
-        })
+    async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
+        let body = json!({"name": name, "public_key": key});
+        let answer = self.client.json(Request::post("/v2/account/keys", body)).await?;
+        Ok(text(&answer["ssh_key"]["id"]))
     }
 
-    fn registered(&self) -> ApiCall<'_, Vec<(String, String)>> {
-        Box::pin(async move {
-            let keys = self.list("/v2/account/keys", "ssh_keys").await?;
-            Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["public_key"]))).collect())
-        })
+    async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
+        let keys = self.list("/v2/account/keys", "ssh_keys").await?;
+        Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["public_key"]))).collect())
     }
 }
 
@@ -100,7 +96,7 @@ pub(super) fn server(droplet: &Value) -> Option<Server> {
     };
     Some(Server {
         id: text(&droplet["id"]),
-        marks: Tags::from_tags(tags)?,
+        tags: Tags::from_tags(tags)?,
         state: match droplet["status"].as_str()? {
             "active" => ServerState::Running,
             "off" => ServerState::Stopped,
@@ -112,94 +108,81 @@ pub(super) fn server(droplet: &Value) -> Option<Server> {
     })
 }
 
+#[async_trait]
 impl CloudApi for DigitalOcean {
-    fn account(&self) -> ApiCall<'_, String> {
-        Box::pin(async move {
-            let answer = self.client.json(Request::get("/v2/account")).await?;
-            let account = &answer["account"];
-            let (who, limit) = (text(&account["email"]), text(&account["droplet_limit"]));
-            Ok(format!("DigitalOcean account {who}, at most {limit} droplets"))
-        })
+    async fn account(&self) -> Result<String, CloudCause> {
+        let answer = self.client.json(Request::get("/v2/account")).await?;
+        let account = &answer["account"];
+        let (who, limit) = (text(&account["email"]), text(&account["droplet_limit"]));
+        Ok(format!("DigitalOcean account {who}, at most {limit} droplets"))
     }
 
-    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let mut tags = order.marks.tags();
-            tags.extend(tags::label_tags(&order.spec.labels, is_tag));
-            tags.extend(self.settings.tags.iter().cloned());
-            let image = &self.settings.image;
-            let mut body = json!({
-                "name": order.name,
-                "region": self.settings.region,
-                "size": self.settings.size,
-                "image": number(image),
-                "ssh_keys": self.key_ids(&order.spec.authorized_keys).await?,
-                "tags": tags,
-                "user_data": order.user_data.as_str(),
-                "ipv6": self.settings.ipv6,
-                // Its console agent would be another way to log in.
-                "with_droplet_agent": false,
-            });
-            if let Some(network) = &self.settings.network {
-                body["vpc_uuid"] = json!(network);
-            }
-            let answer = self.client.json(Request::post("/v2/droplets", body)).await?;
-            match text(&answer["droplet"]["id"]) {
-                id if id.is_empty() => Err(lacks("POST /v2/droplets", "droplet")),
-                id => Ok(id),
-            }
-        })
+    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut tags = order.tags.to_list();
+        tags.extend(tags::label_tags(&order.spec.labels, is_tag));
+        tags.extend(self.settings.tags.iter().cloned());
+        let image = &self.settings.image;
+        let mut body = json!({
+            "name": order.name,
+            "region": self.settings.region,
+            "size": self.settings.size,
+            "image": number(image),
+            "ssh_keys": self.key_ids(&order.spec.authorized_keys).await?,
+            "tags": tags,
+            "user_data": order.user_data.as_str(),
+            "ipv6": self.settings.ipv6,
+            // Its console agent would be another way to log in.
+            "with_droplet_agent": false,
+        });
+        if let Some(network) = &self.settings.network {
+            body["vpc_uuid"] = json!(network);
+        }
+        let answer = self.client.json(Request::post("/v2/droplets", body)).await?;
+        match text(&answer["droplet"]["id"]) {
+            id if id.is_empty() => Err(lacks("POST /v2/droplets", "droplet")),
+            id => Ok(id),
+        }
     }
 
-    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
-        Box::pin(async move {
-            let answer = self.client.if_there(Request::get(format!("/v2/droplets/{id}"))).await?;
-            Ok(answer.and_then(|answer| server(&answer["droplet"])))
-        })
+    async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
+        let answer = self.client.json_if_exists(Request::get(format!("/v2/droplets/{id}"))).await?;
+        Ok(answer.and_then(|answer| server(&answer["droplet"])))
     }
 
-    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
-        Box::pin(async move {
-            let request = Request::get("/v2/droplets").query("tag_name", mark.tag());
-            let listed = self.client.all(request, &paging("droplets")).await?;
-            Ok(listed.iter().filter_map(server).collect())
-        })
+    async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
+        let request = Request::get("/v2/droplets").query("tag_name", filter.tag());
+        let listed = self.client.all(request, &paging("droplets")).await?;
+        Ok(listed.iter().filter_map(server).collect())
     }
 
-    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
-        Box::pin(async move {
-            let request = Request::delete(format!("/v2/droplets/{id}"));
-            Ok(self.client.if_there(request).await?.is_some())
-        })
+    async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
+        let request = Request::delete(format!("/v2/droplets/{id}"));
+        Ok(self.client.json_if_exists(request).await?.is_some())
     }
 
     /// Tags stay after their droplet: removes those that no other machine can have.
-    fn forget<'a>(&'a self, server: &'a Server) -> ApiCall<'a, ()> {
-        Box::pin(async move {
-            let own = |tag: &String| {
-                ["raptor-request_id:", "raptor-key:", "raptor-key-2:"]
-                    .iter()
-                    .any(|prefix| tag.starts_with(prefix))
-            };
-            for tag in server.marks.tags().into_iter().filter(own) {
-                self.client.if_there(Request::delete(format!("/v2/tags/{tag}"))).await?;
-            }
-            Ok(())
-        })
+    async fn forget(&self, server: &Server) -> Result<(), CloudCause> {
+        let own = |tag: &String| {
+            ["raptor-request_id:", "raptor-key:", "raptor-key-2:"]
+                .iter()
+                .any(|prefix| tag.starts_with(prefix))
+        };
+        for tag in server.tags.to_list().into_iter().filter(own) {
+            self.client.json_if_exists(Request::delete(format!("/v2/tags/{tag}"))).await?;
+        }
+        Ok(())
     }
 
-    fn catalog(&self) -> ApiCall<'_, Catalog> {
-        Box::pin(async move {
-            let regions = self.list("/v2/regions", "regions").await?;
-            let sizes = self.list("/v2/sizes", "sizes").await?;
-            let request = Request::get("/v2/images").query("type", "distribution");
-            let images = self.client.all(request, &paging("images")).await?;
-            let there = |offer: &&Value| offer["available"] == true;
-            Ok(Catalog {
-                regions: regions.iter().filter(there).map(|it| offer(it, "name")).collect(),
-                sizes: sizes.iter().filter(there).map(size).collect(),
-                images: images.iter().map(|it| offer(it, "description")).collect(),
-            })
+    async fn catalog(&self) -> Result<Catalog, CloudCause> {
+        let regions = self.list("/v2/regions", "regions").await?;
+        let sizes = self.list("/v2/sizes", "sizes").await?;
+        let request = Request::get("/v2/images").query("type", "distribution");
+        let images = self.client.all(request, &paging("images")).await?;
+        let there = |offer: &&Value| offer["available"] == true;
+        Ok(Catalog {
+            regions: regions.iter().filter(there).map(|it| offer(it, "name")).collect(),
+            sizes: sizes.iter().filter(there).map(size).collect(),
+            images: images.iter().map(|it| offer(it, "description")).collect(),
         })
     }
 }

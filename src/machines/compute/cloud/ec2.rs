@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 
+use async_trait::async_trait;
 use data_encoding::BASE64;
 use raptor_model::RequestId;
 use raptor_sys::http;
@@ -16,9 +17,8 @@ use raptor_sys::sigv4::{Credentials, SignableRequest};
 use raptor_sys::sync::lock;
 
 use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize};
-use crate::compute::cloud::api::{ApiCall, CloudApi, CreateRequest, Server, ServerState, lacks};
-use crate::compute::cloud::api_token::{self, TokenSources};
-use crate::compute::cloud::client::{Client, TokenSource};
+use crate::compute::cloud::api::{CloudApi, CreateRequest, Server, ServerState, lacks};
+use crate::compute::cloud::client::{self, ApiClient, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::retry::RetryPolicy;
 use crate::compute::cloud::settings::CloudSettings;
@@ -31,14 +31,13 @@ const NAMED: &str = "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY";
 /// Debian's account, whose images are searched by name. <https://wiki.debian.org/Cloud/AmazonEC2Image>
 const DEBIAN: &str = "136693071363";
 
-/// Most pages of one list.
 const PAGES_MAX: u32 = 200;
 
 /// Most client tokens for one machine request: each names a machine that was created and destroyed.
 const TOKENS_MAX: u32 = 50;
 
 pub(super) struct Ec2 {
-    client: Client,
+    client: ApiClient,
     settings: CloudSettings,
     environment: Arc<TokenSources>,
     /// Number of the next client token of a request. The token of a destroyed machine creates nothing.
@@ -51,18 +50,19 @@ impl Ec2 {
     pub(super) fn new(
         settings: CloudSettings,
         environment: Arc<TokenSources>,
-        pace: RetryPolicy,
+        policy: RetryPolicy,
     ) -> Self {
         let api = format!("https://ec2.{}.amazonaws.com", settings.region);
         let source = TokenSource { variables: &[], named: NAMED };
-        let client = Client::new(&api, source, settings.clone(), Arc::clone(&environment), pace);
+        let client =
+            ApiClient::new(&api, source, settings.clone(), Arc::clone(&environment), policy);
         Self { client, settings, environment, tokens: Mutex::default() }
     }
 
     /// Reads the credentials from the environment, or from a secret or a file with the id, the secret and
     /// possibly a session token, separated by blanks.
     fn credentials(&self) -> Result<Credentials, CloudCause> {
-        let set = |name: &str| api_token::variable(name, &self.environment);
+        let set = |name: &str| client::token_variable(name, &self.environment);
         if let (Some(id), Some(secret)) = (set("AWS_ACCESS_KEY_ID")?, set("AWS_SECRET_ACCESS_KEY")?)
         {
             let session_token = set("AWS_SESSION_TOKEN")?;
@@ -72,7 +72,7 @@ impl Ec2 {
                 session_token,
             });
         }
-        let text = api_token::stored(NAMED, &self.settings, &self.environment, 3)?;
+        let text = client::stored_token(NAMED, &self.settings, &self.environment, 3)?;
         let mut words = text.reveal().split_ascii_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
             return Err(CloudCause::NoPair);
@@ -174,7 +174,7 @@ impl Ec2 {
         let newest = images.await?.into_iter().max();
         newest.map(|(_, id)| id).ok_or_else(|| CloudCause::Absent {
             request: "DescribeImages".to_owned(),
-            said: format!("Debian has no image {name:?}"),
+            message: format!("Debian has no image {name:?}"),
         })
     }
 
@@ -201,7 +201,7 @@ impl Ec2 {
         if let Some(group) = &self.settings.firewall {
             parameters.extend(pairs(&[("SecurityGroupId.1", group)]));
         }
-        let mut tags = order.marks.pairs();
+        let mut tags = order.tags.pairs();
         tags.insert("Name".to_owned(), order.name.clone());
         tags.extend(tags::label_pairs(&order.spec.labels, |_, _| true));
         tags.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
@@ -224,92 +224,80 @@ impl Ec2 {
     }
 }
 
+#[async_trait]
 impl CloudApi for Ec2 {
-    fn account(&self) -> ApiCall<'_, String> {
-        Box::pin(async move {
-            let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
-            Ok(format!("EC2 in {}, one of {} regions", self.settings.region, regions.len()))
-        })
+    async fn account(&self) -> Result<String, CloudCause> {
+        let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
+        Ok(format!("EC2 in {}, one of {} regions", self.settings.region, regions.len()))
     }
 
-    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let image = self.image().await?;
-            let request_id = order.spec.request_id;
-            while self.token(request_id) < TOKENS_MAX {
-                let token = format!("raptor-{request_id}-{}", self.token(request_id));
-                let parameters = self.parameters(order, &image, &token);
-                let answer = match self.act("RunInstances", parameters, false).await {
-                    Ok(answer) => answer,
-                    Err(cause) => {
-                        // The token was used for another request: its machine appears soon, or was destroyed.
-                        if matches!(cause, CloudCause::Taken { .. }) {
-                            self.spend(request_id);
-                        }
-                        return Err(cause);
+    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let image = self.image().await?;
+        let request_id = order.spec.request_id;
+        while self.token(request_id) < TOKENS_MAX {
+            let token = format!("raptor-{request_id}-{}", self.token(request_id));
+            let parameters = self.parameters(order, &image, &token);
+            let answer = match self.act("RunInstances", parameters, false).await {
+                Ok(answer) => answer,
+                Err(cause) => {
+                    // The token was used for another request: its machine appears soon, or was destroyed.
+                    if matches!(cause, CloudCause::Taken { .. }) {
+                        self.spend(request_id);
                     }
-                };
-                let document = xml::document("RunInstances", &answer)?;
-                match xml::instances(&document).pop() {
-                    Some(gone) if gone.state == ServerState::Gone => self.spend(request_id),
-                    Some(made) => return Ok(made.id),
-                    None => return Err(lacks("RunInstances", "instance")),
+                    return Err(cause);
                 }
+            };
+            let document = xml::document("RunInstances", &answer)?;
+            match xml::instances(&document).pop() {
+                Some(gone) if gone.state == ServerState::Gone => self.spend(request_id),
+                Some(made) => return Ok(made.id),
+                None => return Err(lacks("RunInstances", "instance")),
             }
-            Err(CloudCause::Lost { what: "was created and destroyed too often" })
-        })
+        }
+        Err(CloudCause::Lost { what: "was created and destroyed too often" })
     }
 
-    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
-        Box::pin(async move {
-            let asked =
-                self.pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), xml::instances);
-            match asked.await {
-                Ok(mut found) => Ok(found.pop()),
-                Err(CloudCause::Absent { .. }) => Ok(None),
-                Err(cause) => Err(cause),
-            }
-        })
+    async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
+        let asked = self.pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), xml::instances);
+        match asked.await {
+            Ok(mut found) => Ok(found.pop()),
+            Err(CloudCause::Absent { .. }) => Ok(None),
+            Err(cause) => Err(cause),
+        }
     }
 
-    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
-        Box::pin(async move {
-            let key = format!("tag:{}", mark.key());
-            let parameters = pairs(&[
-                ("Filter.1.Name", &key),
-                ("Filter.1.Value.1", &mark.value()),
-                ("MaxResults", "1000"),
-            ]);
-            self.pages("DescribeInstances", parameters, xml::instances).await
-        })
+    async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
+        let key = format!("tag:{}", filter.key());
+        let parameters = pairs(&[
+            ("Filter.1.Name", &key),
+            ("Filter.1.Value.1", &filter.value()),
+            ("MaxResults", "1000"),
+        ]);
+        self.pages("DescribeInstances", parameters, xml::instances).await
     }
 
-    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
-        Box::pin(async move {
-            match self.act("TerminateInstances", pairs(&[("InstanceId.1", id)]), true).await {
-                Ok(_) => Ok(true),
-                Err(CloudCause::Absent { .. }) => Ok(false),
-                Err(cause) => Err(cause),
-            }
-        })
+    async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
+        match self.act("TerminateInstances", pairs(&[("InstanceId.1", id)]), true).await {
+            Ok(_) => Ok(true),
+            Err(CloudCause::Absent { .. }) => Ok(false),
+            Err(cause) => Err(cause),
+        }
     }
 
     /// Without prices: another AWS service has them, in files of gigabytes.
-    fn catalog(&self) -> ApiCall<'_, Catalog> {
-        Box::pin(async move {
-            let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
-            let current = [("Filter.1.Name", "current-generation"), ("Filter.1.Value.1", "true")];
-            let mut parameters = pairs(&current);
-            parameters.push(("MaxResults".to_owned(), "100".to_owned()));
-            let sizes = self.pages("DescribeInstanceTypes", parameters, sizes).await?;
-            let debian = pairs(&[
-                ("Owner.1", DEBIAN),
-                ("Filter.1.Name", "name"),
-                ("Filter.1.Value.1", "debian-1*"),
-            ]);
-            let images = self.pages("DescribeImages", debian, images).await?;
-            Ok(Catalog { regions, sizes, images })
-        })
+    async fn catalog(&self) -> Result<Catalog, CloudCause> {
+        let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
+        let current = [("Filter.1.Name", "current-generation"), ("Filter.1.Value.1", "true")];
+        let mut parameters = pairs(&current);
+        parameters.push(("MaxResults".to_owned(), "100".to_owned()));
+        let sizes = self.pages("DescribeInstanceTypes", parameters, sizes).await?;
+        let debian = pairs(&[
+            ("Owner.1", DEBIAN),
+            ("Filter.1.Name", "name"),
+            ("Filter.1.Value.1", "debian-1*"),
+        ]);
+        let images = self.pages("DescribeImages", debian, images).await?;
+        Ok(Catalog { regions, sizes, images })
     }
 }
 

@@ -1,12 +1,70 @@
-//! Errors of cloud providers.
+//! Errors of cloud providers: how their answers are read, and what to do next. Pure.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde_json::Value;
+
+/// Longest message to keep, in characters.
+const MESSAGE_LENGTH_MAX: usize = 300;
+
+/// Codes and words by which the five providers distinguish the errors. Sources: their published API
+/// descriptions, and the error lists of the EC2 API reference.
+const TAKEN: [&str; 6] = [
+    "uniqueness_error",
+    "must be unique",
+    "already in use",
+    "already exists",
+    "invalidkeypair.duplicate",
+    "idempotentparametermismatch",
+];
+const SOLD_OUT: [&str; 11] = [
+    "resource_unavailable",
+    "placement_error",
+    "insufficientinstancecapacity",
+    "insufficienthostcapacity",
+    "out of stock",
+    "sold out",
+    "no capacity",
+    "insufficient capacity",
+    "not available in this region",
+    "not available in the selected",
+    "currently unavailable",
+];
+const QUOTA: [&str; 9] = [
+    "resource_limit_exceeded",
+    "instancelimitexceeded",
+    "vcpulimitexceeded",
+    "droplet limit",
+    "instance limit",
+    "account limit",
+    "quota",
+    "maximum number of",
+    "limit has been reached",
+];
+const BUSY: [&str; 8] = [
+    "rate_limit_exceeded",
+    "requestlimitexceeded",
+    "throttling",
+    "too many requests",
+    "linode busy",
+    "conflict",
+    "locked",
+    "please try again shortly",
+];
+const UNAUTHORIZED: [&str; 7] = [
+    "authfailure",
+    "signaturedoesnotmatch",
+    "unauthorizedoperation",
+    "invalidclienttokenid",
+    "expiredtoken",
+    "requestexpired",
+    "optinrequired",
+];
+
 /// Why a provider's API did not do what was asked.
 #[derive(Debug, thiserror::Error)]
 pub enum CloudCause {
-    /// No token is configured.
     #[error(
         "no API token: {variables} is not set, and the compute type has neither \
          token_secret nor token_file"
@@ -15,7 +73,6 @@ pub enum CloudCause {
         /// The environment variable, or several.
         variables: &'static str,
     },
-    /// The token's file cannot be used.
     #[error("cannot read the token from {path:?}: {why}")]
     TokenFile { path: PathBuf, why: String },
     #[error("cannot use the secret {name:?}: {why}")]
@@ -27,14 +84,13 @@ pub enum CloudCause {
     #[error("expected an access key id and a secret key")]
     NoPair,
     /// The token is wrong, revoked, or lacks a permission.
-    #[error("the provider does not accept the token: {said}")]
-    Unauthorized { said: String },
-    /// The account's limit is reached.
-    #[error("the account's quota is used up: {said}")]
-    Quota { said: String },
+    #[error("the provider does not accept the token: {message}")]
+    Unauthorized { message: String },
+    #[error("the account's quota is used up: {message}")]
+    Quota { message: String },
     /// The size is not available there at the moment.
-    #[error("the size is sold out in this region: {said}")]
-    SoldOut { said: String },
+    #[error("the size is sold out in this region: {message}")]
+    SoldOut { message: String },
     /// Too many requests, and the provider asks for a longer wait than raptor accepts.
     #[error("the provider limits requests; it accepts the next one in {} s", after.as_secs())]
     RateLimited { after: Duration },
@@ -45,23 +101,18 @@ pub enum CloudCause {
     #[error("no answer to {request}: {why}")]
     Unanswered { request: String, why: String },
     /// The provider failed. It may have done it all the same.
-    #[error("{request} failed at the provider: {said} (HTTP {status})")]
-    Broken { request: String, status: u16, said: String },
-    #[error("the provider refuses {request}: {said} (HTTP {status})")]
-    Refused { request: String, status: u16, said: String },
+    #[error("{request} failed at the provider: {message} (HTTP {status})")]
+    Broken { request: String, status: u16, message: String },
+    #[error("the provider refuses {request}: {message} (HTTP {status})")]
+    Refused { request: String, status: u16, message: String },
     /// The name or token is used already.
-    #[error("the name is already in use at the provider: {said}")]
-    Taken { said: String },
-    /// It does not exist.
-    #[error("{request}: not found at the provider: {said}")]
-    Absent { request: String, said: String },
+    #[error("the name is already in use at the provider: {message}")]
+    Taken { message: String },
+    #[error("{request}: not found at the provider: {message}")]
+    Absent { request: String, message: String },
     /// The answer does not match the provider's documentation.
     #[error("cannot read the answer to {request}: {why}")]
-    Answer {
-        request: String,
-        /// What is wrong with it.
-        why: String,
-    },
+    Answer { request: String, why: String },
     /// The machine was created and cannot be used.
     #[error("the machine {what}")]
     Lost {
@@ -125,5 +176,232 @@ impl CloudCause {
             }
             Self::Answer { .. } => "check whether there is a newer version of raptor".to_owned(),
         }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ErrorKind {
+    /// The token is wrong or lacks a permission.
+    Unauthorized,
+    Quota,
+    /// The size is not available there.
+    SoldOut,
+    /// The object does not exist.
+    Absent,
+    /// The name or the idempotency token is in use.
+    Taken,
+    /// Nothing was done; the same request may work later.
+    Busy,
+    /// The provider failed; it may have done it all the same.
+    Broken,
+    /// The provider refuses the request.
+    Refused,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CloudError {
+    pub(super) kind: ErrorKind,
+    /// The provider's message in one line.
+    pub(super) message: String,
+}
+
+pub(super) fn read_error(status: u16, body: &[u8]) -> CloudError {
+    let (code, message) = code_and_message(body);
+    let message = match (code.is_empty(), message.is_empty()) {
+        (_, true) if code.is_empty() => "no reason given".to_owned(),
+        (_, true) => code.clone(),
+        (true, false) => message.clone(),
+        (false, false) => format!("{message} ({code})"),
+    };
+    let text = format!("{code} {message}").to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
+    let kind = match status {
+        401 => ErrorKind::Unauthorized,
+        429 => ErrorKind::Busy,
+        _ if mentions(&UNAUTHORIZED) => ErrorKind::Unauthorized,
+        _ if mentions(&TAKEN) => ErrorKind::Taken,
+        _ if mentions(&SOLD_OUT) => ErrorKind::SoldOut,
+        _ if mentions(&QUOTA) => ErrorKind::Quota,
+        400..=499 | 503 if mentions(&BUSY) => ErrorKind::Busy,
+        403 => ErrorKind::Unauthorized,
+        404 | 410 => ErrorKind::Absent,
+        400 if code.starts_with("Invalid") && code.ends_with(".NotFound") => ErrorKind::Absent,
+        408 | 500..=599 => ErrorKind::Broken,
+        _ => ErrorKind::Refused,
+    };
+    CloudError { kind, message: one_line(&message) }
+}
+
+/// Finds code and message in the five formats: `{id,message}`, `{error:{code,message}}`,
+/// `{errors:[{reason,field}]}`, `{error,status}`, and XML `Errors/Error/{Code,Message}`.
+fn code_and_message(body: &[u8]) -> (String, String) {
+    let Ok(answer) = serde_json::from_slice::<Value>(body) else {
+        return from_text(&String::from_utf8_lossy(body));
+    };
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    if let Some(errors) = answer["errors"].as_array() {
+        let reasons: Vec<String> = errors
+            .iter()
+            .take(5)
+            .map(|error| match text(&error["field"]) {
+                field if field.is_empty() => text(&error["reason"]),
+                field => format!("{field}: {}", text(&error["reason"])),
+            })
+            .collect();
+        return (String::new(), reasons.join("; "));
+    }
+    match &answer["error"] {
+        Value::Object(error) => {
+            let part = |key: &str| error.get(key).map(text).unwrap_or_default();
+            (part("code"), part("message"))
+        }
+        Value::String(error) => (String::new(), error.clone()),
+        _ => (text(&answer["id"]), text(&answer["message"])),
+    }
+}
+
+fn from_text(text: &str) -> (String, String) {
+    let Ok(document) = roxmltree::Document::parse(text) else {
+        // A proxy's page: its title says the most.
+        let title = text.split_once("<title>").and_then(|(_, rest)| rest.split_once("</title>"));
+        return (String::new(), title.map_or(text, |(title, _)| title).to_owned());
+    };
+    let part = |name: &str| {
+        let node = document.descendants().find(|node| node.has_tag_name(name));
+        node.and_then(|node| node.text()).unwrap_or_default().to_owned()
+    };
+    match part("Code") {
+        code if code.is_empty() => (String::new(), part("title")),
+        code => (code, part("Message")),
+    }
+}
+
+/// Turns any answer into one short line.
+pub(super) fn one_line(text: &str) -> String {
+    let words: Vec<&str> =
+        text.split(|character: char| character.is_whitespace() || character.is_control()).collect();
+    let line = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    match line.char_indices().nth(MESSAGE_LENGTH_MAX) {
+        Some((end, _)) => format!("{}…", &line[..end]),
+        None => line,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kind(status: u16, body: &str) -> ErrorKind {
+        read_error(status, body.as_bytes()).kind
+    }
+
+    const ANSWERS: [(u16, &str, ErrorKind, &str); 14] = [
+        (
+            401,
+            r#"{"id":"unauthorized","message":"Unable to authenticate you"}"#,
+            ErrorKind::Unauthorized,
+            "Unable to authenticate you (unauthorized)",
+        ),
+        (
+            422,
+            r#"{"id":"unprocessable_entity","message":"creating this/these droplet(s) will exceed your droplet limit"}"#,
+            ErrorKind::Quota,
+            "creating this/these droplet(s) will exceed your droplet limit (unprocessable_entity)",
+        ),
+        (
+            422,
+            r#"{"id":"unprocessable_entity","message":"Size is not available in this region."}"#,
+            ErrorKind::SoldOut,
+            "Size is not available in this region. (unprocessable_entity)",
+        ),
+        (
+            409,
+            r#"{"error":{"code":"uniqueness_error","message":"server name is already used","details":{"fields":[{"name":"name"}]}}}"#,
+            ErrorKind::Taken,
+            "server name is already used (uniqueness_error)",
+        ),
+        (
+            412,
+            r#"{"error":{"code":"resource_unavailable","message":"sorry"}}"#,
+            ErrorKind::SoldOut,
+            "sorry (resource_unavailable)",
+        ),
+        (
+            403,
+            r#"{"error":{"code":"resource_limit_exceeded","message":"server limit exceeded"}}"#,
+            ErrorKind::Quota,
+            "server limit exceeded (resource_limit_exceeded)",
+        ),
+        (
+            400,
+            r#"{"errors":[{"reason":"Label must be unique among your linodes","field":"label"}]}"#,
+            ErrorKind::Taken,
+            "label: Label must be unique among your linodes",
+        ),
+        (400, r#"{"errors":[{"reason":"Linode busy."}]}"#, ErrorKind::Busy, "Linode busy."),
+        (404, r#"{"errors":[{"reason":"Not found"}]}"#, ErrorKind::Absent, "Not found"),
+        (
+            400,
+            r#"{"error":"Server add failed: Invalid region.","status":400}"#,
+            ErrorKind::Refused,
+            "Server add failed: Invalid region.",
+        ),
+        (
+            400,
+            "<?xml version=\"1.0\"?><Response><Errors><Error><Code>InvalidInstanceID.NotFound</Code><Message>The instance ID 'i-1' does not exist</Message></Error></Errors><RequestID>x</RequestID></Response>",
+            ErrorKind::Absent,
+            "The instance ID 'i-1' does not exist (InvalidInstanceID.NotFound)",
+        ),
+        (
+            503,
+            "<Response><Errors><Error><Code>RequestLimitExceeded</Code><Message>slow down</Message></Error></Errors></Response>",
+            ErrorKind::Busy,
+            "slow down (RequestLimitExceeded)",
+        ),
+        (
+            502,
+            "<html><head><title>502 Bad Gateway</title></head><body>nginx",
+            ErrorKind::Broken,
+            "502 Bad Gateway",
+        ),
+        (500, "", ErrorKind::Broken, "no reason given"),
+    ];
+
+    #[test]
+    fn error_answers_of_every_provider_are_understood() {
+        for (status, body, expected, message) in ANSWERS {
+            let refusal = read_error(status, body.as_bytes());
+            assert_eq!((refusal.kind, refusal.message.as_str()), (expected, message), "{body}");
+        }
+    }
+
+    #[test]
+    fn http_status_alone_determines_the_kind_of_error() {
+        for (status, expected) in [
+            (401, ErrorKind::Unauthorized),
+            (403, ErrorKind::Unauthorized),
+            (404, ErrorKind::Absent),
+            (408, ErrorKind::Broken),
+            (409, ErrorKind::Refused),
+            (422, ErrorKind::Refused),
+            (429, ErrorKind::Busy),
+            (503, ErrorKind::Broken),
+        ] {
+            assert_eq!(kind(status, "{}"), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn provider_errors_are_shown_as_one_short_line() {
+        let body = format!("{{\"message\":\"a\\u001b[31m\\nb {}\"}}", "x".repeat(900));
+        let message = read_error(400, body.as_bytes()).message;
+        assert!(
+            message.starts_with("a [31m b x") && message.chars().count() == MESSAGE_LENGTH_MAX + 1,
+            "{message}"
+        );
+        bolero::check!().with_iterations(2000).for_each(|body: &[u8]| {
+            let message = read_error(400, body).message;
+            assert!(!message.chars().any(char::is_control));
+        });
     }
 }

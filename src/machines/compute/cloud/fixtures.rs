@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::compute::catalog::MachineSize;
 use crate::compute::cloud::api::{Server, ServerState};
-use crate::compute::cloud::api_error::{self, ErrorKind};
+use crate::compute::cloud::error::{self, ErrorKind};
 use crate::compute::cloud::tags::Tags;
 use crate::compute::cloud::{digitalocean, hetzner, linode, vultr};
 use crate::compute::conformance::spec;
@@ -13,7 +13,7 @@ fn fixture(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
-fn marks() -> Tags {
+fn example_tags() -> Tags {
     let spec = spec("web-1", 5, 6);
     let (request_id, cluster) = (spec.request_id, spec.cluster);
     Tags { request_id, cluster, name: spec.name, host_key: Some([9; 32]) }
@@ -23,7 +23,7 @@ fn marks() -> Tags {
 fn tagged(fixture: &Value) -> Value {
     let mut server = fixture["server"].clone();
     let tags = server["tags"].as_array_mut().unwrap();
-    tags.extend(marks().tags().into_iter().map(Value::from));
+    tags.extend(example_tags().to_list().into_iter().map(Value::from));
     server
 }
 
@@ -39,9 +39,9 @@ fn is_sized(size: &MachineSize, name: &str, numbers: [u64; 3], monthly: f64) {
 }
 
 fn says_absent(fixture: &Value) {
-    let refusal = api_error::read(404, fixture["error"].to_string().as_bytes());
+    let refusal = error::read_error(404, fixture["error"].to_string().as_bytes());
     assert_eq!(refusal.kind, ErrorKind::Absent);
-    assert!(refusal.said.to_lowercase().contains("not") || refusal.said.contains("Invalid"));
+    assert!(refusal.message.to_lowercase().contains("not") || refusal.message.contains("Invalid"));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn digitalocean_answers_are_parsed() {
     assert_eq!(digitalocean::server(&fixture["server"]), None, "it has none of our tags");
     let server = digitalocean::server(&tagged(&fixture)).unwrap();
     assert_eq!((server.id.as_str(), server.state), ("3164444", ServerState::Running));
-    assert_eq!(server.marks, marks());
+    assert_eq!(server.tags, example_tags());
     // The private address comes first and must not be used for logins.
     assert_eq!(texts(&server), ["192.241.165.154", "2604:a880:0:1010::18a:a001"]);
     is_sized(&digitalocean::size(&fixture["size"]), "s-1vcpu-1gb", [1, 1024, 25], 5.0);
@@ -61,12 +61,12 @@ fn digitalocean_answers_are_parsed() {
 fn hetzner_answers_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/hetzner.json"));
     let mut labelled = fixture["server"].clone();
-    for (key, value) in marks().pairs() {
+    for (key, value) in example_tags().pairs() {
         labelled["labels"][key] = json!(value);
     }
     let server = hetzner::server(&labelled).unwrap();
     assert_eq!((server.id.as_str(), server.state), ("42", ServerState::Running));
-    assert_eq!(server.marks, marks());
+    assert_eq!(server.tags, example_tags());
     assert_eq!(texts(&server), ["1.2.3.4", "2001:db8::1"]);
     is_sized(&hetzner::size(&fixture["size"], "fsn1"), "cpx22", [2, 4096, 80], 1.0);
     assert_eq!(hetzner::size(&fixture["size"], "nbg1").price, None);
@@ -78,7 +78,7 @@ fn linode_answers_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/linode.json"));
     let server = linode::server(&tagged(&fixture)).unwrap();
     assert_eq!((server.id.as_str(), server.state), ("123", ServerState::Running));
-    assert_eq!(server.marks, marks());
+    assert_eq!(server.tags, example_tags());
     assert_eq!(texts(&server), ["203.0.113.1", "192.0.2.1", "c001:d00d::1337"]);
     is_sized(&linode::size(&fixture["size"]), "g6-standard-2", [2, 4096, 80], 20.0);
     says_absent(&fixture);

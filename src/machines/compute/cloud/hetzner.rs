@@ -5,17 +5,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use serde_json::{Value, json};
 
 use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
 use crate::compute::cloud::api::{
-    ApiCall, CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, number, text,
-    whole,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
+    number, text, whole,
 };
-use crate::compute::cloud::api_token::TokenSources;
-use crate::compute::cloud::client::{Client, Paging, Request, TokenSource};
+use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::provider_ssh_keys::{SshKeyApi, SshKeyCache};
 use crate::compute::cloud::retry::RetryPolicy;
 use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
@@ -28,7 +27,7 @@ const TOKEN: TokenSource = TokenSource { variables: &["HCLOUD_TOKEN"], named: "H
 const LABEL_LENGTH_MAX: usize = 63;
 
 pub(super) struct Hetzner {
-    client: Client,
+    client: ApiClient,
     settings: CloudSettings,
     keys: SshKeyCache,
 }
@@ -37,9 +36,9 @@ impl Hetzner {
     pub(super) fn new(
         settings: CloudSettings,
         environment: Arc<TokenSources>,
-        pace: RetryPolicy,
+        policy: RetryPolicy,
     ) -> Self {
-        let client = Client::new(API, TOKEN, settings.clone(), environment, pace);
+        let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings, keys: SshKeyCache::default() }
     }
 
@@ -48,21 +47,18 @@ impl Hetzner {
     }
 }
 
+#[async_trait]
 impl SshKeyApi for Hetzner {
-    fn register<'a>(&'a self, name: &'a str, key: &'a str) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let body = json!({"name": name, "public_key": key});
-            let answer = self.client.json(Request::post("/ssh_keys", body)).await?;
-            Ok(text(&answer["ssh_key"]["name"]))
-        })
+    async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
+        let body = json!({"name": name, "public_key": key});
+        let answer = self.client.json(Request::post("/ssh_keys", body)).await?;
+        Ok(text(&answer["ssh_key"]["name"]))
     }
 
     /// New servers get keys by their names or numbers.
-    fn registered(&self) -> ApiCall<'_, Vec<(String, String)>> {
-        Box::pin(async move {
-            let keys = self.list(Request::get("/ssh_keys"), "ssh_keys").await?;
-            Ok(keys.iter().map(|key| (text(&key["name"]), text(&key["public_key"]))).collect())
-        })
+    async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
+        let keys = self.list(Request::get("/ssh_keys"), "ssh_keys").await?;
+        Ok(keys.iter().map(|key| (text(&key["name"]), text(&key["public_key"]))).collect())
     }
 }
 
@@ -80,7 +76,7 @@ fn paging(items: &'static str) -> Paging {
 /// Names and values begin and end with a letter or digit.
 fn is_label(key: &str, value: &str) -> bool {
     let sound = |text: &str| {
-        let at_end = |letter: char| letter.is_ascii_alphanumeric();
+        let at_end = |character: char| character.is_ascii_alphanumeric();
         let inside = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         text.len() <= LABEL_LENGTH_MAX
             && text.starts_with(at_end)
@@ -103,7 +99,7 @@ pub(super) fn server(server: &Value) -> Option<Server> {
     let ipv4 = net["ipv4"]["ip"].as_str();
     Some(Server {
         id: text(&server["id"]),
-        marks: Tags::from_pairs(&labels)?,
+        tags: Tags::from_pairs(&labels)?,
         state: match server["status"].as_str()? {
             "running" => ServerState::Running,
             "off" | "stopping" => ServerState::Stopped,
@@ -115,79 +111,68 @@ pub(super) fn server(server: &Value) -> Option<Server> {
     })
 }
 
+#[async_trait]
 impl CloudApi for Hetzner {
-    fn account(&self) -> ApiCall<'_, String> {
-        Box::pin(async move {
-            let locations = self.list(Request::get("/locations"), "locations").await?;
-            Ok(format!("Hetzner Cloud project, {} locations", locations.len()))
-        })
+    async fn account(&self) -> Result<String, CloudCause> {
+        let locations = self.list(Request::get("/locations"), "locations").await?;
+        Ok(format!("Hetzner Cloud project, {} locations", locations.len()))
     }
 
-    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let mut labels = order.marks.pairs();
-            labels.extend(tags::label_pairs(&order.spec.labels, is_label));
-            labels.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
-            let mut body = json!({
-                "name": order.name,
-                "location": self.settings.region,
-                "server_type": self.settings.size,
-                "image": self.settings.image,
-                "ssh_keys": self.keys.ids(&order.spec.authorized_keys, self).await?,
-                "labels": labels,
-                "user_data": order.user_data.as_str(),
-                "public_net": {"enable_ipv4": true, "enable_ipv6": self.settings.ipv6},
-                "start_after_create": true,
-            });
-            if let Some(network) = &self.settings.network {
-                body["networks"] = json!([number(network)]);
-            }
-            if let Some(firewall) = &self.settings.firewall {
-                body["firewalls"] = json!([{"firewall": number(firewall)}]);
-            }
-            let answer = self.client.json(Request::post("/servers", body)).await?;
-            match text(&answer["server"]["id"]) {
-                id if id.is_empty() => Err(lacks("POST /servers", "server")),
-                id => Ok(id),
-            }
-        })
+    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut labels = order.tags.pairs();
+        labels.extend(tags::label_pairs(&order.spec.labels, is_label));
+        labels.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
+        let mut body = json!({
+            "name": order.name,
+            "location": self.settings.region,
+            "server_type": self.settings.size,
+            "image": self.settings.image,
+            "ssh_keys": self.keys.ids(&order.spec.authorized_keys, self).await?,
+            "labels": labels,
+            "user_data": order.user_data.as_str(),
+            "public_net": {"enable_ipv4": true, "enable_ipv6": self.settings.ipv6},
+            "start_after_create": true,
+        });
+        if let Some(network) = &self.settings.network {
+            body["networks"] = json!([number(network)]);
+        }
+        if let Some(firewall) = &self.settings.firewall {
+            body["firewalls"] = json!([{"firewall": number(firewall)}]);
+        }
+        let answer = self.client.json(Request::post("/servers", body)).await?;
+        match text(&answer["server"]["id"]) {
+            id if id.is_empty() => Err(lacks("POST /servers", "server")),
+            id => Ok(id),
+        }
     }
 
-    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
-        Box::pin(async move {
-            let answer = self.client.if_there(Request::get(format!("/servers/{id}"))).await?;
-            Ok(answer.and_then(|answer| server(&answer["server"])))
-        })
+    async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
+        let answer = self.client.json_if_exists(Request::get(format!("/servers/{id}"))).await?;
+        Ok(answer.and_then(|answer| server(&answer["server"])))
     }
 
-    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
-        Box::pin(async move {
-            let selector = format!("{}={}", mark.key(), mark.value());
-            let request = Request::get("/servers").query("label_selector", selector);
-            let listed = self.list(request, "servers").await?;
-            Ok(listed.iter().filter_map(server).collect())
-        })
+    async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
+        let selector = format!("{}={}", filter.key(), filter.value());
+        let request = Request::get("/servers").query("label_selector", selector);
+        let listed = self.list(request, "servers").await?;
+        Ok(listed.iter().filter_map(server).collect())
     }
 
-    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
-        Box::pin(async move {
-            let request = Request::delete(format!("/servers/{id}"));
-            Ok(self.client.if_there(request).await?.is_some())
-        })
+    async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
+        let request = Request::delete(format!("/servers/{id}"));
+        Ok(self.client.json_if_exists(request).await?.is_some())
     }
 
-    fn catalog(&self) -> ApiCall<'_, Catalog> {
-        Box::pin(async move {
-            let regions = self.list(Request::get("/locations"), "locations").await?;
-            let sizes = self.list(Request::get("/server_types"), "server_types").await?;
-            let request = Request::get("/images").query("type", "system");
-            let images = self.list(request, "images").await?;
-            let region = self.settings.region.as_str();
-            Ok(Catalog {
-                regions: regions.iter().map(offer).collect(),
-                sizes: sizes.iter().map(|value| size(value, region)).collect(),
-                images: images.iter().map(offer).collect(),
-            })
+    async fn catalog(&self) -> Result<Catalog, CloudCause> {
+        let regions = self.list(Request::get("/locations"), "locations").await?;
+        let sizes = self.list(Request::get("/server_types"), "server_types").await?;
+        let request = Request::get("/images").query("type", "system");
+        let images = self.list(request, "images").await?;
+        let region = self.settings.region.as_str();
+        Ok(Catalog {
+            regions: regions.iter().map(offer).collect(),
+            sizes: sizes.iter().map(|value| size(value, region)).collect(),
+            images: images.iter().map(offer).collect(),
         })
     }
 }

@@ -4,16 +4,16 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
 use crate::compute::cloud::api::{
-    ApiCall, CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, number, text,
+    CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, number, text,
 };
-use crate::compute::cloud::api_token::TokenSources;
-use crate::compute::cloud::client::{Client, Paging, Request, TokenSource};
+use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::retry::RetryPolicy;
 use crate::compute::cloud::settings::CloudSettings;
@@ -24,7 +24,7 @@ const API: &str = "https://api.linode.com/v4";
 const TOKEN: TokenSource = TokenSource { variables: &["LINODE_TOKEN"], named: "LINODE_TOKEN" };
 
 pub(super) struct Linode {
-    client: Client,
+    client: ApiClient,
     settings: CloudSettings,
 }
 
@@ -32,9 +32,9 @@ impl Linode {
     pub(super) fn new(
         settings: CloudSettings,
         environment: Arc<TokenSources>,
-        pace: RetryPolicy,
+        policy: RetryPolicy,
     ) -> Self {
-        let client = Client::new(API, TOKEN, settings.clone(), environment, pace);
+        let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings }
     }
 }
@@ -74,7 +74,7 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
     let public = ipv4.filter(|address| !address.starts_with("192.168."));
     Some(Server {
         id: text(&instance["id"]),
-        marks: Tags::from_tags(tags)?,
+        tags: Tags::from_tags(tags)?,
         state: match instance["status"].as_str()? {
             "running" => ServerState::Running,
             "offline" | "stopped" | "billing_suspension" | "shutting_down" => ServerState::Stopped,
@@ -86,80 +86,69 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
     })
 }
 
+#[async_trait]
 impl CloudApi for Linode {
-    fn account(&self) -> ApiCall<'_, String> {
-        Box::pin(async move {
-            let request = Request::get("/linode/instances").query("page_size", "25");
-            let answer = self.client.json(request).await?;
-            Ok(format!("Linode account with {} instances", text(&answer["results"])))
-        })
+    async fn account(&self) -> Result<String, CloudCause> {
+        let request = Request::get("/linode/instances").query("page_size", "25");
+        let answer = self.client.json(request).await?;
+        Ok(format!("Linode account with {} instances", text(&answer["results"])))
     }
 
-    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let mut tags = order.marks.tags();
-            tags.extend(tags::label_tags(&order.spec.labels, is_tag));
-            tags.extend(self.settings.tags.iter().cloned());
-            let password = password()?;
-            let mut body = json!({
-                "label": order.name,
-                "region": self.settings.region,
-                "type": self.settings.size,
-                "image": self.settings.image,
-                "root_pass": password.as_str(),
-                "authorized_keys": order.spec.authorized_keys,
-                "tags": tags,
-                "metadata": {"user_data": BASE64.encode(order.user_data.as_bytes())},
-                "booted": true,
-            });
-            if let Some(firewall) = &self.settings.firewall {
-                body["firewall_id"] = number(firewall);
-            }
-            if let Some(subnet) = &self.settings.network {
-                let inside = json!({"purpose": "vpc", "subnet_id": number(subnet)});
-                body["interfaces"] = json!([{"purpose": "public"}, inside]);
-            }
-            let answer = self.client.json(Request::post("/linode/instances", body)).await?;
-            match text(&answer["id"]) {
-                id if id.is_empty() => Err(lacks("POST /linode/instances", "id")),
-                id => Ok(id),
-            }
-        })
+    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut tags = order.tags.to_list();
+        tags.extend(tags::label_tags(&order.spec.labels, is_tag));
+        tags.extend(self.settings.tags.iter().cloned());
+        let password = password()?;
+        let mut body = json!({
+            "label": order.name,
+            "region": self.settings.region,
+            "type": self.settings.size,
+            "image": self.settings.image,
+            "root_pass": password.as_str(),
+            "authorized_keys": order.spec.authorized_keys,
+            "tags": tags,
+            "metadata": {"user_data": BASE64.encode(order.user_data.as_bytes())},
+            "booted": true,
+        });
+        if let Some(firewall) = &self.settings.firewall {
+            body["firewall_id"] = number(firewall);
+        }
+        if let Some(subnet) = &self.settings.network {
+            let inside = json!({"purpose": "vpc", "subnet_id": number(subnet)});
+            body["interfaces"] = json!([{"purpose": "public"}, inside]);
+        }
+        let answer = self.client.json(Request::post("/linode/instances", body)).await?;
+        match text(&answer["id"]) {
+            id if id.is_empty() => Err(lacks("POST /linode/instances", "id")),
+            id => Ok(id),
+        }
     }
 
-    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
-        Box::pin(async move {
-            let request = Request::get(format!("/linode/instances/{id}"));
-            Ok(self.client.if_there(request).await?.as_ref().and_then(server))
-        })
+    async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
+        let request = Request::get(format!("/linode/instances/{id}"));
+        Ok(self.client.json_if_exists(request).await?.as_ref().and_then(server))
     }
 
-    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
-        Box::pin(async move {
-            let filter = json!({"tags": mark.tag()}).to_string();
-            let request = Request::get("/linode/instances").header("x-filter", filter);
-            let listed = self.client.all(request, &paging(true)).await?;
-            Ok(listed.iter().filter_map(server).collect())
-        })
+    async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
+        let filter = json!({"tags": filter.tag()}).to_string();
+        let request = Request::get("/linode/instances").header("x-filter", filter);
+        let listed = self.client.all(request, &paging(true)).await?;
+        Ok(listed.iter().filter_map(server).collect())
     }
 
-    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
-        Box::pin(async move {
-            let request = Request::delete(format!("/linode/instances/{id}"));
-            Ok(self.client.if_there(request).await?.is_some())
-        })
+    async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
+        let request = Request::delete(format!("/linode/instances/{id}"));
+        Ok(self.client.json_if_exists(request).await?.is_some())
     }
 
-    fn catalog(&self) -> ApiCall<'_, Catalog> {
-        Box::pin(async move {
-            let regions = self.client.all(Request::get("/regions"), &paging(false)).await?;
-            let sizes = self.client.all(Request::get("/linode/types"), &paging(false)).await?;
-            let images = self.client.all(Request::get("/images"), &paging(true)).await?;
-            Ok(Catalog {
-                regions: regions.iter().map(offer).collect(),
-                sizes: sizes.iter().map(size).collect(),
-                images: images.iter().map(offer).collect(),
-            })
+    async fn catalog(&self) -> Result<Catalog, CloudCause> {
+        let regions = self.client.all(Request::get("/regions"), &paging(false)).await?;
+        let sizes = self.client.all(Request::get("/linode/types"), &paging(false)).await?;
+        let images = self.client.all(Request::get("/images"), &paging(true)).await?;
+        Ok(Catalog {
+            regions: regions.iter().map(offer).collect(),
+            sizes: sizes.iter().map(size).collect(),
+            images: images.iter().map(offer).collect(),
         })
     }
 }

@@ -13,7 +13,6 @@ pub(super) struct RetryPolicy {
     pub(super) backoff: Duration,
     /// Longest wait. If the provider asks for more, the request fails.
     pub(super) wait_max: Duration,
-    /// Time limit of one answer.
     pub(super) answer_timeout: Duration,
     /// Time between two checks of a machine that is being created or destroyed.
     pub(super) poll: Duration,
@@ -38,7 +37,6 @@ impl RetryPolicy {
     }
 }
 
-/// How a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryReason {
     /// Nothing was done: the provider did not get it, or refused it for the moment.
@@ -58,25 +56,25 @@ pub(super) enum RetryReason {
 /// The wait is random in the upper half of a doubling interval ("equal jitter", M. Brooker, AWS Architecture
 /// Blog 2015), so that clients that failed together do not retry together.
 pub(super) fn next(
-    pace: &RetryPolicy,
-    miss: RetryReason,
+    policy: &RetryPolicy,
+    reason: RetryReason,
     is_repeatable: bool,
     attempt: u32,
     chance: f64,
 ) -> Option<Duration> {
-    if attempt >= pace.attempts {
+    if attempt >= policy.attempts {
         return None;
     }
-    let requested = match miss {
+    let requested = match reason {
         RetryReason::NotDone { wait } => wait,
         RetryReason::Unknown if is_repeatable => None,
         RetryReason::Unknown | RetryReason::Refused => return None,
     };
-    let span = backoff(pace.backoff, pace.wait_max, attempt - 1);
+    let span = backoff(policy.backoff, policy.wait_max, attempt - 1);
     let drawn = span.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0));
     match requested {
-        Some(requested) if requested > pace.wait_max => None,
-        Some(requested) => Some(requested.saturating_add(drawn.min(pace.backoff))),
+        Some(requested) if requested > policy.wait_max => None,
+        Some(requested) => Some(requested.saturating_add(drawn.min(policy.backoff))),
         None => Some(drawn),
     }
 }
@@ -101,38 +99,38 @@ pub(super) fn retry_after<'h>(
 mod tests {
     use super::*;
 
-    fn pace() -> RetryPolicy {
+    fn policy() -> RetryPolicy {
         RetryPolicy::with_boot_time(Duration::from_secs(1))
     }
 
     #[test]
     fn request_with_unknown_outcome_is_retried_only_if_that_is_safe() {
-        assert!(next(&pace(), RetryReason::Unknown, true, 1, 0.5).is_some());
-        assert_eq!(next(&pace(), RetryReason::Unknown, false, 1, 0.5), None);
-        assert!(next(&pace(), RetryReason::NotDone { wait: None }, false, 1, 0.5).is_some());
-        assert_eq!(next(&pace(), RetryReason::Refused, true, 1, 0.5), None);
-        assert_eq!(next(&pace(), RetryReason::NotDone { wait: None }, true, 6, 0.5), None);
+        assert!(next(&policy(), RetryReason::Unknown, true, 1, 0.5).is_some());
+        assert_eq!(next(&policy(), RetryReason::Unknown, false, 1, 0.5), None);
+        assert!(next(&policy(), RetryReason::NotDone { wait: None }, false, 1, 0.5).is_some());
+        assert_eq!(next(&policy(), RetryReason::Refused, true, 1, 0.5), None);
+        assert_eq!(next(&policy(), RetryReason::NotDone { wait: None }, true, 6, 0.5), None);
     }
 
     #[test]
     fn retry_delay_doubles_up_to_a_limit_and_is_randomised() {
         let wait =
-            |attempt, chance| next(&pace(), RetryReason::Unknown, true, attempt, chance).unwrap();
+            |attempt, chance| next(&policy(), RetryReason::Unknown, true, attempt, chance).unwrap();
         assert_eq!(wait(1, 0.0), Duration::from_millis(250));
         assert_eq!(wait(1, 1.0), Duration::from_millis(500));
         assert_eq!(wait(3, 1.0), Duration::from_secs(2));
-        let many = RetryPolicy { attempts: 100, ..pace() };
+        let many = RetryPolicy { attempts: 100, ..policy() };
         let last = next(&many, RetryReason::Unknown, true, 99, 1.0).unwrap();
-        assert_eq!(last, pace().wait_max);
+        assert_eq!(last, policy().wait_max);
     }
 
     #[test]
     fn retry_delay_of_the_provider_is_respected_unless_it_is_too_long() {
         let asks_to_wait =
             |seconds| RetryReason::NotDone { wait: Some(Duration::from_secs(seconds)) };
-        let wait = next(&pace(), asks_to_wait(7), false, 1, 0.0).unwrap();
+        let wait = next(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
         assert!((7_000..=7_500).contains(&wait.as_millis()), "{wait:?}");
-        assert_eq!(next(&pace(), asks_to_wait(3_600), false, 1, 0.0), None);
+        assert_eq!(next(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl CloudSettings {
         for (path, value) in
             [("region", &self.region), ("size", &self.size), ("image", &self.image)]
         {
-            let sound = |letter: char| !letter.is_whitespace() && !letter.is_control();
+            let sound = |character: char| !character.is_whitespace() && !character.is_control();
             if value.is_empty() || !value.chars().all(sound) {
                 return refuse(path, format!("{value:?} is not a valid {path}"));
             }

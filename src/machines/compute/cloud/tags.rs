@@ -56,9 +56,9 @@ pub(super) struct Tags {
 }
 
 impl Tags {
-    /// Whether a search for `mark` should find the machine.
-    pub(super) fn matches(&self, mark: TagFilter) -> bool {
-        match mark {
+    /// Whether a search for `filter` should find the machine.
+    pub(super) fn matches(&self, filter: TagFilter) -> bool {
+        match filter {
             TagFilter::Request(request_id) => self.request_id == request_id,
             TagFilter::Cluster(cluster) => self.cluster == cluster,
         }
@@ -99,7 +99,7 @@ impl Tags {
     }
 
     /// As tags `KEY:VALUE`; a long value as `KEY:CHUNK`, `KEY-2:CHUNK`.
-    pub(super) fn tags(&self) -> Vec<String> {
+    pub(super) fn to_list(&self) -> Vec<String> {
         let mut tags = Vec::new();
         for (key, value) in self.pairs() {
             let mut rest = value.as_str();
@@ -148,12 +148,12 @@ pub(super) fn label_tags(labels: &Labels, is_sound: impl Fn(&str) -> bool) -> Ve
 /// two hyphens in a row (Linode). So all five providers accept it, and it is unique.
 pub(super) fn server_name(name: &Name, request_id: RequestId) -> String {
     let mut text = String::new();
-    if !name.as_str().starts_with(|letter: char| letter.is_ascii_lowercase()) {
+    if !name.as_str().starts_with(|character: char| character.is_ascii_lowercase()) {
         text.push_str("m-");
     }
-    for letter in name.as_str().chars().take(44) {
-        if letter != '-' || !text.ends_with('-') {
-            text.push(letter);
+    for character in name.as_str().chars().take(44) {
+        if character != '-' || !text.ends_with('-') {
+            text.push(character);
         }
     }
     format!("{}-{request_id}", text.trim_end_matches('-'))
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::compute::conformance::spec;
 
-    fn marks(name: &str) -> Tags {
+    fn tags_of(name: &str) -> Tags {
         let spec = spec(name, 3, 4);
         let (request_id, cluster) = (spec.request_id, spec.cluster);
         Tags { request_id, cluster, name: spec.name, host_key: Some([0xA5; 32]) }
@@ -174,8 +174,8 @@ mod tests {
 
     #[test]
     fn tags_are_valid_at_every_provider_and_read_back_in_any_order() {
-        let marks = marks(&"n".repeat(63));
-        let mut tags = marks.tags();
+        let original = tags_of(&"n".repeat(63));
+        let mut tags = original.to_list();
         for tag in &tags {
             assert!((3..=50).contains(&tag.len()), "{tag}");
             let sound = |byte: u8| byte.is_ascii_alphanumeric() || b"_:-".contains(&byte);
@@ -184,11 +184,11 @@ mod tests {
                 "{tag}"
             );
         }
-        assert!(tags.contains(&TagFilter::Request(marks.request_id).tag()));
-        assert!(tags.contains(&TagFilter::Cluster(marks.cluster).tag()));
+        assert!(tags.contains(&TagFilter::Request(original.request_id).tag()));
+        assert!(tags.contains(&TagFilter::Cluster(original.cluster).tag()));
         tags.reverse();
         tags.push("somebody:else".to_owned());
-        assert_eq!(Tags::from_tags(tags.iter().map(String::as_str)), Some(marks));
+        assert_eq!(Tags::from_tags(tags.iter().map(String::as_str)), Some(original));
         assert_eq!(Tags::from_tags(["a", "raptor-request_id:x"].into_iter()), None);
     }
 
@@ -212,10 +212,10 @@ mod tests {
         ) {
             let text = server_name(&name.parse().unwrap(), spec("a", 1, 1).request_id);
             prop_assert!(text.len() <= 63 && !text.contains("--"), "{text}");
-            prop_assert!(text.starts_with(|letter: char| letter.is_ascii_lowercase()));
-            let marks = marks(&name);
-            let tags = marks.tags();
-            prop_assert_eq!(Tags::from_tags(tags.iter().map(String::as_str)), Some(marks));
+            prop_assert!(text.starts_with(|character: char| character.is_ascii_lowercase()));
+            let original = tags_of(&name);
+            let tags = original.to_list();
+            prop_assert_eq!(Tags::from_tags(tags.iter().map(String::as_str)), Some(original));
         }
     }
 }

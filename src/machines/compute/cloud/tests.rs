@@ -29,7 +29,7 @@ const PROVIDERS: [(&str, Dialect); 5] = [
 ];
 
 /// Polls often, and waits longer than the stub's delay.
-fn pace() -> RetryPolicy {
+fn policy() -> RetryPolicy {
     RetryPolicy {
         attempts: 4,
         backoff: Duration::from_millis(4),
@@ -49,7 +49,7 @@ fn settings(stub: &Stub) -> CloudSettings {
 }
 
 fn cloud(driver: &str, stub: &Stub) -> CloudDriver {
-    open_with("mine", driver, settings(stub), environment(), pace()).unwrap()
+    open_with("mine", driver, settings(stub), environment(), policy()).unwrap()
 }
 
 /// An environment with every provider's token.
@@ -189,7 +189,7 @@ async fn cloud_errors_name_their_cause_and_do_not_show_the_token() {
         assert!(!text.contains(TOKEN), "the message contains the token: {text}");
 
         let nothing = Arc::new(TokenSources::new(|_| None, no_secrets()));
-        let bare = open_with("mine", driver, settings(&stub), nothing, pace()).unwrap();
+        let bare = open_with("mine", driver, settings(&stub), nothing, policy()).unwrap();
         let error = bare.check().await.unwrap_err();
         assert!(
             matches!(*error.cause, ComputeCause::Cloud(CloudCause::NoToken { .. })),
@@ -198,7 +198,7 @@ async fn cloud_errors_name_their_cause_and_do_not_show_the_token() {
 
         let closed =
             CloudSettings { api: Some("http://127.0.0.1:1".to_owned()), ..settings(&stub) };
-        let closed = open_with("mine", driver, closed, environment(), pace()).unwrap();
+        let closed = open_with("mine", driver, closed, environment(), policy()).unwrap();
         let error = closed.check().await.unwrap_err();
         let cause = error.cause.to_string();
         assert!(cause.starts_with("cannot reach the API at 127.0.0.1"), "{cause}");

@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
 use crate::compute::cloud::api::{
-    ApiCall, CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
+    text,
 };
-use crate::compute::cloud::api_token::TokenSources;
-use crate::compute::cloud::client::{Client, Paging, Request, TokenSource};
+use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::provider_ssh_keys::{SshKeyApi, SshKeyCache};
 use crate::compute::cloud::retry::RetryPolicy;
 use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
@@ -24,7 +24,7 @@ const API: &str = "https://api.vultr.com/v2";
 const TOKEN: TokenSource = TokenSource { variables: &["VULTR_API_KEY"], named: "VULTR_API_KEY" };
 
 pub(super) struct Vultr {
-    client: Client,
+    client: ApiClient,
     settings: CloudSettings,
     keys: SshKeyCache,
 }
@@ -33,9 +33,9 @@ impl Vultr {
     pub(super) fn new(
         settings: CloudSettings,
         environment: Arc<TokenSources>,
-        pace: RetryPolicy,
+        policy: RetryPolicy,
     ) -> Self {
-        let client = Client::new(API, TOKEN, settings.clone(), environment, pace);
+        let client = ApiClient::new(API, TOKEN, settings.clone(), environment, policy);
         Self { client, settings, keys: SshKeyCache::default() }
     }
 
@@ -44,25 +44,22 @@ impl Vultr {
     }
 }
 
+#[async_trait]
 impl SshKeyApi for Vultr {
-    fn register<'a>(&'a self, name: &'a str, key: &'a str) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            // The provider stores the same key several times, so look for it first.
-            let known = self.registered().await?;
-            if let Some((id, _)) = known.into_iter().find(|(_, other)| other.trim() == key.trim()) {
-                return Ok(id);
-            }
-            let body = json!({"name": name, "ssh_key": key});
-            let answer = self.client.json(Request::post("/ssh-keys", body)).await?;
-            Ok(text(&answer["ssh_key"]["id"]))
-        })
+    async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
+        // The provider stores the same key several times, so look for it first.
+        let known = self.registered().await?;
+        if let Some((id, _)) = known.into_iter().find(|(_, other)| other.trim() == key.trim()) {
+            return Ok(id);
+        }
+        let body = json!({"name": name, "ssh_key": key});
+        let answer = self.client.json(Request::post("/ssh-keys", body)).await?;
+        Ok(text(&answer["ssh_key"]["id"]))
     }
 
-    fn registered(&self) -> ApiCall<'_, Vec<(String, String)>> {
-        Box::pin(async move {
-            let keys = self.list("/ssh-keys", "ssh_keys").await?;
-            Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["ssh_key"]))).collect())
-        })
+    async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
+        let keys = self.list("/ssh-keys", "ssh_keys").await?;
+        Ok(keys.iter().map(|key| (text(&key["id"]), text(&key["ssh_key"]))).collect())
     }
 }
 
@@ -86,7 +83,7 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
     let found = ["main_ip", "v6_main_ip"].map(|key| instance[key].as_str().unwrap_or_default());
     Some(Server {
         id: text(&instance["id"]),
-        marks: Tags::from_tags(tags)?,
+        tags: Tags::from_tags(tags)?,
         state: match status {
             "active" if power == "running" => ServerState::Running,
             "active" | "suspended" => ServerState::Stopped,
@@ -97,90 +94,79 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
     })
 }
 
+#[async_trait]
 impl CloudApi for Vultr {
-    fn account(&self) -> ApiCall<'_, String> {
-        Box::pin(async move {
-            let answer = self.client.json(Request::get("/account")).await?;
-            Ok(format!("Vultr account {}", text(&answer["account"]["email"])))
-        })
+    async fn account(&self) -> Result<String, CloudCause> {
+        let answer = self.client.json(Request::get("/account")).await?;
+        Ok(format!("Vultr account {}", text(&answer["account"]["email"])))
     }
 
-    fn create<'a>(&'a self, order: &'a CreateRequest<'a>) -> ApiCall<'a, String> {
-        Box::pin(async move {
-            let mut tags = order.marks.tags();
-            tags.extend(tags::label_tags(&order.spec.labels, |_| true));
-            tags.extend(self.settings.tags.iter().cloned());
-            let mut body = json!({
-                "label": order.name,
-                "hostname": order.spec.name,
-                "region": self.settings.region,
-                "plan": self.settings.size,
-                "sshkey_id": self.keys.ids(&order.spec.authorized_keys, self).await?,
-                "tags": tags,
-                "user_data": BASE64.encode(order.user_data.as_bytes()),
-                "enable_ipv6": self.settings.ipv6,
-                "activation_email": false,
-                "backups": "disabled",
-            });
-            // Operating systems have numbers; snapshots and applications have other ids.
-            match self.settings.image.parse::<u64>() {
-                Ok(number) => body["os_id"] = json!(number),
-                Err(_) => body["image_id"] = json!(self.settings.image),
-            }
-            if let Some(network) = &self.settings.network {
-                body["attach_vpc"] = json!([network]);
-            }
-            if let Some(firewall) = &self.settings.firewall {
-                body["firewall_group_id"] = json!(firewall);
-            }
-            let answer = self.client.json(Request::post("/instances", body)).await?;
-            match text(&answer["instance"]["id"]) {
-                id if id.is_empty() => Err(lacks("POST /instances", "instance")),
-                id => Ok(id),
-            }
-        })
+    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut tags = order.tags.to_list();
+        tags.extend(tags::label_tags(&order.spec.labels, |_| true));
+        tags.extend(self.settings.tags.iter().cloned());
+        let mut body = json!({
+            "label": order.name,
+            "hostname": order.spec.name,
+            "region": self.settings.region,
+            "plan": self.settings.size,
+            "sshkey_id": self.keys.ids(&order.spec.authorized_keys, self).await?,
+            "tags": tags,
+            "user_data": BASE64.encode(order.user_data.as_bytes()),
+            "enable_ipv6": self.settings.ipv6,
+            "activation_email": false,
+            "backups": "disabled",
+        });
+        // Operating systems have numbers; snapshots and applications have other ids.
+        match self.settings.image.parse::<u64>() {
+            Ok(number) => body["os_id"] = json!(number),
+            Err(_) => body["image_id"] = json!(self.settings.image),
+        }
+        if let Some(network) = &self.settings.network {
+            body["attach_vpc"] = json!([network]);
+        }
+        if let Some(firewall) = &self.settings.firewall {
+            body["firewall_group_id"] = json!(firewall);
+        }
+        let answer = self.client.json(Request::post("/instances", body)).await?;
+        match text(&answer["instance"]["id"]) {
+            id if id.is_empty() => Err(lacks("POST /instances", "instance")),
+            id => Ok(id),
+        }
     }
 
-    fn server<'a>(&'a self, id: &'a str) -> ApiCall<'a, Option<Server>> {
-        Box::pin(async move {
-            let answer = self.client.if_there(Request::get(format!("/instances/{id}"))).await?;
-            Ok(answer.and_then(|answer| server(&answer["instance"])))
-        })
+    async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
+        let answer = self.client.json_if_exists(Request::get(format!("/instances/{id}"))).await?;
+        Ok(answer.and_then(|answer| server(&answer["instance"])))
     }
 
-    fn marked(&self, mark: TagFilter) -> ApiCall<'_, Vec<Server>> {
-        Box::pin(async move {
-            let request = Request::get("/instances").query("tag", mark.tag());
-            let listed = self.client.all(request, &paging("instances")).await?;
-            Ok(listed.iter().filter_map(server).collect())
-        })
+    async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
+        let request = Request::get("/instances").query("tag", filter.tag());
+        let listed = self.client.all(request, &paging("instances")).await?;
+        Ok(listed.iter().filter_map(server).collect())
     }
 
-    fn delete<'a>(&'a self, id: &'a str) -> ApiCall<'a, bool> {
-        Box::pin(async move {
-            let request = Request::delete(format!("/instances/{id}"));
-            Ok(self.client.if_there(request).await?.is_some())
-        })
+    async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
+        let request = Request::delete(format!("/instances/{id}"));
+        Ok(self.client.json_if_exists(request).await?.is_some())
     }
 
-    fn catalog(&self) -> ApiCall<'_, Catalog> {
-        Box::pin(async move {
-            let regions = self.list("/regions", "regions").await?;
-            let sizes = self.list("/plans", "plans").await?;
-            let images = self.list("/os", "os").await?;
-            let place = |value: &Value| CatalogEntry {
-                name: text(&value["id"]),
-                description: format!("{}, {}", text(&value["city"]), text(&value["country"])),
-            };
-            let image = |value: &Value| CatalogEntry {
-                name: text(&value["id"]),
-                description: text(&value["name"]),
-            };
-            Ok(Catalog {
-                regions: regions.iter().map(place).collect(),
-                sizes: sizes.iter().map(size).collect(),
-                images: images.iter().map(image).collect(),
-            })
+    async fn catalog(&self) -> Result<Catalog, CloudCause> {
+        let regions = self.list("/regions", "regions").await?;
+        let sizes = self.list("/plans", "plans").await?;
+        let images = self.list("/os", "os").await?;
+        let place = |value: &Value| CatalogEntry {
+            name: text(&value["id"]),
+            description: format!("{}, {}", text(&value["city"]), text(&value["country"])),
+        };
+        let image = |value: &Value| CatalogEntry {
+            name: text(&value["id"]),
+            description: text(&value["name"]),
+        };
+        Ok(Catalog {
+            regions: regions.iter().map(place).collect(),
+            sizes: sizes.iter().map(size).collect(),
+            images: images.iter().map(image).collect(),
         })
     }
 }

@@ -17,7 +17,6 @@ const DOCKERFILE: &str = include_str!("../../../../compute_types/docker/Dockerfi
 /// A slow connection needs minutes for 120 MB.
 const GET_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Source of the image.
 #[derive(Debug)]
 pub(super) struct DockerImage {
     source: ImageSource,

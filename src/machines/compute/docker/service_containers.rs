@@ -13,9 +13,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Ends and removes the service containers of the agent in `home`, and the cluster's networks that nobody
 /// uses then. Named volumes stay. Does nothing without a Docker engine.
-///
-/// # Errors
-/// The engine does not remove a container.
 pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> {
     let client = DockerClient::new("docker");
     let run = async |words: &[&str]| {

@@ -48,7 +48,7 @@ impl DockerSettings {
         let unsafe_word = |word: &str| {
             word.is_empty()
                 || word.starts_with('-')
-                || word.chars().any(|letter| letter.is_whitespace() || letter.is_control())
+                || word.chars().any(|character| character.is_whitespace() || character.is_control())
         };
         if self.program.is_empty() {
             return refuse("program", &self.program, "program");

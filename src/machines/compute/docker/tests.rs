@@ -221,3 +221,37 @@ async fn unreachable_docker_engine_is_reported() {
     );
     assert_eq!(error.to_string(), "docker: could not connect to the Docker engine");
 }
+
+#[test]
+fn unsupported_docker_engine_settings_are_reported() {
+    let sound = json!({"ServerVersion": "28.2.2", "OperatingSystem": "Debian GNU/Linux 12",
+        "SecurityOptions": ["name=seccomp,profile=builtin"]});
+    let local = "unix:///var/run/docker.sock";
+    let bridge = json!([{"Options": {"com.docker.network.bridge.enable_icc": "true"}}]);
+    assert_eq!(obstacles(&sound, local, "bridge", &bridge), Vec::<String>::new());
+    assert_eq!(obstacles(&Value::Null, "", "bridge", &Value::Null), Vec::<String>::new());
+
+    let odd = json!({"ServerVersion": "20.10.8", "OperatingSystem": "Docker Desktop",
+        "SecurityOptions": ["name=rootless"]});
+    let apart = json!([{"Options": {"com.docker.network.bridge.enable_icc": "false"}}]);
+    let found = obstacles(&odd, "ssh://root@far", "apart", &apart).join("\n");
+    for word in ["rootless", "virtual machine", "ssh://root@far", "network apart", "20.10.8"] {
+        assert!(found.contains(word), "{word}: {found}");
+    }
+}
+
+#[test]
+fn too_old_docker_versions_are_detected() {
+    for (version, old) in [
+        ("20.10.8", true),
+        ("19.03.15", true),
+        ("20.10.9-ce", true),
+        ("20.10.10", false),
+        ("20.10.24+dfsg1", false),
+        ("5.4.2", true),
+        ("", false),
+        ("master", false),
+    ] {
+        assert_eq!(is_too_old(version), old, "{version}");
+    }
+}

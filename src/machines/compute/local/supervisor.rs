@@ -25,7 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The leader of a machine's process group. The supervisor writes this record when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SupervisorRecord {
-    /// Version of the format.
     #[serde(default)]
     pub version: u32,
     /// The leader's process id, which is also the group's.
@@ -43,9 +42,6 @@ impl SupervisorRecord {
     }
 
     /// Writes the record into the machine's home, atomically, with mode 0600.
-    ///
-    /// # Errors
-    /// `home/agent` does not exist or is not writable.
     pub fn write(&self, home: &Path) -> io::Result<()> {
         let path = home.join(FILE);
         let staging = path.with_extension("json.new");

@@ -174,3 +174,31 @@ async fn incomplete_machines_left_by_a_crash_are_deleted() {
     place.local.create(&spec).await.unwrap();
     assert_eq!(fs::read_dir(&cluster).unwrap().count(), 1);
 }
+
+#[test]
+fn machine_record_file_is_private_and_can_be_read_back() {
+    let folder = tempfile::tempdir().unwrap();
+    let record = Record::of(&spec("web-1", 1, 1));
+    record.write(folder.path()).unwrap();
+    assert_eq!(Record::read(folder.path()).unwrap(), record);
+    let mode = std::os::unix::fs::PermissionsExt::mode(
+        &folder.path().join(RECORD_FILE).metadata().unwrap().permissions(),
+    );
+    assert_eq!(mode & 0o777, 0o600);
+}
+
+#[test]
+fn damaged_newer_and_symlinked_machine_records_are_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join(RECORD_FILE);
+    let later = serde_json::to_string(&Record { version: 2, ..Record::of(&spec("a", 1, 1)) });
+    for text in ["", "{", "{\"version\":1}", &later.unwrap()] {
+        std::fs::write(&path, text).unwrap();
+        assert!(Record::read(folder.path()).is_err(), "{text}");
+    }
+    let real = folder.path().join("elsewhere");
+    std::fs::write(&real, serde_json::to_vec(&Record::of(&spec("a", 1, 1))).unwrap()).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    std::os::unix::fs::symlink(&real, &path).unwrap();
+    assert!(Record::read(folder.path()).is_err());
+}

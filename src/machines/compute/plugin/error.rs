@@ -6,19 +6,15 @@ use std::time::Duration;
 use crate::compute::plugin::find::PREFIX;
 use crate::compute::plugin::wire::PluginErrorCode;
 
-/// Why a call failed. `said` is the plug-in's own message.
+/// Why a call failed. `message` is the plug-in's own message.
 #[derive(Debug, thiserror::Error)]
 pub enum PluginCause {
     /// There is no such program.
-    #[error("cannot find the program {PREFIX}{name} in {}", listed(looked))]
-    Missing { name: String, looked: Vec<PathBuf> },
+    #[error("cannot find the program {PREFIX}{name} in {}", listed(folders))]
+    Missing { name: String, folders: Vec<PathBuf> },
     /// The program is not safe to run.
     #[error("refusing to run {path:?}: {why}")]
-    Distrusted {
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
+    Distrusted { path: PathBuf, why: String },
     /// Its SHA-256 is not the configured one.
     #[error("the SHA-256 of {path:?} is {found}, but the configuration requires {expected}")]
     Digest { path: PathBuf, expected: String, found: String },
@@ -28,22 +24,21 @@ pub enum PluginCause {
         name: String,
         why: String,
     },
-    #[error("`{call}` ended without an answer ({ending}): {said}")]
+    #[error("`{call}` ended without an answer ({ending}): {message}")]
     Silent {
         call: String,
         ending: String,
         /// The last lines of its log.
-        said: String,
+        message: String,
     },
     /// Its output is not valid.
     #[error("`{call}` violated the protocol: {why}")]
     Malformed { call: String, why: String },
-    /// It returned an error.
-    #[error("`{call}` failed: {said}")]
+    #[error("`{call}` failed: {message}")]
     Refused {
         call: String,
         code: PluginErrorCode,
-        said: String,
+        message: String,
         /// When a retry may work; none if it will not.
         retry: Option<Duration>,
     },
@@ -58,8 +53,8 @@ impl PluginCause {
     /// What to do next, in one sentence.
     pub fn hint(&self) -> String {
         match self {
-            Self::Missing { name, looked } => {
-                let folder = looked.first().map(|folder| folder.display().to_string());
+            Self::Missing { name, folders } => {
+                let folder = folders.first().map(|folder| folder.display().to_string());
                 let folder = folder.unwrap_or_else(|| "a folder of PATH".to_owned());
                 format!(
                     "put an executable {PREFIX}{name} into {folder}; `raptor compute ls` lists the installed ones"

@@ -11,15 +11,12 @@ use raptor_sys::files::sha256;
 use crate::compute::plugin::error::PluginCause;
 use crate::compute::plugin::settings::is_name;
 
-/// Prefix of the names of plug-ins.
 pub const PREFIX: &str = "raptor-driver-";
 
-/// A plug-in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundPlugin {
     /// Its name without [`PREFIX`].
     pub name: String,
-    /// The program.
     pub path: PathBuf,
 }
 
@@ -47,7 +44,7 @@ fn folders_of(configured: Option<&Path>, own: &Path, path: Option<&OsStr>) -> Ve
 pub(super) fn find(name: &str, folders: &[PathBuf]) -> Result<PathBuf, PluginCause> {
     let file = format!("{PREFIX}{name}");
     let mut places = folders.iter().map(|folder| folder.join(&file));
-    let missing = || PluginCause::Missing { name: name.to_owned(), looked: folders.to_vec() };
+    let missing = || PluginCause::Missing { name: name.to_owned(), folders: folders.to_vec() };
     places.find(|place| place.is_file()).ok_or_else(missing)
 }
 
@@ -91,9 +88,6 @@ pub(super) fn examine(path: &Path, pinned: Option<&str>) -> Result<(), PluginCau
 }
 
 /// The SHA-256 of a program, in hexadecimal.
-///
-/// # Errors
-/// The program cannot be read.
 pub fn digest(path: &Path) -> Result<String, PluginCause> {
     File::open(path).and_then(sha256).map_err(|error| {
         let why = error.to_string();

@@ -73,9 +73,10 @@ impl PluginCall<'_> {
     pub(super) async fn run(self) -> Result<Value, ComputeCause> {
         let fail = |source: io::Error| ComputeCause::io("run", self.program, source);
         let mut group = GroupLeader::spawn(&mut self.command()).map_err(fail)?;
-        let mut said = PluginOutput::default();
-        let talked = tokio::time::timeout(self.timeout, self.talk(&mut group, &mut said)).await;
-        let status = match talked {
+        let mut output = PluginOutput::default();
+        let exchanged =
+            tokio::time::timeout(self.timeout, self.exchange(&mut group, &mut output)).await;
+        let status = match exchanged {
             Ok(Ok(status)) => status,
             Ok(Err(why)) => {
                 group.end().await;
@@ -87,13 +88,13 @@ impl PluginCall<'_> {
                 return Err(ComputeCause::timed_out(what, self.timeout));
             }
         };
-        match said.conversation.end() {
+        match output.conversation.end() {
             Some(Ok(result)) if status.success() => Ok(result),
             Some(Err(refusal)) => Err(self.refused(refusal).into()),
             _ => {
-                let said = self.secrets.redact(&last_lines(&said.log));
+                let message = self.secrets.redact(&last_lines(&output.log));
                 let ending = status.to_string();
-                Err(PluginCause::Silent { call: self.text(), ending, said }.into())
+                Err(PluginCause::Silent { call: self.text(), ending, message }.into())
             }
         }
     }
@@ -104,7 +105,7 @@ impl PluginCall<'_> {
         PluginCause::Refused {
             call: self.text(),
             code,
-            said: last_lines(self.secrets.redact(&message).as_bytes()),
+            message: last_lines(self.secrets.redact(&message).as_bytes()),
             retry: retryable.then_some(wait),
         }
     }
@@ -127,12 +128,12 @@ impl PluginCall<'_> {
     }
 
     /// Sends the request and reads all lines of the answer.
-    async fn talk(
+    async fn exchange(
         &self,
         group: &mut GroupLeader,
-        said: &mut PluginOutput,
+        output: &mut PluginOutput,
     ) -> Result<ExitStatus, String> {
-        let PluginOutput { conversation, log } = said;
+        let PluginOutput { conversation, log } = output;
         let (input, output, errors) = group.streams();
         let (ended, end) = watch::channel(false);
         let feed = async {

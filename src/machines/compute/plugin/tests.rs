@@ -265,8 +265,8 @@ fn plugin_protocol_matches_the_documented_example() {
         secrets: [("token", "hunter2")].into(),
         deadline: Duration::from_secs(60),
     };
-    let said = wire::request(Method::Get, question).unwrap();
-    assert_eq!(serde_json::from_slice::<Value>(&said).unwrap(), asked);
+    let message = wire::request(Method::Get, question).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&message).unwrap(), asked);
     let mut conversation = wire::PluginReplyReader::default();
     let progress = conversation.line(lines.next().unwrap().as_bytes());
     assert_eq!(progress, Ok(Some("copying the disk".to_owned())));

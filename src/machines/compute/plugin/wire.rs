@@ -10,10 +10,8 @@ use zeroize::Zeroizing;
 
 use crate::compute::host_key_parser;
 
-/// Version of the protocol.
 pub const VERSION: u32 = 1;
 
-/// Most progress lines of one call.
 const PROGRESS_MAX: usize = 10_000;
 /// Longest id: a container's has 64 characters.
 const ID_LENGTH_MAX: usize = 512;
@@ -22,21 +20,15 @@ const ID_LENGTH_MAX: usize = 512;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Method {
-    /// Describe itself.
     Describe,
     /// Check whether it can create machines with these settings.
     Validate,
-    /// List regions, sizes and images.
     Catalog,
     /// Register a public key at the provider.
     EnsureKey,
-    /// Create the machine of a request.
     Create,
-    /// Find the machine of a request.
     Get,
-    /// List all machines of a cluster.
     List,
-    /// Destroy a machine.
     Delete,
 }
 
@@ -90,13 +82,11 @@ pub(super) fn request(
     Ok(line)
 }
 
-/// Kinds of errors that plug-ins return.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PluginErrorCode {
     /// A secret is missing or not accepted.
     Auth,
-    /// The account's limit is reached.
     Quota,
     /// A named object does not exist.
     NotFound,
@@ -120,14 +110,11 @@ pub enum PluginErrorCode {
     Other,
 }
 
-/// An error that a plug-in returned.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct PluginRefusal {
-    /// The kind of error.
     #[serde(default)]
     pub code: PluginErrorCode,
     pub message: String,
-    /// Whether a retry may work.
     #[serde(default)]
     pub retryable: bool,
     /// When to retry.
@@ -144,9 +131,6 @@ pub(super) struct PluginReplyReader {
 
 impl PluginReplyReader {
     /// Reads one line and returns the progress in it.
-    ///
-    /// # Errors
-    /// What is wrong with the line.
     pub(super) fn line(&mut self, line: &[u8]) -> Result<Option<String>, String> {
         let line = line.trim_ascii();
         if line.is_empty() {
@@ -181,7 +165,6 @@ impl PluginReplyReader {
     }
 }
 
-/// A plug-in's description of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct PluginDescription {
     #[serde(default)]
@@ -203,7 +186,6 @@ pub struct PluginDescription {
 }
 
 impl PluginDescription {
-    /// Whether it supports `verb`.
     pub fn knows(&self, verb: Method) -> bool {
         self.verbs.iter().any(|known| known == verb.name())
     }
@@ -247,9 +229,6 @@ fn root() -> String {
 
 impl PluginMachine {
     /// Checks and converts the machine. Parts of it are later used on command lines and in files.
-    ///
-    /// # Errors
-    /// What is wrong with it.
     pub(super) fn machine(self) -> Result<Machine, String> {
         let wrong = |what: &str, text: &str, why: &dyn std::fmt::Display| {
             let text: String = text.chars().take(80).collect();

@@ -25,7 +25,6 @@ pub struct VagrantSettings {
     pub box_url: Option<String>,
     /// Memory of a machine in MiB.
     pub memory_mb: Option<u64>,
-    /// Number of processors.
     pub cpus: Option<u64>,
     /// Settings of the provider, by their names in a Vagrantfile.
     pub provider_settings: Map<String, Value>,
@@ -100,7 +99,7 @@ fn is_word(text: &str) -> bool {
         && text
             .bytes()
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
-        && !text.starts_with(|letter: char| letter.is_ascii_digit())
+        && !text.starts_with(|character: char| character.is_ascii_digit())
 }
 
 #[cfg(test)]

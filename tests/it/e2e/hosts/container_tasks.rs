@@ -201,6 +201,22 @@ fn exit_codes_restarts_and_logs_are_kept() {
     assert_eq!(app.agent().logs(&spec.id, last).len(), 1);
 }
 
+/// The engine stores such a line in pieces of 16 KiB.
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn long_line_of_a_log_arrives_whole() {
+    let app = App::new("long-line");
+    let script = "echo first; head -c 40000 /dev/zero | tr '\\0' x; echo END";
+    let mut spec = app.spec("job", &["sh", "-c", script]);
+    spec.service.restart.condition = RestartCondition::OnFailure;
+    app.agent().start_task(&spec).unwrap();
+    app.agent().wait_for_exit(&spec.id);
+    let long = format!("{}END", "x".repeat(40_000));
+    assert_eq!(app.agent().logs(&spec.id, LogQuery::default()), ["first", long.as_str()]);
+    let last = LogQuery { tail: Some(1), ..LogQuery::default() };
+    assert_eq!(app.agent().logs(&spec.id, last), [long]);
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn health_check_of_the_service_decides_whether_it_is_ready() {

@@ -8,7 +8,6 @@ use crate::compute::cloud::api::{Server, ServerState, addresses};
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::Tags;
 
-/// Parses an answer.
 pub(super) fn document<'t>(action: &str, text: &'t str) -> Result<Document<'t>, CloudCause> {
     Document::parse(text)
         .map_err(|error| CloudCause::Answer { request: action.to_owned(), why: error.to_string() })
@@ -48,7 +47,7 @@ fn instance(item: Node<'_, '_>) -> Option<Server> {
     let found = [text(item, "ipAddress"), text(item, "ipv6Address")];
     Some(Server {
         id: text(item, "instanceId").to_owned(),
-        marks: Tags::from_pairs(&tags)?,
+        tags: Tags::from_pairs(&tags)?,
         state: match state? {
             "running" => ServerState::Running,
             "stopping" | "stopped" => ServerState::Stopped,
@@ -98,7 +97,7 @@ mod tests {
         assert_eq!(found.len(), 1, "instances without our tags do not count: {found:?}");
         assert_eq!(found[0].id, "i-1234567890abcdef0");
         assert_eq!(
-            (found[0].state, found[0].marks.request_id),
+            (found[0].state, found[0].tags.request_id),
             (ServerState::Running, spec.request_id)
         );
         assert_eq!(found[0].addresses, ["54.194.252.215".parse::<std::net::IpAddr>().unwrap()]);

@@ -1,28 +1,22 @@
-//! Files that only their owner may read, and that are never half-written.
-
-pub mod own_program;
-pub mod socket_path;
+//! Files that only their owner may read and that are never half-written; logs; the paths of the running
+//! program and of unix sockets.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
+use rustix::fs::{Mode, OFlags};
 use sha2::{Digest, Sha256};
 
-pub use own_program::{OWN_PROGRAM, installed_program};
-pub use socket_path::SocketPath;
-
-/// A failed file operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}")]
 pub struct FileError {
     /// The operation: `read`, `write`, ...
     pub action: &'static str,
-    /// The file or folder.
     pub path: PathBuf,
-    /// The cause.
     #[source]
     pub source: io::Error,
 }
@@ -92,9 +86,6 @@ pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
 }
 
 /// Opens a file for reading and writing. A new one is empty and has mode 0600.
-///
-/// # Errors
-/// The file can be neither opened nor created.
 pub fn open_or_create(path: &Path) -> io::Result<File> {
     let is_new = !path.exists();
     let mut options = OpenOptions::new();
@@ -160,9 +151,6 @@ pub fn read_bounded(path: &Path, size_max: u64) -> Result<Vec<u8>, FileError> {
 }
 
 /// The SHA-256 of all that `reader` returns, in hexadecimal.
-///
-/// # Errors
-/// It cannot be read.
 pub fn sha256(mut reader: impl Read) -> io::Result<String> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; 64 * 1024];
@@ -180,9 +168,6 @@ pub fn sha256(mut reader: impl Read) -> io::Result<String> {
 pub const LOG_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
 /// Renames a large log to `PATH.1`.
-///
-/// # Errors
-/// When it cannot be renamed.
 pub fn rotate_log(path: &Path) -> io::Result<()> {
     rotated(path).map_or(Ok(()), |rotated| fs::rename(path, rotated))
 }
@@ -203,9 +188,52 @@ pub fn shorten_log(path: &Path) -> io::Result<()> {
     fs::OpenOptions::new().write(true).open(path)?.set_len(0)
 }
 
+/// Starts this program again. The link also works after its file was replaced or removed.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// The file to which the link `program` leads, for systemd: it cannot follow [`OWN_PROGRAM`]. After an
+/// upgrade this is the new program.
+pub fn installed_program(program: &Path) -> io::Result<PathBuf> {
+    let path = std::fs::read_link(program)?;
+    let text = path.to_string_lossy();
+    Ok(text.strip_suffix(" (deleted)").map_or_else(|| path.clone(), PathBuf::from))
+}
+
+/// Longest path that is used unchanged, in bytes.
+const PATH_LENGTH_MAX: usize = 100;
+
+/// A path that fits into the 108 bytes of a socket address (`sun_path`, unix(7)). A longer one goes through a
+/// descriptor of its folder, `/proc/self/fd/N/agent.sock`, so it is valid as long as this value exists.
+#[derive(Debug)]
+pub struct SocketPath {
+    path: PathBuf,
+    _folder: Option<OwnedFd>,
+}
+
+impl SocketPath {
+    pub fn new(path: &Path) -> io::Result<Self> {
+        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok(Self { path: path.to_owned(), _folder: None });
+        };
+        if path.as_os_str().len() <= PATH_LENGTH_MAX {
+            return Ok(Self { path: path.to_owned(), _folder: None });
+        }
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let folder = rustix::fs::open(folder, flags, Mode::empty())?;
+        let path = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name);
+        Ok(Self { path, _folder: Some(folder) })
+    }
+
+    /// The path to bind or connect to.
+    pub fn as_path(&self) -> &Path {
+        &self.path
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::net::{UnixListener, UnixStream};
 
     use super::*;
 
@@ -283,5 +311,25 @@ mod tests {
         fs::write(&path, vec![b'x'; 4 * 1024 * 1024 + 1]).unwrap();
         rotate_log(&path).unwrap();
         assert!(!path.exists() && folder.path().join("agent.log.1").exists());
+    }
+
+    #[test]
+    fn unix_socket_with_a_too_long_path_is_reachable() {
+        let folder = tempfile::tempdir().unwrap();
+        let deep = folder.path().join("a".repeat(80)).join("b".repeat(80));
+        std::fs::create_dir_all(&deep).unwrap();
+        let path = deep.join("agent.sock");
+        assert!(UnixListener::bind(&path).is_err(), "the path is not long enough for this test");
+
+        let short = SocketPath::new(&path).unwrap();
+        let listener = UnixListener::bind(short.as_path()).unwrap();
+        let _client = UnixStream::connect(SocketPath::new(&path).unwrap().as_path()).unwrap();
+        listener.accept().unwrap();
+    }
+
+    #[test]
+    fn short_socket_path_is_used_unchanged() {
+        let path = Path::new("/run/raptor/agent.sock");
+        assert_eq!(SocketPath::new(path).unwrap().as_path(), path);
     }
 }
