@@ -7,6 +7,7 @@ pub(crate) mod artefact_fetcher;
 pub mod backups;
 pub mod certificates;
 pub mod configuration_problems;
+pub(crate) mod context;
 pub mod controller;
 pub(crate) mod controller_handle;
 pub(crate) mod core;
@@ -17,14 +18,13 @@ pub mod http;
 pub(crate) mod images;
 pub mod join;
 pub mod net;
-pub(crate) mod remote_exec;
 pub mod secrets;
 pub mod services;
 pub mod start;
 pub(crate) mod state;
 pub mod supervisor;
 
-pub use remote_exec::AgentContext;
+pub use context::AgentContext;
 pub use start::AgentFailure;
 
 /// Version of the protocol between members.

@@ -1,4 +1,4 @@
-//! Apps and their services, as the agent's API shows them.
+//! Apps with their services, volumes and certificates, as the agent's API shows them.
 
 use std::collections::BTreeSet;
 
@@ -243,7 +243,7 @@ pub struct MemberReport {
     pub version: u64,
     /// Whether it has a Docker engine.
     pub has_docker: bool,
-    /// Its processor, as Docker names it.
+    /// Its architecture, as Docker names it.
     pub architecture: String,
     /// Its memory; 0 if unknown.
     pub memory_bytes: u64,
@@ -380,4 +380,34 @@ pub struct VolumeRequest {
     /// The member; none: the one that is asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Name>,
+}
+
+/// `GET /v1/certificates`: the certificate of a host that is published as `https`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateStatus {
+    /// The host.
+    pub host: String,
+    /// Who issued the certificate, or who was asked for it.
+    pub issuer: String,
+    /// When it ends; none if there is no certificate.
+    pub expires_at: Option<Timestamp>,
+    /// When the next one is ordered.
+    pub renews_at: Option<Timestamp>,
+    /// Why there is no new one.
+    pub error: Option<String>,
+}
+
+impl CertificateStatus {
+    /// What visitors notice, or will notice; none if all is well.
+    pub fn problem(&self) -> Option<String> {
+        let Self { host, expires_at, error, .. } = self;
+        match (expires_at, error) {
+            (None, None) => Some(format!("{host}: self-signed until its certificate is issued")),
+            (None, Some(why)) => Some(format!("{host} has only a self-signed certificate: {why}")),
+            (Some(_), None) => None,
+            (Some(end), Some(why)) => {
+                Some(format!("the certificate of {host} ends at {end} and is not renewed: {why}"))
+            }
+        }
+    }
 }

@@ -6,7 +6,7 @@ use raptor_model::image::ImageBlob;
 use raptor_model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// `GET /v1/images`: an image that an app needs.
+/// An image that an app needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppImage {
     /// Its reference.
@@ -19,7 +19,7 @@ pub struct AppImage {
     pub size_bytes: Option<u64>,
 }
 
-/// `POST /v1/images/find`: which of these images does this member have?
+/// Which of these images does this member have?
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindImages {
     /// Their references.
@@ -33,7 +33,7 @@ pub struct ImageReport {
     pub image: String,
     /// The same with the digest of the registry, or with the image's id.
     pub pinned: String,
-    /// The processor that it needs, such as `amd64`.
+    /// The architecture that it needs, such as `amd64`.
     pub architecture: String,
     /// Bytes on disk, with the layers that other images share.
     pub size_bytes: u64,
@@ -41,7 +41,7 @@ pub struct ImageReport {
     pub layers: Vec<String>,
 }
 
-/// `POST /v1/images/pin`: the reference with its digest.
+/// The reference with its digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinImage {
     /// Its reference.
@@ -60,21 +60,21 @@ pub struct PinImage {
 pub struct PinnedImage {
     /// The reference with its digest.
     pub image: String,
-    /// The processors for which the registry has it; empty if that is unknown.
+    /// The architectures for which the registry has it; empty if that is unknown.
     #[serde(default)]
     pub architectures: BTreeSet<String>,
     /// Why the digest does not come from the registry.
     pub problem: Option<String>,
 }
 
-/// `POST /v1/images/prefetch`: brings an image to this member. The answer comes when it is there.
+/// Brings an image to this member. The answer comes when it is there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefetchImage {
     /// Its reference.
     pub image: String,
 }
 
-/// `POST /v1/images/export`: makes layers of an image ready for [`raptor_agent::net::PeerClient::artefact`].
+/// Makes layers of an image ready for another member to download.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportImage {
     /// Its reference.
@@ -125,7 +125,7 @@ impl ImageContent {
     }
 }
 
-/// `POST /v1/images/bring`: gets the files of an image from another member, and loads it.
+/// Gets the files of an image from another member, and loads it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BringImage {
     /// The image.
@@ -141,7 +141,7 @@ pub struct LoadReport {
     pub missing: Vec<String>,
 }
 
-/// `POST /v1/images/layers`: which of an image's layers does this member have?
+/// Which of an image's layers does this member have?
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindLayers {
     /// Their `diff ids`, the lowest first.

@@ -4,7 +4,6 @@
 //! streams between members: those are [`Transport`]s of the crates above.
 
 pub mod apps;
-pub mod certificates;
 pub mod client;
 pub mod error;
 pub mod images;
@@ -20,11 +19,10 @@ pub mod types;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    ANY_ADDRESS, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
-    MemberReport, MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskAction,
-    TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
+    ANY_ADDRESS, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, LogRecord,
+    LogsRequest, MemberReport, MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport,
+    TaskAction, TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
 };
-pub use certificates::CertificateStatus;
 pub use client::{ApiClient, UpgradedStream};
 pub use error::{AgentError, ClientError};
 pub use images::{

@@ -59,9 +59,6 @@ pub trait TerminalFrame: Sized {
     fn encode(&self, output: &mut Vec<u8>);
 
     /// Decodes a frame of `kind`; `None` for an unknown kind.
-    ///
-    /// # Errors
-    /// When the payload has the wrong length.
     fn decode(kind: u8, payload: &[u8]) -> Result<Option<Self>, FrameError>;
 }
 
@@ -142,9 +139,6 @@ impl FrameDecoder {
     }
 
     /// The next complete frame; `None` if more bytes are needed.
-    ///
-    /// # Errors
-    /// When a frame is not valid. The session must end then.
     pub fn next_frame<F: TerminalFrame>(&mut self) -> Result<Option<F>, FrameError> {
         loop {
             let rest = self.buffer.get(self.start..).unwrap_or_default();

@@ -14,7 +14,7 @@ pub const BODY_SIZE_MAX: usize = 4 * 1024 * 1024;
 /// Version of the API; the first part of every path, as in `/v1/members`.
 pub const API_VERSION: u32 = 1;
 
-/// `GET /v1/status`: the state of this agent.
+/// The state of this agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AgentStatus {
     /// Its node id.
@@ -91,7 +91,7 @@ pub struct LinkStatus {
     pub rtt_ms: Option<f64>,
 }
 
-/// `POST /v1/members`: add this key to the cluster.
+/// Add this key to the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AdmitRequest {
     /// The machine's key.
@@ -157,7 +157,7 @@ pub enum DocumentChange {
     },
 }
 
-/// `POST /v1/document`: changes that are written together or not at all.
+/// Changes that are written together or not at all.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WriteRequest {
     /// The purpose in a few words, for the log.
@@ -183,7 +183,7 @@ pub struct DocumentLogLine {
     pub paths: Vec<String>,
 }
 
-/// `POST /v1/tickets`: create a ticket.
+/// Create a ticket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketRequest {
     /// How long the ticket is valid, in milliseconds.
@@ -221,7 +221,7 @@ pub struct TicketRow {
     pub rest: Map<String, Value>,
 }
 
-/// `POST /v1/exec`: run a program on members.
+/// Run a program on members.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ExecRequest {
     /// The members to run it on.
@@ -280,7 +280,7 @@ pub enum ExecStream {
     Stderr,
 }
 
-/// `GET /v1/terminal/{node}` with an upgrade: the size of the caller's terminal.
+/// The size of the caller's terminal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalRequest {
     /// Rows.
@@ -294,7 +294,7 @@ pub struct TerminalRequest {
     pub argv: Vec<String>,
 }
 
-/// `GET /v1/ssh/{node}`: how to reach a member's `sshd`.
+/// How to reach a member's `sshd`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SshInfo {
     /// The member's node id.
@@ -317,7 +317,7 @@ pub struct SshInfo {
     pub labels: Labels,
 }
 
-/// `POST /v1/echo`: ping a member through the mesh.
+/// Ping a member through the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EchoRequest {
     /// The member's name, id or a unique prefix of the id.

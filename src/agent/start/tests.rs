@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use raptor_api::{AdmitRequest, AgentError, DocumentChange, TicketRequest, WriteRequest};
+use raptor_api::request::{GetDocumentLog, GetSshInfo, WatchApps};
+use raptor_api::{
+    AdmitRequest, AgentError, ApiClient, DocumentChange, TicketRequest, WriteRequest,
+};
 use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
 use raptor_model::identity::testing::key;
 use raptor_model::{NodeId, Role, Status};
@@ -12,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::handle::Command;
+use crate::http::server;
 use crate::join::Ticket;
 use crate::join::client::{check, join_with_ticket};
 
@@ -72,6 +76,13 @@ impl Machine {
         let started = start(self.home(), settings).await.unwrap();
         self.services = Some(started.services.clone());
         self.task = Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1 }));
+    }
+
+    /// Serves the API, as the agent's process does.
+    fn serve(&self) -> ApiClient {
+        let (listener, agent) = (server::listen(&self.home()).unwrap(), self.services.clone());
+        tokio::spawn(server::serve(listener, agent.unwrap(), std::future::pending()));
+        ApiClient::new(&self.home().socket_file()).unwrap()
     }
 
     fn handle(&self) -> &AgentHandle {
@@ -313,5 +324,46 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
     let fresh: Ticket = made.unwrap().ticket.parse().unwrap();
     for _ in 0..2 {
         check(&fresh, None).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_process() {
+    let machines = cluster(2).await;
+    let node = machines[0].node;
+    let [own, other] = [0, 1].map(|index| machines[index].services.as_ref().unwrap());
+    for client in [machines[0].serve(), own.api_of(node), other.api_of(node)] {
+        assert_eq!(client.status().await.unwrap().node, node);
+        assert_eq!(client.call(&GetDocumentLog { limit: Some(1) }).await.unwrap().len(), 1);
+        assert_eq!(client.call(&GetSshInfo { node: node.to_string() }).await.unwrap().node, node);
+        assert_eq!(client.run(node, vec!["false".to_owned()]).await, Ok(Some(1)));
+        let error = AgentError::from(client.evict("a/b &c").await.unwrap_err());
+        assert!(matches!(&error, AgentError::NotFound(why) if why.contains("a/b &c")), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_members() {
+    let machines = cluster(2).await;
+    let clients: Vec<ApiClient> = machines.iter().map(Machine::serve).collect();
+    let first = clients[0].call(&WatchApps { after: None }).await.unwrap();
+    let request = WatchApps { after: Some(first.version) };
+    let watches = futures_util::future::join_all(clients.iter().map(|one| one.call(&request)));
+    let mut watches = std::pin::pin!(watches);
+    assert!(timeout(Duration::from_millis(1500), &mut watches).await.is_err());
+
+    let app = json!({"desired": "0123abcd", "revisions": {"0123abcd": r#"{"name":"shop"}"#}});
+    machines[0].set("apps.shop", app).await.unwrap();
+    for answer in watches.await {
+        assert_eq!(answer.unwrap().apps[0].app, "shop");
+    }
+    for client in &clients {
+        // Only the coordinator's report names the revision.
+        let is_reported = |apps: Vec<raptor_api::AppStatus>| {
+            (json!(apps[0].revision) == "0123abcd").then_some(())
+        };
+        timeout(LIMIT, client.wait_until(Duration::ZERO, is_reported)).await.unwrap().unwrap();
+        // A change between two requests is not missed.
+        assert_eq!(client.call(&request).await.unwrap().apps.len(), 1);
     }
 }

@@ -1,28 +1,24 @@
 //! Finds an agent for the command line to talk to.
 
-mod connection;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use raptor_api::{AgentStatus, ApiClient, ClientError};
+use raptor_api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, member_overview};
 use raptor_machines::config::Home;
 use raptor_machines::initialise;
-use raptor_model::{Name, NodeId};
+use raptor_model::{Member, Name, NodeId};
 
 use crate::cli::connect::contexts::{Context, Contexts, ContextsError};
 use crate::cli::connect::endpoint::Endpoint;
+use crate::cli::connect::endpoint_cache::{self, endpoints_from_drivers};
 use crate::cli::connect::failure::{ConnectError, FailedAttempt, FailureCause};
 use crate::cli::connect::reconnect_members::best_connected;
-use crate::cli::connect::rediscover::endpoints_from_drivers;
-use crate::cli::connect::{endpoint_cache, local_clusters, ssh_tunnel};
+use crate::cli::connect::{local_clusters, ssh_tunnel};
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
-
-pub use connection::Connection;
 
 /// Endpoints tried in parallel.
 const TRIED_AT_ONCE: usize = 8;
@@ -40,11 +36,46 @@ const SSH_TIMEOUT: Duration = Duration::from_secs(20);
 pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; then `raptor join` or \
                                  `raptor slave` adds this machine as a new member";
 
+/// A connection to an agent that answers.
+#[derive(Debug)]
+pub struct Connection {
+    /// Client of the agent's API.
+    pub client: ApiClient,
+    /// The agent's first answer.
+    pub status: AgentStatus,
+    /// The endpoint that answered.
+    pub endpoint: Endpoint,
+    /// Members that answer this computer too, if members have lost each other.
+    pub parted: Vec<Self>,
+}
+
+impl Connection {
+    /// Puts an address of the machine whose agent answered in the place of [`ANY_ADDRESS`], so that a person
+    /// reaches the published ports there.
+    pub fn name_places(&self, app: &mut AppStatus) {
+        let host = match &self.endpoint {
+            Endpoint::Unix(_) => "127.0.0.1",
+            Endpoint::Ssh(ssh) => &ssh.destination.host,
+            Endpoint::Spawned { destination, .. } => &destination.host,
+        };
+        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+        for place in app.services.iter_mut().flat_map(|service| &mut service.published) {
+            *place = place.replacen(ANY_ADDRESS, &host, 1);
+        }
+    }
+
+    /// The member that `word` refers to: a name, an id, or a unique prefix of an id.
+    pub async fn member(&self, word: &str) -> Result<Member, CliError> {
+        let members = self.client.members().await?;
+        let found = member_overview::find(&members, word).cloned();
+        found.map_err(|error| {
+            CliError::user(error.to_string()).with_hint("`raptor members` lists all members")
+        })
+    }
+}
+
 /// Finds an agent. Tries only `--connect` if it is given, otherwise this home's agent and then the known
 /// members.
-///
-/// # Errors
-/// No agent answers ([`ConnectError`]), or `contexts.json` cannot be read.
 pub async fn open(globals: &GlobalOptions) -> Result<Connection, CliError> {
     open_if_any(globals).await?.ok_or_else(|| none(globals).into())
 }
@@ -67,9 +98,6 @@ pub fn none(globals: &GlobalOptions) -> ConnectError {
 }
 
 /// Like [`open`]; none if this home knows no cluster and the user named none.
-///
-/// # Errors
-/// Like [`open`].
 pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, CliError> {
     let mut contexts = read_contexts(globals)?;
     let wanted = globals.cluster.clone().or_else(|| contexts.current.clone());
@@ -88,23 +116,18 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
         Some(_) => (&globals.cluster, None),
         None => (&wanted, context),
     };
+    let is_meant =
+        |connection: &Connection| matches(&connection.status, checked.as_ref(), context.as_ref());
     let mut attempts = Vec::new();
-    for is_again in [false, true] {
-        let known = if is_again {
-            endpoints_from_drivers(globals, context.as_ref(), &candidates).await
-        } else {
-            candidates.clone()
-        };
-        let is_meant = |connection: &Connection| {
-            matches(&connection.status, checked.as_ref(), context.as_ref())
-        };
-        if let Some(connection) = first_of(globals, known, members, is_meant, &mut attempts).await {
-            let connection = best_connected(globals, connection, &candidates, members).await;
-            remember(globals, &mut contexts, &connection).await;
-            return Ok(Some(connection));
-        }
+    let mut found = first_of(globals, &candidates, members, &is_meant, &mut attempts).await;
+    if found.is_none() {
+        let listed = endpoints_from_drivers(globals, context.as_ref(), &candidates).await;
+        found = first_of(globals, &listed, members, &is_meant, &mut attempts).await;
     }
-    Err(ConnectError::AllUnreachable(attempts).into())
+    let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
+    let connection = best_connected(globals, connection, &candidates, members).await;
+    remember(globals, &mut contexts, &connection).await;
+    Ok(Some(connection))
 }
 
 /// The first of the `known` endpoints that answers for the right cluster. The one that answered last is
@@ -112,7 +135,7 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
 /// cluster's document can answer few commands, so it is only used if no other one answers.
 async fn first_of(
     globals: &GlobalOptions,
-    known: Vec<Endpoint>,
+    known: &[Endpoint],
     members: Option<&Context>,
     is_meant: impl Fn(&Connection) -> Result<(), String>,
     attempts: &mut Vec<FailedAttempt>,
@@ -134,9 +157,9 @@ async fn first_of(
                     without_document.get_or_insert(connection);
                 }
                 Ok(connection) => return Some(connection),
-                Err(unreached) => {
-                    globals.detail(&format!("{endpoint}: {unreached}"));
-                    attempts.push(FailedAttempt { endpoint, unreached });
+                Err(cause) => {
+                    globals.detail(&format!("{endpoint}: {cause}"));
+                    attempts.push(FailedAttempt { endpoint, cause });
                 }
             }
         }
@@ -146,9 +169,6 @@ async fn first_of(
 
 /// Like [`open_if_any`], for commands that create a cluster: none if this home does not know the name
 /// yet, even if its own agent belongs to another cluster.
-///
-/// # Errors
-/// Like [`open`].
 pub async fn open_if_known(globals: &GlobalOptions) -> Result<Option<Connection>, CliError> {
     if globals.connect.is_none()
         && let Some(name) = &globals.cluster
@@ -185,9 +205,6 @@ pub async fn open_excluding(
 
 /// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
 /// of this home tell which clusters exist.
-///
-/// # Errors
-/// The file is damaged and nobody knows better, or it cannot be read.
 pub fn read_contexts(globals: &GlobalOptions) -> Result<Contexts, CliError> {
     let home = &globals.home;
     let error = match Contexts::load(home) {
@@ -231,15 +248,10 @@ pub fn candidates(globals: &GlobalOptions, context: Option<&Context>) -> Vec<End
     let own = globals.agent_socket();
     let mut found: Vec<Endpoint> =
         own.exists().then_some(Endpoint::Unix(own)).into_iter().collect();
-    let kept = context
+    let stored = context
         .into_iter()
         .flat_map(|context| context.connections.iter().chain(&context.endpoints));
-    for endpoint in kept {
-        if !found.contains(endpoint) {
-            found.push(endpoint.clone());
-        }
-    }
-    for endpoint in neighbours(globals, context) {
+    for endpoint in stored.cloned().chain(neighbours(globals, context)) {
         if !found.contains(&endpoint) {
             found.push(endpoint);
         }
@@ -283,9 +295,6 @@ fn matches(
 }
 
 /// Connects to an agent at an endpoint that this home does not know, if the agent belongs to `cluster`.
-///
-/// # Errors
-/// No agent answers there, or it belongs to another cluster.
 pub async fn open_at(
     globals: &GlobalOptions,
     endpoint: &Endpoint,
@@ -299,9 +308,6 @@ pub async fn open_at(
 }
 
 /// Connects to the agent at one endpoint.
-///
-/// # Errors
-/// No agent answers there in time.
 pub async fn reach(
     globals: &GlobalOptions,
     endpoint: &Endpoint,
@@ -323,8 +329,8 @@ async fn dial(
 ) -> Result<Connection, FailureCause> {
     let (client, tunnel) = match endpoint {
         Endpoint::Unix(path) => (ApiClient::new(path), None),
-        Endpoint::Ssh(way) => {
-            let tunnel = ssh_tunnel::open(globals, way, members).await?;
+        Endpoint::Ssh(ssh) => {
+            let tunnel = ssh_tunnel::open(globals, ssh, members).await?;
             (tunnel.client(), Some(tunnel))
         }
         Endpoint::Spawned { request_id, destination } => {

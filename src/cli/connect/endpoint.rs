@@ -65,9 +65,6 @@ impl FromStr for Endpoint {
 
 impl Endpoint {
     /// The same endpoint with paths that are valid in every folder, because it may be stored.
-    ///
-    /// # Errors
-    /// There is no current folder, or a path is empty.
     pub fn with_absolute_paths(self) -> io::Result<Self> {
         Ok(match self {
             Self::Unix(path) => Self::Unix(std::path::absolute(path)?),

@@ -1,17 +1,23 @@
-//! Caches how to reach each member. The cache is refreshed when a command finds that the cluster has
-//! changed: members create machines by themselves, and known machines may be gone.
+//! Caches how to reach each member, and finds members that the cache lacks.
+//!
+//! The cache is refreshed when a command finds that the document has changed. If no cached endpoint answers,
+//! the drivers are asked: a container may have another address after its engine restarts, and members create
+//! machines by themselves.
 
 use std::collections::BTreeSet;
 
-use raptor_machines::config::Home;
+use raptor_machines::compute;
+use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::ssh::{KnownHosts, SshTarget};
-use raptor_model::{ClusterId, MachineAccess, RequestId};
+use raptor_model::{ClusterId, Machine, MachineAccess, RequestId};
 use raptor_planner::machines::ADOPTED;
 
+use crate::cli::configuration;
 use crate::cli::connect::agent::Connection;
 use crate::cli::connect::contexts::Context;
 use crate::cli::connect::endpoint::{Endpoint, SshEndpoint};
+use crate::cli::error::with_causes;
 use crate::cli::global_options::GlobalOptions;
 
 /// Maximum number of cached endpoints, besides those that have answered.
@@ -65,8 +71,8 @@ pub fn member_keys(globals: &GlobalOptions, context: &Context) -> Option<MemberH
     let names =
         context.connections.iter().chain(&context.endpoints).filter_map(|place| match place {
             Endpoint::Unix(_) => None,
-            Endpoint::Ssh(way) => {
-                Some(SshTarget::new(way.destination.clone(), path.clone()).key_name())
+            Endpoint::Ssh(ssh) => {
+                Some(SshTarget::new(ssh.destination.clone(), path.clone()).key_name())
             }
             Endpoint::Spawned { request_id, .. } => Some(request_id.to_string()),
         });
@@ -132,6 +138,48 @@ pub async fn remember_endpoints(
     context.endpoints = ways.take(ENDPOINTS_MAX).collect();
     context.endpoints_revision = updates;
     true
+}
+
+/// The endpoints of the cluster's machines, as the drivers list them, without those in `tried`.
+pub async fn endpoints_from_drivers(
+    globals: &GlobalOptions,
+    context: Option<&Context>,
+    tried: &[Endpoint],
+) -> Vec<Endpoint> {
+    let genesis = context.and_then(|context| context.genesis.as_ref());
+    let loaded = configuration::loaded(globals, None);
+    let (Some(genesis), Ok(loaded)) = (genesis, loaded) else { return Vec::new() };
+    let mut found = Vec::new();
+    for compute_type in loaded.config.compute_types.keys() {
+        let machines = list(globals, &loaded.config, compute_type, genesis.cluster_id()).await;
+        for machine in machines.into_iter().filter(|machine| machine.running) {
+            let Some(access) = &machine.access else { continue };
+            let place = endpoint_for(access, Some(machine.request_id));
+            if !tried.contains(&place) {
+                // Keys that are stored already are newer than the first keys, which the driver knows.
+                let known = KnownHosts::new(globals.known_hosts());
+                if known.keys(&machine.request_id.to_string()).is_ok_and(|keys| keys.is_empty()) {
+                    store_host_keys(globals, machine.request_id, access);
+                }
+                found.push(place);
+            }
+        }
+    }
+    found
+}
+
+async fn list(
+    globals: &GlobalOptions,
+    config: &Config,
+    compute_type: &str,
+    cluster: ClusterId,
+) -> Vec<Machine> {
+    let opened = configuration::open_driver(globals, config, compute_type, compute::no_secrets());
+    let Ok(driver) = opened else { return Vec::new() };
+    driver.list(cluster).await.unwrap_or_else(|error| {
+        globals.detail(&format!("{compute_type}: {}", with_causes(&error)));
+        Vec::new()
+    })
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub enum ConnectError {
 pub struct FailedAttempt {
     pub endpoint: Endpoint,
     /// The cause, and a hint.
-    pub unreached: FailureCause,
+    pub cause: FailureCause,
 }
 
 /// Why an endpoint could not be reached.
@@ -85,7 +85,7 @@ impl FailureCause {
             return Self::from(why);
         }
         let hint = match endpoint {
-            Endpoint::Ssh(way) => format!("`raptor slave {way}` installs it"),
+            Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),
             _ => "`raptor plan` shows what the cluster will do about the machine".to_owned(),
         };
         Self { why: "raptor is not installed there".to_owned(), hint: Some(hint) }
@@ -141,13 +141,11 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CliError {
     let text =
         if attempts.len() > 1 { "no member of the cluster answers" } else { "no agent answers" };
     let error = CliError::remote(text);
-    if let [FailedAttempt { endpoint, unreached: FailureCause { why, hint: Some(hint) } }] =
-        attempts
-    {
+    if let [FailedAttempt { endpoint, cause: FailureCause { why, hint: Some(hint) } }] = attempts {
         return error.with_detail(format!("{endpoint}: {why}")).with_hint(hint);
     }
-    let detail = |FailedAttempt { endpoint, unreached }: &FailedAttempt| {
-        format!("{endpoint}: {}", unreached.on_one_line())
+    let detail = |FailedAttempt { endpoint, cause }: &FailedAttempt| {
+        format!("{endpoint}: {}", cause.on_one_line())
     };
     attempts.iter().map(detail).fold(error, CliError::with_detail).with_local_hint(ELSEWHERE)
 }
@@ -156,15 +154,15 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CliError {
 mod tests {
     use super::*;
 
-    fn attempt(endpoint: &str, unreached: FailureCause) -> FailedAttempt {
-        FailedAttempt { endpoint: endpoint.parse().unwrap(), unreached }
+    fn attempt(endpoint: &str, cause: FailureCause) -> FailedAttempt {
+        FailedAttempt { endpoint: endpoint.parse().unwrap(), cause }
     }
 
     #[test]
     fn unreachable_endpoints_are_listed_each_with_its_own_hint() {
-        let way: Endpoint = "root@a".parse().unwrap();
+        let ssh: Endpoint = "root@a".parse().unwrap();
         let bare =
-            FailureCause::of_agent("it ended with status 127: raptor: not found".into(), &way);
+            FailureCause::of_agent("it ended with status 127: raptor: not found".into(), &ssh);
         let one =
             CliError::from(ConnectError::AllUnreachable(vec![attempt("root@a", bare.clone())]));
         assert_eq!(

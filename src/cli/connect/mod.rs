@@ -1,4 +1,8 @@
 //! Finds the agent that a command talks to.
+//!
+//! [`agent`] tries this home's own agent, then the endpoints that [`contexts`] stores, then those that the
+//! drivers list (`endpoint_cache`). `reconnect_members` steps in if the member that answers is cut off, and
+//! [`reconnecting_client`] if it goes away during a long command.
 
 pub mod agent;
 pub mod contexts;
@@ -8,7 +12,6 @@ pub(crate) mod failure;
 pub(crate) mod local_clusters;
 pub(crate) mod reconnect_members;
 pub mod reconnecting_client;
-pub(crate) mod rediscover;
 pub mod ssh_tunnel;
 
 pub use agent::Connection;

@@ -10,7 +10,7 @@ use raptor_model::{Member, Status};
 use tokio::time::Instant;
 
 use crate::cli::connect::agent::{self, Connection};
-use crate::cli::connect::rediscover::endpoints_from_drivers;
+use crate::cli::connect::endpoint_cache::endpoints_from_drivers;
 use crate::cli::connect::{Context, Endpoint};
 use crate::cli::error::with_causes;
 use crate::cli::global_options::GlobalOptions;

@@ -39,9 +39,6 @@ impl ReconnectingClient {
     }
 
     /// Opens a byte stream to a TCP port of a member.
-    ///
-    /// # Errors
-    /// The member refuses, or no agent answers.
     pub async fn connect(&self, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
         let began = Instant::now();
         let connection = Arc::clone(&self.current.lock().await.connection);

@@ -15,21 +15,18 @@ use crate::cli::connect::failure::FailureCause;
 use crate::cli::global_options::GlobalOptions;
 
 /// Logs in to a machine. Returns the host, and whether root commands need sudo there.
-///
-/// # Errors
-/// The reason, as text for people.
 pub async fn host(
     globals: &GlobalOptions,
-    way: &SshEndpoint,
+    ssh: &SshEndpoint,
 ) -> Result<(Arc<dyn Host>, bool), String> {
-    let logged_in = log_in(globals, target(globals, way), None).await;
-    logged_in.map_err(|unreached| unreached.why)
+    let logged_in = log_in(globals, target(globals, ssh), None).await;
+    logged_in.map_err(|cause| cause.why)
 }
 
-fn target(globals: &GlobalOptions, way: &SshEndpoint) -> SshTarget {
-    let mut target = SshTarget::new(way.destination.clone(), globals.known_hosts());
-    target.via = way.via.as_ref().map(|via| via.hosts().to_vec()).unwrap_or_default();
-    target.identity_file.clone_from(&way.identity_file);
+fn target(globals: &GlobalOptions, ssh: &SshEndpoint) -> SshTarget {
+    let mut target = SshTarget::new(ssh.destination.clone(), globals.known_hosts());
+    target.via = ssh.via.as_ref().map(|via| via.hosts().to_vec()).unwrap_or_default();
+    target.identity_file.clone_from(&ssh.identity_file);
     target
 }
 
@@ -69,10 +66,10 @@ async fn log_in(
 /// that member, whichever key its address had before.
 pub(super) async fn open(
     globals: &GlobalOptions,
-    way: &SshEndpoint,
+    ssh: &SshEndpoint,
     members: Option<&Context>,
 ) -> Result<Arc<SshTunnel>, FailureCause> {
-    let (host, sudo) = log_in(globals, target(globals, way), members).await?;
+    let (host, sudo) = log_in(globals, target(globals, ssh), members).await?;
     Ok(SshTunnel::open(host, sudo)?)
 }
 

@@ -23,9 +23,6 @@ const NOTE: &str = "signs backups; derived from the recovery key";
 impl MachineExecutor {
     /// Gives the members the key that signs backups, unless they have it or this computer has no recovery
     /// key.
-    ///
-    /// # Errors
-    /// When the key cannot be encrypted or written.
     pub(super) async fn publish_proof(&self, cluster: ClusterId, client: &ApiClient) -> Result<()> {
         let key = recovery_key::load(&self.home().recovery_file(cluster));
         let Some(key) = key.context(STEP)? else { return Ok(()) };
@@ -42,9 +39,6 @@ impl MachineExecutor {
 }
 
 /// The change to `document` that lets full members sign backups for the recovery `key`.
-///
-/// # Errors
-/// When the signing key cannot be encrypted.
 pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<DocumentChange> {
     let seed = Zeroizing::new(clock::random().context(STEP)?);
     let id = clock::value_id().context(STEP)?;

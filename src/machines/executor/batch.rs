@@ -1,23 +1,25 @@
 //! Creates the machines of a plan in parallel. Each machine request is recorded first. If there is no cluster
-//! yet, one of the machines bootstraps it.
+//! yet, one of the machines bootstraps it, and the others wait and join it.
+//!
+//! A new machine may only be able to reach others of its batch, so it keeps waiting while any are in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_model::{
     ClusterId, Genesis, MachineRecord, MachineRecords, Member, RequestId, Tombstone,
 };
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::compute::Driver;
 use crate::executor::MachineExecutor;
-use crate::executor::bootstrap::BootstrapGate;
+use crate::executor::batching_client::batching;
 use crate::executor::failure::{self, WithHint};
-use crate::executor::in_flight::InFlight;
 use crate::executor::job::{MachineOutcome, MachineSource, MachineToAdd};
 use crate::executor::machine_records::{joined_changes, machines};
 use crate::executor::pending_cluster::PendingCluster;
@@ -204,9 +206,9 @@ async fn run_all(
         let batch = Arc::clone(batch);
         let is_founder = founder == Some(index);
         let permit = first.take_if(|_| is_founder);
-        let mut turn = batch.in_flight.enter();
-        turn.permit = permit;
-        tasks.spawn(async move { (index, batch.run(job, is_founder, turn).await) });
+        let mut slot = batch.in_flight.enter();
+        slot.permit = permit;
+        tasks.spawn(async move { (index, batch.run(job, is_founder, slot).await) });
     }
     let mut outcomes: Vec<(usize, MachineOutcome)> = Vec::new();
     while let Some(joined) = tasks.join_next().await {
@@ -284,4 +286,166 @@ pub(super) async fn write(
 ) -> Result<()> {
     let request = WriteRequest { note: note.to_owned(), changes };
     client.write(&request).await.context("write to the document")
+}
+
+#[derive(Clone)]
+enum BootstrapState {
+    /// One machine is bootstrapping the cluster.
+    Founding,
+    /// Nobody is bootstrapping the cluster, or the attempt failed. The next machine that is ready does it.
+    Vacant,
+    Open(ApiClient),
+    Closed(String),
+}
+
+/// Shared by the machines of one batch.
+pub(super) struct BootstrapGate {
+    state: watch::Sender<BootstrapState>,
+}
+
+/// How a machine gets into the cluster.
+pub(super) enum JoinMode {
+    Existing(ApiClient),
+    /// It bootstraps the cluster while the others wait.
+    Found,
+}
+
+impl BootstrapGate {
+    /// With a `client` the cluster exists; without one, a machine of the batch must bootstrap it.
+    pub(super) fn new(client: Option<ApiClient>) -> Self {
+        let state =
+            client.map_or(BootstrapState::Vacant, |client| BootstrapState::Open(batching(client)));
+        Self { state: watch::Sender::new(state) }
+    }
+
+    /// Returns true if the caller must bootstrap the cluster.
+    pub(super) fn try_lead(&self) -> bool {
+        self.exchange(|state| matches!(state, BootstrapState::Vacant), BootstrapState::Founding)
+    }
+
+    /// Waits until the cluster exists or the caller must bootstrap it.
+    pub(super) async fn enter(&self) -> Result<JoinMode> {
+        let failed = |why: &str| Err(anyhow!("{why}").context("join the cluster"));
+        let mut states = self.state.subscribe();
+        loop {
+            let seen = states.wait_for(|state| !matches!(state, BootstrapState::Founding)).await;
+            match seen.as_deref() {
+                Ok(BootstrapState::Open(client)) => {
+                    return Ok(JoinMode::Existing(client.clone()));
+                }
+                Ok(BootstrapState::Closed(why)) => return failed(why),
+                Ok(BootstrapState::Vacant | BootstrapState::Founding) => {}
+                Err(_) => return failed("there is no cluster"),
+            }
+            drop(seen);
+            if self.try_lead() {
+                return Ok(JoinMode::Found);
+            }
+        }
+    }
+
+    /// The cluster is ready.
+    pub(super) fn open(&self, client: ApiClient) {
+        self.state.send_replace(BootstrapState::Open(batching(client)));
+    }
+
+    /// Bootstrapping failed; another machine may try.
+    pub(super) fn resign(&self) {
+        self.exchange(|state| matches!(state, BootstrapState::Founding), BootstrapState::Vacant);
+    }
+
+    /// Makes all waiting machines fail with `why`.
+    pub(super) fn close(&self, why: &str) {
+        self.exchange(
+            |state| matches!(state, BootstrapState::Founding | BootstrapState::Vacant),
+            BootstrapState::Closed(why.to_owned()),
+        );
+    }
+
+    /// The cluster's client, if the cluster is ready.
+    pub(super) fn client(&self) -> Option<ApiClient> {
+        match &*self.state.borrow() {
+            BootstrapState::Open(client) => Some(client.clone()),
+            _ => None,
+        }
+    }
+
+    fn exchange(&self, from: impl Fn(&BootstrapState) -> bool, to: BootstrapState) -> bool {
+        self.state.send_if_modified(|state| {
+            let takes = from(state);
+            if takes {
+                *state = to;
+            }
+            takes
+        })
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct InFlight(Arc<AtomicUsize>);
+
+impl InFlight {
+    /// Counts one machine until the returned guard is dropped.
+    pub(super) fn enter(&self) -> InFlightGuard {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        InFlightGuard { in_flight: self.clone(), permit: None }
+    }
+
+    /// True while any machine is in progress or queued.
+    pub(super) fn is_working(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+}
+
+/// One machine in progress. It is dropped when the machine only waits for the members.
+#[derive(Debug)]
+pub(super) struct InFlightGuard {
+    in_flight: InFlight,
+    /// Limits how many machines are handled at the same time.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        self.in_flight.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_other_machine_bootstraps_the_cluster_when_the_first_fails() {
+        let gate = Arc::new(BootstrapGate::new(None));
+        assert!(gate.try_lead() && !gate.try_lead());
+        let wait = || {
+            let gate = Arc::clone(&gate);
+            tokio::spawn(async move { matches!(gate.enter().await, Ok(JoinMode::Found)) })
+        };
+        let (one, two) = (wait(), wait());
+        gate.resign();
+        let (mut one, mut two) = (one, two);
+        let (first, other) = tokio::select! {
+            first = &mut one => (first, two),
+            first = &mut two => (first, one),
+        };
+        assert!(first.unwrap());
+        gate.close("lost");
+        assert!(!other.await.unwrap(), "both bootstrap it");
+        let Err(failure) = gate.enter().await else { panic!() };
+        assert_eq!(failure.root_cause().to_string(), "lost");
+    }
+
+    #[test]
+    fn work_is_in_flight_until_the_last_guard_is_dropped() {
+        let in_flight = InFlight::default();
+        let (one, two) = (in_flight.enter(), in_flight.enter());
+        drop(one);
+        assert!(in_flight.is_working());
+        drop(two);
+        assert!(!in_flight.is_working());
+    }
 }

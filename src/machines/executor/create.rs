@@ -12,20 +12,17 @@ use raptor_sys::clock::wall_clock;
 use crate::compute::error::ComputeError;
 use crate::config::Home;
 use crate::executor::batch::{
-    BatchContext, request_changes, tombstone_changes, write, write_joined,
+    BatchContext, InFlightGuard, JoinMode, request_changes, tombstone_changes, write, write_joined,
 };
-use crate::executor::bootstrap::JoinMode;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
 use crate::executor::existing_host::Membership;
 use crate::executor::failure::{self, Interrupted, WithHint, is_interrupted};
-use crate::executor::in_flight::InFlightGuard;
 use crate::executor::job::{
     INTERRUPTED, MachineFailure, MachineOutcome, MachineSource, MachineToAdd,
 };
-use crate::executor::liveness::LocalProcessWatch;
 use crate::executor::local_machine::{self, HomeLockGuard};
 use crate::executor::pending_cluster::PendingCluster;
-use crate::executor::wait_until_alive::wait_while_others_come;
+use crate::executor::wait_until_alive::{LocalProcessWatch, wait_while_others_come};
 use crate::executor::{AgentLocation, open_agent};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
 use crate::provision::Rollback;
@@ -50,7 +47,7 @@ pub(super) struct RollbackState {
     /// What was rolled back after a failure.
     pub(super) rollback: Rollback,
     /// Counts the machine as in progress. `None` once it only waits for the members.
-    pub(super) turn: Option<InFlightGuard>,
+    pub(super) slot: Option<InFlightGuard>,
 }
 
 impl RollbackState {
@@ -73,7 +70,7 @@ impl BatchContext {
         &self,
         job: MachineToAdd,
         is_founder: bool,
-        mut turn: InFlightGuard,
+        mut slot: InFlightGuard,
     ) -> MachineOutcome {
         let title = job.title();
         let mut reached = RollbackState { founds: is_founder, ..RollbackState::default() };
@@ -84,15 +81,15 @@ impl BatchContext {
                 Err(anyhow!(Interrupted).context(INTERRUPTED))
             }
             made = async {
-                if turn.permit.is_none() {
+                if slot.permit.is_none() {
                     // The semaphore is never closed. If it were, only the limit would be lost.
-                    turn.permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+                    slot.permit = Arc::clone(&self.permits).acquire_owned().await.ok();
                 }
-                reached.turn = Some(turn);
+                reached.slot = Some(slot);
                 self.make(&job, &mut reached).await
             } => made,
         };
-        reached.turn = None;
+        reached.slot = None;
         let progress = self.executor.progress();
         let failure = match made {
             Ok(()) => None,
@@ -230,8 +227,9 @@ impl BatchContext {
         progress.stage(name, "starting its agent");
         let processes = LocalProcessWatch::start(&home)?;
         let entered = async {
-            let way = AgentLocation::Local { home: home.clone(), log_start: processes.log_start };
-            let opened = open_agent(way).await;
+            let location =
+                AgentLocation::Local { home: home.clone(), log_start: processes.log_start };
+            let opened = open_agent(location).await;
             let client =
                 opened.map_err(|error| processes.failure("reach its agent", anyhow!(error)))?;
             if let Some(bootstrap) = undelivered {
@@ -278,7 +276,7 @@ impl BatchContext {
         }
         let news = format!("machine {} joined", record.name);
         self.executor.progress().stage(&job.title(), "waiting for the members to see it");
-        reached.turn = None;
+        reached.slot = None;
         let written = write_joined(&cluster, &news, job, &record);
         let seen = async {
             let are_coming = || self.in_flight.is_working();

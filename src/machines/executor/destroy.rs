@@ -1,6 +1,4 @@
-//! Destroys machines and evicts members.
-
-mod unfinished;
+//! Destroys machines and evicts members, and reports the machines on which raptor stays installed.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,7 +9,7 @@ use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
 use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
-    RequestId, Timestamp, Tombstone,
+    RequestId, Status, Timestamp, Tombstone,
 };
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
@@ -22,9 +20,6 @@ use crate::compute::error::ComputeError;
 use crate::config::Home;
 use crate::executor::MachineExecutor;
 use crate::executor::batch::tombstone_changes;
-use crate::executor::destroy::unfinished::{
-    has_left, is_told, still_installed, still_member, untold,
-};
 use crate::executor::failure::{self, Interrupted, WithHint};
 use crate::executor::job::{INTERRUPTED, MachineFailure, MachineOutcome};
 use crate::executor::uninstall::{UninstallError, uninstall_here, uninstall_through_agent};
@@ -74,9 +69,6 @@ pub enum DestroyResult {
 }
 
 /// Destroys the machine of a request. With `cluster`, only if it belongs to that.
-///
-/// # Errors
-/// The driver cannot find or destroy it.
 pub async fn destroy_instance(
     driver: &dyn Driver,
     request_id: RequestId,
@@ -91,9 +83,6 @@ pub async fn destroy_instance(
 }
 
 /// Evicts a member. It may be gone already.
-///
-/// # Errors
-/// The cluster does not answer, or refuses.
 pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
     match client.evict(&node.to_string()).await {
         Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
@@ -220,7 +209,7 @@ impl MachineExecutor {
         for (index, job) in jobs.into_iter().enumerate() {
             let (executor, client) = (self.clone(), client.cloned());
             let permits = Arc::clone(&permits);
-            let manner = DestroyOptions {
+            let options = DestroyOptions {
                 cluster: retirement.cluster,
                 uninstalls: retirement.uninstalls,
                 must_know: retirement.ends_cluster && retirement.has_rules && !is_last,
@@ -230,7 +219,7 @@ impl MachineExecutor {
             };
             tasks.spawn(async move {
                 let _permit = permits.acquire().await.ok();
-                (index, executor.destroy_one(job, manner, client).await)
+                (index, executor.destroy_one(job, options, client).await)
             });
         }
         let mut outcomes = Vec::new();
@@ -247,16 +236,16 @@ impl MachineExecutor {
     async fn destroy_one(
         &self,
         job: DestroyJob,
-        manner: DestroyOptions,
+        options: DestroyOptions,
         client: Option<ApiClient>,
     ) -> MachineOutcome {
         let name = job.name.to_string();
         let result = if *self.is_interrupted().borrow() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
-        } else if job.destroy.is_none() && manner.uninstalls {
-            self.remove_member(&job, manner, client.as_ref()).await
+        } else if job.destroy.is_none() && options.uninstalls {
+            self.remove_member(&job, options, client.as_ref()).await
         } else {
-            self.destroy_machine(&job, manner.cluster, client.as_ref()).await
+            self.destroy_machine(&job, options.cluster, client.as_ref()).await
         };
         match &result {
             Ok(summary) => self.progress().done(&name, summary),
@@ -270,12 +259,12 @@ impl MachineExecutor {
     async fn remove_member(
         &self,
         job: &DestroyJob,
-        manner: DestroyOptions,
+        options: DestroyOptions,
         client: Option<&ApiClient>,
     ) -> Result<String> {
         self.progress().stage(job.name.as_str(), "uninstalling raptor");
         let record = job.forget.first().copied().zip(job.record.as_deref());
-        let uninstalled = if manner.is_own {
+        let uninstalled = if options.is_own {
             uninstall_here().await
         } else {
             self.uninstall(record, &addresses(client, job.evict).await).await
@@ -286,9 +275,9 @@ impl MachineExecutor {
                 Ok("evicted, raptor is uninstalling itself".to_owned())
             }
             (Err(remains), Some(node), Some(client))
-                if manner.must_know && !is_told(client, node).await =>
+                if options.must_know && !has_latest_document(client, node).await =>
             {
-                return Err(untold(job.name.as_str(), &remains));
+                return Err(not_informed(job.name.as_str(), &remains));
             }
             (Err(remains), _, _) => Err(remains),
         };
@@ -296,12 +285,12 @@ impl MachineExecutor {
             Err(UninstallError::Raptor(why)) if !has_left(client, job.evict).await => Some(why),
             _ => None,
         };
-        if let Some(why) = failure.filter(|_| manner.ends_cluster) {
-            return Err(still_member(job.name.as_str(), why, manner.is_last));
+        if let Some(why) = failure.filter(|_| options.ends_cluster) {
+            return Err(still_member(job.name.as_str(), why, options.is_last));
         }
         // The document disappears with the last member.
-        if !(manner.is_last && uninstalled.is_ok()) {
-            self.evict(job, client, manner.is_last).await?;
+        if !(options.is_last && uninstalled.is_ok()) {
+            self.evict(job, client, options.is_last).await?;
             self.forget(job, client).await?;
         }
         match failure {
@@ -433,6 +422,52 @@ fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
         }
     }
     jobs
+}
+
+/// True if the member `node` has the latest document, in which the rules have ended.
+async fn has_latest_document(client: &ApiClient, node: NodeId) -> bool {
+    let Ok(members) = client.members().await else { return false };
+    let member = members.iter().find(|member| member.id == node);
+    member.is_none_or(|member| member.status == Status::Alive)
+}
+
+/// True if the member `node` has left the cluster by itself, as `raptor clean` on its machine does.
+async fn has_left(client: Option<&ApiClient>, node: Option<NodeId>) -> bool {
+    let Some(client) = client else { return false };
+    let members = client.members().await.unwrap_or_default();
+    members.iter().any(|member| Some(member.id) == node && member.status == Status::Left)
+}
+
+/// The cluster stays until raptor is off all its machines, so that `destroy --all` can be repeated.
+fn still_member(name: &str, why: &str, is_last: bool) -> anyhow::Error {
+    let again =
+        "run `raptor destroy --all` again when it answers, or after `sudo raptor clean` there";
+    let hint = if is_last {
+        again.to_owned()
+    } else {
+        format!("{again}; if it is gone for good, `raptor evict {name}` first")
+    };
+    anyhow!(why.to_owned()).context("uninstall raptor").with_hint(hint)
+}
+
+/// The cluster goes on without the member.
+fn still_installed(why: &str) -> anyhow::Error {
+    let hint = "it is evicted, but raptor is still installed: run `sudo raptor clean` there";
+    anyhow!(why.to_owned()).context("uninstall raptor").with_hint(hint)
+}
+
+/// The member stays in the document, so that it learns of the end when it answers again.
+fn not_informed(name: &str, remains: &UninstallError) -> anyhow::Error {
+    let why = match remains {
+        UninstallError::Raptor(why) => why.as_str(),
+        UninstallError::OtherMachine => "another machine answers at its address",
+    };
+    let why =
+        format!("it does not answer ({why}); it may still follow the rules and create machines");
+    anyhow!(why).context("tell it that the cluster ends").with_hint(format!(
+        "run `raptor destroy --all` again when it answers, or `sudo raptor clean` there; if it is gone for \
+         good, `raptor evict {name}` first"
+    ))
 }
 
 #[cfg(test)]

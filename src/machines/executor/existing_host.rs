@@ -1,31 +1,37 @@
 //! Adds a machine through SSH: provisions it, and lets it join the cluster.
+//!
+//! The host may be a former member with a new key, or a copy of a member's disk. If UDP is blocked, it is
+//! linked to the cluster through the SSH connections of this computer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use data_encoding::HEXLOWER;
+use raptor_api::request::OpenRelay;
 use raptor_api::{ApiClient, BootstrapInfo, DocumentChange, member_overview};
-use raptor_model::{Challenge, Genesis, MachineAccess, Name, NodeId, Status};
+use raptor_model::{
+    Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
+};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Map, Value, json};
+use tokio::time::Instant;
 
-use crate::executor::batch::{BatchContext, write};
-use crate::executor::bootstrap::JoinMode;
+use crate::executor::batch::{BatchContext, JoinMode, write};
 use crate::executor::create::{RollbackState, admission, admit};
-use crate::executor::former_member::NewKey;
 use crate::executor::job::{MachineSource, MachineToAdd};
 use crate::executor::key_check::{check_member, check_proof, copied};
-use crate::executor::liveness::out_of_reach;
-use crate::executor::same_machine::is_here;
+use crate::executor::machine_records::machines;
 use crate::executor::ssh_ready::{log_in, settled};
-use crate::executor::ssh_relay::RelayCandidate;
+use crate::executor::wait_until_alive::{out_of_reach, wait_until_alive};
 use crate::executor::{AgentLocation, failure, open_agent};
 use crate::provision::{
     AgentSpec, InitResponse, ProvisionError, ProvisionRun, ProvisionSpec, Requirements,
 };
-use crate::ssh::{Host, InstallPaths, SshTarget, configured_login};
+use crate::ssh::quote::quote_all;
+use crate::ssh::{Command, Host, InstallPaths, SshTarget, configured_login};
 
 /// The default SSH port.
 const SSH_PORT: u16 = 22;
@@ -238,14 +244,14 @@ impl Newcomer<'_> {
         let node = reply.node_id;
         check_proof(&self.challenge, reply)?;
         let founded = reply.genesis.as_ref().filter(|_| reached.founds);
-        let way = match founded {
+        let join_mode = match founded {
             Some(genesis) => Err(genesis.clone()),
             None => match self.batch.gate.enter().await? {
                 JoinMode::Existing(client) => Ok(client),
                 JoinMode::Found => Err(self.found(name, reached).await?),
             },
         };
-        let (bootstrap, wanted, was_member) = match way {
+        let (bootstrap, wanted, was_member) = match join_mode {
             Err(genesis) => {
                 // The connection to its agent, which the others wait for.
                 self.host.prewarm(1);
@@ -358,13 +364,14 @@ impl Newcomer<'_> {
         reached: &mut RollbackState,
     ) -> Result<()> {
         let client = if reached.founds {
-            let way = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
-            let opened = open_agent(way).await;
+            let location =
+                AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
+            let opened = open_agent(location).await;
             Some(opened.context("reach its agent")?)
         } else {
             None
         };
-        reached.turn = None;
+        reached.slot = None;
         let founds = client.is_some();
         let joined = async {
             self.batch.joined(self.job, reply.node_id, client, reached).await?;
@@ -393,5 +400,226 @@ impl BatchContext {
             Some(client) => client.evict(&entry.node.to_string()).await.is_ok(),
             None => false,
         }
+    }
+}
+
+/// A machine that joins with a new key.
+pub(super) struct NewKey<'a> {
+    pub(super) node: NodeId,
+    pub(super) name: &'a Name,
+    pub(super) request_id: RequestId,
+    pub(super) host_keys: &'a [String],
+}
+
+/// The member that the machine was before it lost its key, as after `raptor clean` or a new installation.
+/// Nobody has that key any more. Copies of a disk share their host keys, so these only count together with
+/// the name, and only for members that are off.
+fn former_member<'m>(
+    members: &'m [Member],
+    known: &MachineRecords,
+    machine: &NewKey<'_>,
+) -> Option<&'m Member> {
+    let is_off = |member: &&Member| {
+        member.id != machine.node && !matches!(member.status, Status::Alive | Status::Suspect)
+    };
+    let is_it = |member: &&Member| {
+        known.iter().filter(|(_, record)| record.node == Some(member.id)).any(|(id, record)| {
+            let keys = match &record.access {
+                Some(MachineAccess::Ssh { host_keys, .. }) => host_keys.as_slice(),
+                _ => &[],
+            };
+            let shows_its_key = keys.iter().any(|key| machine.host_keys.contains(key));
+            // The login to a recorded machine only accepts its recorded keys.
+            *id == machine.request_id || (shows_its_key && member.name == *machine.name)
+        })
+    };
+    members.iter().filter(is_off).find(is_it)
+}
+
+impl NewKey<'_> {
+    /// The name for the machine: the one that it had before. If its old key is still a member, that member is
+    /// evicted.
+    pub(super) async fn former_name(&self, client: &ApiClient, job: &MachineToAdd) -> Result<Name> {
+        if job.origin == MachineSource::Created {
+            return Ok(self.name.clone());
+        }
+        let members = client.members().await.context("join the cluster")?;
+        let known = machines(&client.document().await.context("join the cluster")?);
+        let former = former_member(&members, &known, self);
+        if let Some(former) = former {
+            client.evict(&former.id.to_string()).await.context("join the cluster")?;
+        }
+        // An evicted machine may still have its key.
+        let evicted = || known.values().find(|record| record.node == Some(self.node));
+        let name = former.map(|former| &former.name).or_else(|| Some(&evicted()?.name));
+        Ok(name.filter(|_| !job.is_named).unwrap_or(self.name).clone())
+    }
+}
+
+/// Returns true if the member `node` runs on `host`. It creates a folder on the host and asks the member
+/// whether it sees it. `None` if the member does not answer.
+pub(super) async fn is_here(
+    host: &dyn Host,
+    needs_sudo: bool,
+    client: &ApiClient,
+    node: NodeId,
+) -> Option<bool> {
+    let random = clock::random::<8>().ok()?;
+    let mark = format!("{}/here-{}", InstallPaths::default().home(), HEXLOWER.encode(&random));
+    let run = async |program: &str| {
+        let mut command = Command::new([program, mark.as_str()]);
+        command.sudo = needs_sudo;
+        host.run(command).await.is_ok_and(|output| output.status == 0)
+    };
+    if !run("mkdir").await {
+        return None;
+    }
+    let test = ["test", "-d", mark.as_str()].map(str::to_owned).to_vec();
+    let seen = client.run(node, test).await;
+    run("rmdir").await;
+    match seen {
+        Ok(Some(0)) => Some(true),
+        Ok(Some(1)) => Some(false),
+        _ => None,
+    }
+}
+
+/// Time that the members have to see the machine through UDP. Less than half of what they have in total.
+const UDP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval of the checks whether other machines are still in progress.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A machine that may need a relay.
+pub(super) struct RelayCandidate<'a> {
+    pub(super) batch: &'a BatchContext,
+    pub(super) job: &'a MachineToAdd,
+    pub(super) host: &'a Arc<dyn Host>,
+    pub(super) needs_sudo: bool,
+    /// Set when the relay is open.
+    pub(super) is_open: &'a AtomicBool,
+}
+
+impl RelayCandidate<'_> {
+    /// Opens a relay between the machine's agent `node` and a member if they do not connect through UDP in
+    /// time. Does not return: the caller drops it when the members see the machine.
+    ///
+    /// Machines that a driver creates get none: there the driver explains what blocks UDP.
+    pub(super) async fn keep(self, node: NodeId) {
+        let mut idle_since = Instant::now();
+        while idle_since.elapsed() < UDP_TIMEOUT {
+            tokio::time::sleep(IDLE_INTERVAL).await;
+            if self.batch.in_flight.is_working() {
+                idle_since = Instant::now();
+            }
+        }
+        if let MachineSource::ExistingHost { .. } = &self.job.origin
+            && let Some(client) = self.batch.gate.client()
+        {
+            let (progress, title) = (self.batch.executor.progress(), self.job.title());
+            progress.stage(&title, "UDP seems to be blocked; linking it to a member through SSH");
+            if let Err(error) = self.carry(&client, node).await {
+                progress.stage(&title, &format!("no link through SSH: {error}"));
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+
+    async fn carry(&self, client: &ApiClient, node: NodeId) -> Result<()> {
+        let location = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
+        let own = open_agent(location).await?;
+        let mut near = client.upgrade(&OpenRelay { node }).await?;
+        let mut far = own.upgrade(&OpenRelay { node: client.status().await?.node }).await?;
+        self.is_open.store(true, Ordering::Relaxed);
+        tokio::io::copy_bidirectional(&mut near, &mut far).await?;
+        Ok(())
+    }
+
+    /// If the relay is open, waits until the machine has the cluster's document through it. Afterwards
+    /// nothing reaches the machine, and it could answer no command.
+    pub(super) async fn wait_for_document(&self, node: NodeId) -> Result<()> {
+        if !self.is_open.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let title = self.job.title();
+        self.batch.executor.progress().stage(&title, "waiting for the cluster's document");
+        let location = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
+        let own = open_agent(location).await;
+        let own = own.context("reach its agent")?;
+        wait_until_alive(&own, node).await
+    }
+
+    /// What the user must do so that the machine stays connected.
+    pub(super) fn advice(&self) -> Option<String> {
+        let MachineSource::ExistingHost { destination, via } = &self.job.origin else {
+            return None;
+        };
+        if !self.is_open.load(Ordering::Relaxed) {
+            return None;
+        }
+        let mut words = vec!["raptor".to_owned(), "relay".to_owned()];
+        if let Some(key) = &self.batch.executor.settings().identity_file {
+            words.extend(["-i".to_owned(), key.display().to_string()]);
+        }
+        words.extend(via.iter().flat_map(|via| ["--via".to_owned(), via.to_string()]));
+        words.push(destination.to_string());
+        let port = self.batch.executor.config().mesh.listen.port();
+        Some(format!(
+            "UDP is blocked between {destination} and the members, and the link through SSH ends with this \
+             command. Allow UDP port {port} in both directions, or keep `{}` running",
+            quote_all(&words)
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{MachineRecord, Timestamp};
+    use raptor_planner::machines::ADOPTED;
+    use serde_json::json;
+
+    use super::*;
+
+    fn id(number: u8) -> RequestId {
+        RequestId::from_bytes([number; 10])
+    }
+
+    fn node(number: u8) -> NodeId {
+        key(number.into()).node_id()
+    }
+
+    fn member(number: u8, name: &str, status: Status) -> Member {
+        serde_json::from_value(json!({
+            "id": node(number), "name": name, "address": node(number).address(), "status": status,
+            "type": "headless", "build": "", "protocol": 1, "dc": "default",
+            "compute_type": ADOPTED, "endpoints": [], "via": null, "rtt_ms": null,
+            "joined_at": Timestamp::from_millis(0), "labels": {},
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn machine_with_a_new_key_is_recognised_by_its_record_or_host_key() {
+        let record: MachineRecord = serde_json::from_value(json!({
+            "name": "c", "compute_type": ADOPTED, "server_type": "headless",
+            "created_at": Timestamp::from_millis(1_000), "node": node(1),
+            "access": { "kind": "ssh", "destination": "root@c", "identity_file": null,
+                "host_keys": ["ssh-ed25519 c"] },
+        }))
+        .unwrap();
+        let known = MachineRecords::from([(id(1), record)]);
+        let name = "c".parse().unwrap();
+        let host_keys = ["ssh-ed25519 c".to_owned()];
+        let find = |status, number, name: &Name, host_keys: &[String]| {
+            let machine = NewKey { node: node(2), name, request_id: id(number), host_keys };
+            former_member(&[member(1, "c", status)], &known, &machine).map(|member| member.id)
+        };
+        assert_eq!(find(Status::Left, 1, &name, &[]), Some(node(1)));
+        assert_eq!(find(Status::Left, 2, &name, &host_keys), Some(node(1)));
+        assert_eq!(find(Status::Alive, 1, &name, &host_keys), None);
+        // Another machine with the same name, and a copy of its disk.
+        assert_eq!(find(Status::Left, 2, &name, &[]), None);
+        assert_eq!(find(Status::Left, 2, &"d".parse().unwrap(), &host_keys), None);
     }
 }

@@ -25,9 +25,6 @@ const FAULT_LENGTH_MAX: u64 = 64 * 1024;
 pub type HomeLockGuard = OwnedMutexGuard<()>;
 
 /// Writes the machine's key and name on a blocking thread.
-///
-/// # Errors
-/// The step that failed.
 pub async fn initialise(
     home: Home,
     request: InitRequest,
@@ -42,9 +39,6 @@ pub async fn initialise(
 }
 
 /// Writes the cluster's data into the machine's home on a blocking thread.
-///
-/// # Errors
-/// The step that failed.
 pub async fn adopt(home: Home, bootstrap: BootstrapInfo, at_work: HomeLockGuard) -> Result<()> {
     let step = "write its cluster data";
     let work = move || {
@@ -57,9 +51,6 @@ pub async fn adopt(home: Home, bootstrap: BootstrapInfo, at_work: HomeLockGuard)
 /// Starts the supervisor of the agent in `home` in its own session. The supervisor writes
 /// `agent/supervisor.json` before it starts the agent. Returns the offset in the log, in bytes, at which this
 /// start begins.
-///
-/// # Errors
-/// The step that failed.
 pub fn start(home: &Home) -> Result<u64> {
     let step = "start its agent";
     let mut command = own_program(home, home, step)?;
@@ -81,9 +72,6 @@ pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
 
 /// Starts a separate process that destroys the machine `name`. Destroying it also ends the calling agent,
 /// which runs in `own`. `operator` is the home that created the machine.
-///
-/// # Errors
-/// The step that failed.
 pub fn destroy_from_outside(operator: &Home, own: &Home, name: &Name) -> Result<()> {
     let step = "start its removal";
     let mut command = own_program(operator, own, step)?;

@@ -3,30 +3,21 @@
 pub mod backup_key;
 pub mod batch;
 pub(crate) mod batching_client;
-pub(crate) mod bootstrap;
 pub mod create;
 pub mod destroy;
 pub(crate) mod existing_host;
 pub mod failure;
-mod former_member;
-mod host_key_rotation;
 pub(crate) mod image;
-pub(crate) mod in_flight;
 pub mod job;
 pub(crate) mod key_check;
-pub(crate) mod liveness;
 pub mod local_machine;
 pub mod login_keys;
 pub mod machine_records;
 mod open_agent;
 pub mod pending_cluster;
 mod provisioning_files;
-mod raptor_binaries;
-mod same_machine;
 pub(crate) mod ssh_ready;
-mod ssh_relay;
 mod ssh_tunnel;
-pub(crate) mod temporary_machine;
 pub mod uninstall;
 pub mod wait_until_alive;
 
@@ -156,9 +147,6 @@ impl MachineExecutor {
     }
 
     /// Opens the driver of a compute type.
-    ///
-    /// # Errors
-    /// When the compute type does not exist or its settings are invalid.
     pub fn compute(&self, name: &str) -> Result<Arc<dyn Driver>> {
         let settings = driver_settings(&self.inner.parts.config, name)?;
         let (folder, secrets) = (self.home().machines_folder(), &self.inner.parts.secrets);
@@ -256,9 +244,6 @@ impl MachineExecutor {
 
     /// The public SSH key for machines of a compute type. It is created on first use. `None` if the compute
     /// type does not use SSH.
-    ///
-    /// # Errors
-    /// When the key cannot be created.
     async fn own_key(&self, compute_type: &str) -> Result<Option<String>> {
         let settings = self.inner.parts.config.compute_types.get(compute_type);
         if settings.is_some_and(|settings| settings.driver == LOCAL_DRIVER) {
@@ -272,9 +257,6 @@ impl MachineExecutor {
 const BOOTING_DRIVERS: [&str; 2] = ["plugin", "vagrant"];
 
 /// Returns raptor's public SSH key in `home` as a line of `authorized_keys`. It is created on first use.
-///
-/// # Errors
-/// When the key cannot be created.
 pub async fn own_public_key(home: &Home) -> Result<String> {
     let file = spawned_key_file(home);
     let public = file.with_extension("pub");
@@ -319,9 +301,6 @@ fn make_key_blocking(file: &Path) -> Result<()> {
 const OPEN_STEP: &str = "open the driver";
 
 /// The settings of a compute type's driver: its name and its parameters.
-///
-/// # Errors
-/// When the compute type does not exist.
 pub fn driver_settings(config: &Config, name: &str) -> Result<Value> {
     let types = &config.compute_types;
     let entry = types.get(name).ok_or_else(|| {

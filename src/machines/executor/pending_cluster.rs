@@ -32,9 +32,6 @@ pub struct PendingCluster {
 
 impl PendingCluster {
     /// Creates a pending cluster with a new unique id.
-    ///
-    /// # Errors
-    /// The system has no randomness.
     pub fn new(cluster: Name) -> Result<Self> {
         let nonce = u64::from_le_bytes(clock::random()?);
         let machines = MachineRecords::new();
@@ -46,9 +43,6 @@ impl PendingCluster {
     }
 
     /// Loads what an interrupted attempt left; `None` if there is nothing.
-    ///
-    /// # Errors
-    /// The file cannot be used.
     pub fn load(home: &Home, cluster: &Name) -> Result<Option<Self>> {
         let path = home.founding_file(cluster);
         if !path.exists() {
@@ -61,9 +55,6 @@ impl PendingCluster {
     }
 
     /// Writes the file and syncs it to disk.
-    ///
-    /// # Errors
-    /// The file cannot be used.
     pub fn save(&self, home: &Home) -> Result<()> {
         let path = home.founding_file(&self.cluster);
         let text = serde_json::to_vec_pretty(self)?;

@@ -17,7 +17,7 @@ if command -v setsid >/dev/null 2>&1; then set -- setsid "$@"; fi
 (sleep 1; exec "$@") </dev/null >/dev/null 2>&1 &"#;
 
 /// Time between two checks whether the agent that uninstalls itself has ended.
-const LOOK_INTERVAL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long deleting the files takes after the agent has ended.
 const REMOVAL_TIME: Duration = Duration::from_secs(1);
 /// Limit for both.
@@ -140,7 +140,7 @@ pub(super) async fn uninstall_through_agent(client: &ApiClient, node: NodeId) ->
     // Wait for the end: otherwise a machine that is added again at once could lose new files.
     let ended = async {
         while matches!(client.run(node, vec!["true".to_owned()]).await, Ok(Some(0))) {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(REMOVAL_TIME).await;
     };

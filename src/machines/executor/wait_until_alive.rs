@@ -1,4 +1,5 @@
-//! Waits until the members see a new machine whose agent answers.
+//! Waits until the members see a new machine whose agent answers, and detects that the machine has ended
+//! meanwhile, so that nobody waits in vain.
 
 use std::time::Duration;
 
@@ -8,9 +9,13 @@ use raptor_api::error::chain;
 use raptor_model::{Member, NodeId, Status};
 use tokio::time::Instant;
 
+use crate::compute::SupervisorRecord;
+use crate::config::Home;
 use crate::executor::batch::BatchContext;
 use crate::executor::failure::WithHint;
 use crate::executor::job::MachineToAdd;
+use crate::executor::local_machine::{self, startup_error_in};
+use crate::ssh::{Command, Host};
 
 /// How long the members may take to see one more machine. The time starts again whenever another member
 /// appears, because a busy computer sees many new machines one after the other.
@@ -20,9 +25,6 @@ const SEEN_TIMEOUT: Duration = Duration::from_secs(30);
 const SEEN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until the cluster reports the machine as alive and has its facts.
-///
-/// # Errors
-/// The last status, if it takes too long.
 pub async fn wait_until_alive(client: &ApiClient, node: NodeId) -> Result<()> {
     wait_while_others_come(client, node, || false).await
 }
@@ -86,16 +88,87 @@ fn is_alive(member: &Member) -> bool {
     member.status == Status::Alive && member.protocol > 0
 }
 
+/// Time between two checks of a local machine's processes.
+const LOCAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between two checks of a machine behind SSH.
+const REMOTE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Number of failed checks in a row that count as an end.
+const MISSES_MAX: u32 = 2;
+
+/// The processes of a local machine.
+pub(super) struct LocalProcessWatch<'a> {
+    home: &'a Home,
+    before: Option<SupervisorRecord>,
+    /// Offset in the log, in bytes, at which this start begins.
+    pub(super) log_start: u64,
+}
+
+impl<'a> LocalProcessWatch<'a> {
+    /// Starts the machine with this home.
+    pub(super) fn start(home: &'a Home) -> Result<Self> {
+        let before = SupervisorRecord::read(home.root());
+        Ok(Self { home, before, log_start: local_machine::start(home)? })
+    }
+
+    /// A failure whose hint names the agent's log.
+    pub(super) fn failure(&self, step: &'static str, cause: anyhow::Error) -> anyhow::Error {
+        let log = self.home.log_file();
+        cause.context(step).with_hint(format!("see its log: {}", log.display()))
+    }
+
+    /// Waits until all processes of the machine have ended. If only the agent dies, its supervisor restarts
+    /// it.
+    pub(super) async fn ended(&self) -> anyhow::Error {
+        let mut is_started = false;
+        loop {
+            let record = SupervisorRecord::read(self.home.root());
+            let is_alive = record.is_some_and(|record| record.is_alive(self.home.root()));
+            is_started |= is_alive || record != self.before;
+            if is_started && !is_alive {
+                let fault = startup_error_in(&self.home.log_file(), self.log_start);
+                let cause = fault.unwrap_or_else(|| "its processes have ended".to_owned());
+                let cause = anyhow!(cause);
+                return self.failure("wait for its agent", cause);
+            }
+            tokio::time::sleep(LOCAL_INTERVAL).await;
+        }
+    }
+}
+
+/// Waits until a machine behind SSH fails two checks in a row: no answer on the open connection, and no new
+/// connection. If only the agent dies, the machine restarts it.
+pub(super) async fn out_of_reach(host: &dyn Host) -> anyhow::Error {
+    let mut misses = 0;
+    loop {
+        tokio::time::sleep(REMOTE_INTERVAL).await;
+        let refusal = match host.run(Command::new(["true"])).await {
+            Ok(_) => None,
+            Err(_) => host.reconnect().await.err(),
+        };
+        misses = if refusal.is_some() { misses + 1 } else { 0 };
+        if let Some(refusal) = refusal.filter(|_| misses == MISSES_MAX) {
+            return anyhow::Error::from(refusal).context("wait for the members");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::sync::{Arc, Mutex};
 
+    use async_trait::async_trait;
     use raptor_api::transport::{RawRequest, RawResponse, json_response};
     use raptor_api::{ClientError, Transport};
     use raptor_model::identity::testing::key;
+    use raptor_sys::process::ProcessStat;
+    use tokio::time::{Instant, timeout};
 
     use super::*;
     use crate::executor::failure::cause;
+    use crate::ssh::host::BoxedStream;
+    use crate::ssh::{CommandOutput, HostError, Script, SshCause, Upload, Uploaded};
 
     const COUNT: u8 = 9;
 
@@ -149,5 +222,82 @@ mod tests {
         let failure = wait_until_alive(&standing, node(COUNT - 1)).await.unwrap_err();
         assert!(cause(&failure).ends_with("its status is booting"), "{failure:?}");
         assert!(began.elapsed() < SEEN_TIMEOUT * 2);
+    }
+
+    fn record_of(child: &std::process::Child) -> SupervisorRecord {
+        let process = ProcessStat::read(i32::try_from(child.id()).unwrap()).unwrap();
+        SupervisorRecord { version: 1, pid: process.pid, start_ticks: process.start_ticks }
+    }
+
+    fn sleeper() -> std::process::Child {
+        use std::os::unix::process::CommandExt;
+        std::process::Command::new("sleep").arg("60").process_group(0).spawn().unwrap()
+    }
+
+    #[tokio::test]
+    async fn waiting_for_a_local_machine_ends_when_its_processes_end() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join("agent")).unwrap();
+        let home = Home::new(folder.path());
+        let mut earlier = sleeper();
+        let record = record_of(&earlier);
+        earlier.kill().and_then(|()| earlier.wait()).unwrap();
+        record.write(folder.path()).unwrap();
+
+        // A record of an earlier run does not count, and neither does a running machine.
+        let before = SupervisorRecord::read(folder.path());
+        let processes = LocalProcessWatch { home: &home, before, log_start: 0 };
+        let pause = LOCAL_INTERVAL * 3;
+        assert!(timeout(pause, processes.ended()).await.is_err());
+        let mut leader = sleeper();
+        record_of(&leader).write(folder.path()).unwrap();
+        assert!(timeout(pause, processes.ended()).await.is_err());
+
+        leader.kill().and_then(|()| leader.wait()).unwrap();
+        let failure = timeout(Duration::from_secs(20), processes.ended()).await.unwrap();
+        assert_eq!(cause(&failure), "its processes have ended");
+        std::fs::write(home.log_file(), "error: UDP port 7 is in use\n").unwrap();
+        let failure = processes.ended().await;
+        assert_eq!(cause(&failure), "its agent does not start: UDP port 7 is in use");
+    }
+
+    /// A host that answers no request. The list says whether each reconnection succeeds.
+    struct UnresponsiveHost(Mutex<Vec<bool>>);
+
+    fn unreachable() -> HostError {
+        let cause = SshCause::Unreachable { detail: "no route".to_owned() };
+        HostError::new("m", "asking", cause)
+    }
+
+    #[async_trait]
+    impl Host for UnresponsiveHost {
+        fn name(&self) -> &'static str {
+            "m"
+        }
+        async fn run(&self, _: Command) -> Result<CommandOutput, HostError> {
+            Err(unreachable())
+        }
+        async fn reconnect(&self) -> Result<(), HostError> {
+            let lets_in = self.0.lock().unwrap().remove(0);
+            if lets_in { Ok(()) } else { Err(unreachable()) }
+        }
+        async fn script(&self, _: Script) -> Result<CommandOutput, HostError> {
+            unimplemented!()
+        }
+        async fn upload(&self, _: Upload) -> Result<Uploaded, HostError> {
+            unimplemented!()
+        }
+        async fn bridge(&self, _: Vec<String>, _: bool) -> Result<BoxedStream, HostError> {
+            unimplemented!()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_a_remote_machine_ends_when_it_stays_unreachable() {
+        let host = UnresponsiveHost(Mutex::new(vec![true, false, true, false, false]));
+        let began = Instant::now();
+        let failure = out_of_reach(&host).await;
+        assert!(cause(&failure).contains("no route"), "{failure:?}");
+        assert_eq!(began.elapsed(), REMOTE_INTERVAL * 5, "it let in twice");
     }
 }

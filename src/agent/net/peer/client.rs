@@ -146,9 +146,6 @@ impl PeerClient {
     }
 
     /// One gossip push-pull with `node`.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached or its answer is invalid.
     pub async fn exchange(&self, node: NodeId, request: Vec<u8>) -> Result<(), AgentError> {
         within(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open(node, &PeerRequest::Exchange).await?;
@@ -196,9 +193,6 @@ impl PeerClient {
 
     /// Sends new updates to `node` and waits until they are on its disk. Returns how many are too far ahead
     /// of its clock.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached or refuses them.
     pub async fn push(&self, node: NodeId, batches: &[Batch]) -> Result<usize, AgentError> {
         within(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open(node, &PeerRequest::Push).await?;
@@ -244,9 +238,6 @@ impl PeerClient {
 
     /// Downloads an artefact from `node` into `store`, continuing an earlier attempt. Returns false if `node`
     /// does not have it.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached, the connection breaks, or the bytes are wrong.
     pub async fn artefact(
         &self,
         node: NodeId,
@@ -277,9 +268,6 @@ impl PeerClient {
     }
 
     /// The mesh as `node` sees it.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached or its answer is invalid.
     pub async fn mesh(&self, node: NodeId) -> Result<MeshView, AgentError> {
         within(EXCHANGE_TIMEOUT, async {
             let (_send, mut receive) = self.open(node, &PeerRequest::Mesh).await?;
@@ -290,9 +278,6 @@ impl PeerClient {
     }
 
     /// Opens a terminal on `node`.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached.
     pub async fn terminal(
         &self,
         node: NodeId,
@@ -307,9 +292,6 @@ impl PeerClient {
     }
 
     /// Opens a TCP connection to a port of `node`. The stream is only there for [`ConnectResult::Open`].
-    ///
-    /// # Errors
-    /// When `node` cannot be reached.
     pub async fn connect(
         &self,
         node: NodeId,
@@ -320,9 +302,6 @@ impl PeerClient {
 
     /// Opens a connection to a ready task of a service on `node`. The stream is only there for
     /// [`ConnectResult::Open`].
-    ///
-    /// # Errors
-    /// When `node` cannot be reached.
     pub async fn service_port(
         &self,
         node: NodeId,

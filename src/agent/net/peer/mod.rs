@@ -6,4 +6,3 @@
 pub mod client;
 pub mod request;
 pub mod server;
-mod service_port;

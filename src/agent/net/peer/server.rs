@@ -1,8 +1,8 @@
-//! Answers requests of other members.
+//! Answers requests of other members, and connects their gateways with the tasks of this member.
 
 use std::collections::BTreeMap;
-use std::io::SeekFrom;
-use std::net::Ipv6Addr;
+use std::io::{self, SeekFrom};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,12 +14,13 @@ use raptor_api::error::chain;
 use raptor_machines::config::ArtefactStore;
 use raptor_mesh::StreamEndpoint;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_model::gateway::READY_BYTE;
 use raptor_model::{NodeId, Role};
 use raptor_store::document::Batch;
 use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt, join};
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
@@ -29,7 +30,6 @@ use crate::net::peer::client::{read_batches, send_batches, unavailable, write};
 use crate::net::peer::request::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, ConnectResult, HEADER_SIZE_MAX, PeerRequest, encode_event,
 };
-use crate::net::peer::service_port;
 use crate::net::peer_table::PeerTable;
 use crate::net::tcp_forward::{DialError, ServicePorts, carry, dial};
 
@@ -248,7 +248,7 @@ impl PeerServer {
         let address = self.service_ports.get(port);
         tokio::spawn(async move {
             // Either end may close at any time.
-            let _ = service_port::serve(address, stream).await;
+            let _ = serve_task(address, stream).await;
             drop(share);
         });
         Ok(())
@@ -406,4 +406,69 @@ async fn read(receive: &mut RecvStream, limit: usize) -> Result<Bytes, AgentErro
     read_optional(receive, limit)
         .await?
         .ok_or_else(|| AgentError::Unavailable("the stream ended early".to_owned()))
+}
+
+/// How long the gateway may take to find a task that accepts.
+const READY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Connects a stream to a ready task behind the gateway's internal listener at `address`. Refuses it if there
+/// is no listener or no ready task.
+async fn serve_task(
+    address: Option<SocketAddr>,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> Result<(), AgentError> {
+    let (answer, socket) = match address {
+        None => (ConnectResult::Refused, None),
+        Some(address) => match timeout(READY_TIMEOUT, connect_to_task(address)).await {
+            Ok(Ok(Some(socket))) => (ConnectResult::Open, Some(socket)),
+            Ok(Ok(None)) | Err(_) => (ConnectResult::Refused, None),
+            Ok(Err(error)) => (ConnectResult::Failed { reason: chain(&error) }, None),
+        },
+    };
+    write_frame(&mut stream, &answer.encode()).await.map_err(|error| unavailable(&error))?;
+    match socket {
+        Some(socket) => carry(stream, socket).await.map_err(|error| unavailable(&error)),
+        None => stream.shutdown().await.map_err(|error| unavailable(&error)),
+    }
+}
+
+/// None: no task is ready.
+async fn connect_to_task(address: SocketAddr) -> io::Result<Option<TcpStream>> {
+    let mut socket = TcpStream::connect(address).await?;
+    socket.set_nodelay(true)?;
+    let mut first = [0];
+    let length = socket.read(&mut first).await?;
+    Ok(Some(socket).filter(|_| length == 1 && first == [READY_BYTE]))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_mesh::stream::frame::read_frame;
+    use tokio::io::duplex;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// What the caller hears if the gateway begins with `greeting`.
+    async fn answer(greeting: &'static [u8]) -> (ConnectResult, Vec<u8>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(greeting).await.unwrap();
+        });
+        let (mut near, far) = duplex(1024);
+        tokio::spawn(serve_task(Some(address), far));
+        let result = read_frame(&mut near, 1024).await.unwrap().unwrap();
+        let mut rest = Vec::new();
+        near.shutdown().await.unwrap();
+        near.read_to_end(&mut rest).await.unwrap();
+        (serde_json::from_slice(&result).unwrap(), rest)
+    }
+
+    #[tokio::test]
+    async fn stream_opens_only_if_the_gateway_has_a_ready_task() {
+        assert_eq!(answer(b"+hello").await, (ConnectResult::Open, b"hello".to_vec()));
+        assert_eq!(answer(b"").await, (ConnectResult::Refused, Vec::new()));
+    }
 }

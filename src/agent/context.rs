@@ -1,4 +1,5 @@
-//! Runs programs, terminals and connections on other members for the agent's API.
+//! What the API's handlers and the controllers can reach: the event loop, the controllers' state, and other
+//! members, on which it runs programs and opens terminals and connections.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -51,7 +52,7 @@ const FAILURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Additional time for the network, beyond the program's own time limit.
 const EXEC_SLACK: Duration = Duration::from_secs(10);
 
-/// Sends requests to members for the API.
+/// The running agent, as its tasks see it. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentContext {
     me: NodeId,
@@ -64,7 +65,6 @@ pub struct AgentContext {
 }
 
 impl AgentContext {
-    /// Creates it for the machine `me`.
     pub fn new(
         me: NodeId,
         handle: AgentHandle,
@@ -77,7 +77,6 @@ impl AgentContext {
         Self { me, handle, client, controller, artefacts, images, volumes }
     }
 
-    /// The artefacts of this member.
     pub fn artefacts(&self) -> &ArtefactStore {
         &self.artefacts
     }
@@ -86,25 +85,19 @@ impl AgentContext {
         &self.images
     }
 
-    /// This member's node id.
     pub fn me(&self) -> NodeId {
         self.me
     }
 
-    /// The apps and their tasks.
     pub fn apps(&self) -> &AppsHandle {
         &self.controller.apps
     }
 
-    /// The folder of this member's volumes.
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
     }
 
     /// The metrics of this member's tasks and of the gateway.
-    ///
-    /// # Errors
-    /// When the agent is stopping.
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.handle.ask(Command::Metrics).await?;
         families.extend(self.controller.apps.metrics().await);
@@ -113,9 +106,6 @@ impl AgentContext {
     }
 
     /// The steps that would follow if a revision of `app` were deployed now.
-    ///
-    /// # Errors
-    /// The revision cannot be read.
     pub fn dry_run(
         &self,
         app: &str,
@@ -149,22 +139,15 @@ impl AgentContext {
     }
 
     /// What the members will do with the fleet, as this member plans it.
-    ///
-    /// # Errors
-    /// When the agent is stopping.
     pub async fn plan(&self) -> Result<FleetPlan, AgentError> {
         self.controller.plan().await.ok_or_else(AgentError::stopping)
     }
 
-    /// The agent's handle.
     pub fn handle(&self) -> &AgentHandle {
         &self.handle
     }
 
     /// Runs a program on the selected members. Dropping the receiver stops it.
-    ///
-    /// # Errors
-    /// When no program is given or no member is selected.
     pub async fn exec(
         &self,
         request: ExecRequest,
@@ -193,8 +176,8 @@ impl AgentContext {
             }));
         }
         let (sender, receiver) = mpsc::channel(EXEC_QUEUE);
-        let services = self.clone();
-        tokio::spawn(async move { services.fan_out(members, request, input, sender).await });
+        let agent = self.clone();
+        tokio::spawn(async move { agent.fan_out(members, request, input, sender).await });
         Ok(receiver)
     }
 
@@ -213,10 +196,10 @@ impl AgentContext {
         for member in members {
             // The semaphore is never closed.
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-            let (services, request, events) = (self.clone(), request.clone(), events.clone());
+            let (agent, request, events) = (self.clone(), request.clone(), events.clone());
             let (input, is_failed) = (input.clone(), is_failed.clone());
             tokio::spawn(async move {
-                services.exec_on(&member, request, input, &events, is_failed).await;
+                agent.exec_on(&member, request, input, &events, is_failed).await;
                 drop(permit);
             });
         }
@@ -278,9 +261,6 @@ impl AgentContext {
     }
 
     /// The mesh as the member `word` sees it, or as this machine does without `word`.
-    ///
-    /// # Errors
-    /// When there is no such member or it cannot be reached.
     pub async fn mesh(&self, word: Option<String>) -> Result<MeshView, AgentError> {
         if let Some(word) = word {
             let member = self.handle.ask(|reply| Command::Find(word, reply)).await?;
@@ -296,9 +276,6 @@ impl AgentContext {
     }
 
     /// Pings a member and waits for the answer, up to the request's time limit.
-    ///
-    /// # Errors
-    /// When there is no such member.
     pub async fn echo(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
         let limit = Duration::from_millis(request.timeout_ms).min(ECHO_TIMEOUT_MAX);
         let asking = self.handle.ask(|reply| Command::Echo(request, reply));
@@ -307,9 +284,6 @@ impl AgentContext {
     }
 
     /// Opens a terminal on the member `word`.
-    ///
-    /// # Errors
-    /// When there is no such member or it cannot be reached.
     pub async fn terminal(
         &self,
         word: String,
@@ -325,9 +299,6 @@ impl AgentContext {
     }
 
     /// Opens a TCP connection to a port of the member `word`.
-    ///
-    /// # Errors
-    /// When there is no such member, it cannot be reached, or nothing listens on the port.
     pub async fn connect(&self, word: String, port: u16) -> Result<Box<dyn Duplex>, AgentError> {
         let member = self.handle.ask(|reply| Command::Find(word, reply)).await?;
         let (answer, stream): (_, Option<Box<dyn Duplex>>) = if member.id == self.me {
@@ -351,13 +322,8 @@ impl AgentContext {
             _ => Err(AgentError::Refused(format!("nothing listens on port {port} of {name}"))),
         }
     }
-}
 
-impl AgentContext {
     /// Opens a connection to a ready task of a service on another member.
-    ///
-    /// # Errors
-    /// When the member cannot be reached, or has no ready task.
     pub async fn service_port(
         &self,
         node: NodeId,
