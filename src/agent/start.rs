@@ -307,7 +307,7 @@ impl StartedAgent {
         // The tasks of services go on, unless the cluster does not want this machine.
         background.abort_all();
         if matches!(why, Ok(StopReason::Evicted)) {
-            retired.retire(me).await;
+            retired.retire().await;
             certificates::retire(&self.home, me).await;
         }
         self.names.close();

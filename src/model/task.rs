@@ -36,9 +36,6 @@ pub struct TaskIdError {
 
 impl TaskId {
     /// The id of the `serial`-th task in `slot` (from 1) of a service.
-    ///
-    /// # Errors
-    /// A name is not one that Compose allows.
     pub fn new(app: &str, service: &str, slot: u32, serial: u64) -> Result<Self, TaskIdError> {
         let is_name = |name: &str, extra: &[u8]| {
             (1..=NAME_LENGTH_MAX).contains(&name.len())
@@ -53,12 +50,10 @@ impl TaskId {
         }
     }
 
-    /// Its app.
     pub fn app(&self) -> &str {
         &self.app
     }
 
-    /// Its service.
     pub fn service(&self) -> &str {
         &self.service
     }
@@ -113,9 +108,7 @@ impl From<TaskId> for String {
 /// Everything that a runtime needs to start a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSpec {
-    /// Its id.
     pub id: TaskId,
-    /// Its cluster.
     pub cluster: ClusterId,
     pub revision: Revision,
     #[serde(default)]
@@ -150,12 +143,10 @@ pub struct TaskSpec {
 /// A task as its runtime sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
-    /// Its id.
     pub id: TaskId,
     pub revision: Revision,
     #[serde(default)]
     pub fingerprint: Fingerprint,
-    /// What it does.
     pub phase: TaskPhase,
     /// Whether it is ready, as its health check says; without one, whether its port accepts.
     #[serde(default)]
@@ -171,22 +162,18 @@ pub struct TaskStatus {
     pub started_at: Option<Timestamp>,
 }
 
-/// What a task does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "snake_case")]
 pub enum TaskPhase {
     /// It is recorded, and its program does not run yet.
     Starting,
-    /// Its program runs.
     Running,
     /// Its program ended, and the runtime starts it again after a pause.
     Restarting {
-        /// How it ended.
         exit: TaskExit,
     },
     /// Its program ended, and the runtime does not start it again.
     Exited {
-        /// How it ended.
         exit: TaskExit,
     },
 }
@@ -201,7 +188,6 @@ pub struct TaskExit {
     /// Why it could not start, or that it ran out of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// When.
     #[serde(default)]
     pub at: Option<Timestamp>,
 }
@@ -214,7 +200,6 @@ pub enum Health {
     /// It has not succeeded yet.
     #[default]
     Starting,
-    /// It succeeds.
     Healthy,
     /// It failed too often.
     Unhealthy,
@@ -223,9 +208,7 @@ pub enum Health {
 /// A line that a task wrote.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLine {
-    /// When.
     pub at: Timestamp,
-    /// Where to.
     pub stream: LogStream,
     /// The line without its end.
     pub text: String,
@@ -235,9 +218,7 @@ pub struct LogLine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogStream {
-    /// Standard output.
     Stdout,
-    /// Standard error.
     Stderr,
 }
 

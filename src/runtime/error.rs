@@ -14,7 +14,6 @@ pub struct TaskError {
     pub task: Option<TaskId>,
     /// The step as an infinitive: `start its container`.
     pub step: &'static str,
-    /// Why.
     #[source]
     pub cause: Box<TaskCause>,
 }
@@ -38,7 +37,7 @@ impl From<FileError> for TaskCause {
 
 impl TaskError {
     /// Makes an error of `cause` in `step` of `task`.
-    pub(super) fn new<C: Into<TaskCause>>(
+    pub fn new<C: Into<TaskCause>>(
         task: impl Into<Option<TaskId>>,
         step: &'static str,
     ) -> impl FnOnce(C) -> Self {

@@ -51,7 +51,7 @@ impl HealthSchedule {
     }
 
     /// How long after its start a task may stay without a success. Docker needs as long for its failures.
-    fn patience(&self) -> Duration {
+    fn start_timeout(&self) -> Duration {
         self.start_period + self.interval * self.retries
     }
 }
@@ -60,7 +60,7 @@ impl HealthSchedule {
 pub(super) async fn monitor<F: Future<Output = bool>>(
     schedule: HealthSchedule,
     check: impl Fn() -> F,
-    mut tell: impl FnMut(Health),
+    mut notify: impl FnMut(Health),
 ) {
     let start = Instant::now();
     let mut health = Health::Starting;
@@ -73,7 +73,7 @@ pub(super) async fn monitor<F: Future<Output = bool>>(
         let has_failed = if was_healthy {
             failures >= schedule.retries
         } else {
-            start.elapsed() >= schedule.patience()
+            start.elapsed() >= schedule.start_timeout()
         };
         let next = match health {
             _ if is_ok => Health::Healthy,
@@ -82,7 +82,7 @@ pub(super) async fn monitor<F: Future<Output = bool>>(
         };
         if next != health {
             health = next;
-            tell(health);
+            notify(health);
         }
         let pause =
             if was_healthy { schedule.interval } else { schedule.start_pause(start.elapsed()) };

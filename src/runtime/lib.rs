@@ -1,7 +1,8 @@
 //! Runtimes, which run the tasks of services: as containers or as supervised processes.
 //!
 //! Tasks outlive the agent. A runtime records a task before it starts it and finds it again by label or
-//! folder, so that an agent that died starts nothing twice.
+//! folder, so that an agent that died starts nothing twice. Runtimes decide nothing: they know
+//! neither the document nor the other members.
 
 mod docker;
 pub mod error;
@@ -12,18 +13,21 @@ mod long_lines;
 mod names;
 pub mod process;
 mod restart;
-mod signals;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
+use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::Runtime;
-use raptor_model::{LogLine, LogQuery, Progress, TaskId, TaskSpec, TaskStatus};
+use raptor_model::{
+    AppSpec, ClusterId, LogLine, LogQuery, ServiceSpec, TaskId, TaskSpec, TaskStatus,
+};
 use tokio::sync::{mpsc, watch};
 
 pub use docker::{
     DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFile, ImageFiles, ImageRequest,
-    ImageSource, Stage, Turns,
+    ImageSource, NamedLocks, Stage,
 };
 pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};
@@ -34,26 +38,37 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Lines that wait for a slow reader.
 const LOG_QUEUE: usize = 256;
 
-/// The future result of a runtime.
-pub type TaskFuture<'a, T> = BoxFuture<'a, Result<T, TaskError>>;
-
-/// Runs tasks. Every future may be dropped at any point; the same call then continues what was started.
+/// Runs tasks. Each call can be repeated.
+///
+/// A task begins in three steps, so that its owner can take it back until the last one: [`Self::fetch`],
+/// [`Self::create`], [`Self::start`]. Only the first may be dropped halfway. An engine finishes what it has
+/// begun although its client is gone, so that the caller of the others would not know what is left.
+#[async_trait]
 pub trait TaskRuntime: Send + Sync {
-    /// Records and starts a task. Does nothing for a task that it knows already. `progress` gets long
-    /// steps, such as pulling an image.
-    fn start<'a>(&'a self, spec: &'a TaskSpec, progress: &'a dyn Progress) -> TaskFuture<'a, ()>;
+    /// Gets what a task needs from elsewhere, such as its image. This can take hours.
+    async fn fetch(&self, _spec: &TaskSpec, _stage: Stage<'_>) -> Result<(), TaskError> {
+        Ok(())
+    }
+
+    /// Sets a task up. Nothing of it runs, also after a reboot.
+    async fn create(&self, _spec: &TaskSpec) -> Result<(), TaskError> {
+        Ok(())
+    }
+
+    /// Starts a task's program, once for each id. After an error it may run all the same.
+    async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError>;
 
     /// Stops a task, and waits until it has ended. After `grace` its whole process group is killed. The
     /// task and its log stay.
-    fn stop<'a>(&'a self, id: &'a TaskId, grace: Duration) -> TaskFuture<'a, ()>;
+    async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError>;
 
     /// Removes a task with its log. One that runs is killed.
-    fn remove<'a>(&'a self, id: &'a TaskId) -> TaskFuture<'a, ()>;
+    async fn remove(&self, id: &TaskId) -> Result<(), TaskError>;
 
     /// All tasks of this member, also those that an earlier agent started.
-    fn list(&self) -> TaskFuture<'_, Vec<TaskStatus>>;
+    async fn list(&self) -> Result<Vec<TaskStatus>, TaskError>;
 
-    /// Changes whenever [`Self::list`] may give something else.
+    /// Changes when the phase or health of a task does. Ports that a program opens cause no event.
     fn changes(&self) -> watch::Receiver<()>;
 
     /// The lines that a task wrote, the oldest first. Ends when there are no more; nothing for an unknown
@@ -62,22 +77,55 @@ pub trait TaskRuntime: Send + Sync {
 
     /// The command that runs `argv` inside a task. It contains no secrets.
     fn exec_command(&self, id: &TaskId, argv: &[String], has_terminal: bool) -> Vec<String>;
+
+    /// The app's network `key`, which is created if it is not there. None if the gateway can have no
+    /// addresses in it.
+    async fn shared_network(
+        &self,
+        _cluster: ClusterId,
+        _app: &AppSpec,
+        _key: &str,
+    ) -> Result<Option<ContainerNetwork>, TaskError> {
+        Ok(None)
+    }
+
+    /// Removes the networks of an app that has no tasks left here. Those that other members on this computer
+    /// use stay.
+    async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
+        Ok(())
+    }
+}
+
+/// Which runtime has a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RuntimeKind {
+    Process,
+    Docker,
+}
+
+impl RuntimeKind {
+    pub const ALL: [Self; 2] = [Self::Process, Self::Docker];
+
+    pub fn of(service: &ServiceSpec) -> Self {
+        match service.runtime {
+            Runtime::Docker { .. } => Self::Docker,
+            Runtime::Process => Self::Process,
+        }
+    }
 }
 
 /// All runtimes of a member.
+#[derive(Clone)]
 pub struct Runtimes {
-    /// Runs processes.
-    pub process: ProcessRuntime,
-    /// Runs containers.
-    pub docker: DockerRuntime,
+    pub process: Arc<dyn TaskRuntime>,
+    pub docker: Arc<dyn TaskRuntime>,
 }
 
 impl Runtimes {
-    /// The runtime for the tasks of a service.
-    pub fn of(&self, runtime: &Runtime) -> &dyn TaskRuntime {
-        match runtime {
-            Runtime::Docker { .. } => &self.docker,
-            Runtime::Process => &self.process,
+    pub fn get(&self, kind: RuntimeKind) -> &Arc<dyn TaskRuntime> {
+        match kind {
+            RuntimeKind::Process => &self.process,
+            RuntimeKind::Docker => &self.docker,
         }
     }
 }

@@ -7,7 +7,6 @@ use zeroize::Zeroizing;
 
 use crate::secrets::Vault;
 
-/// A login.
 pub(crate) struct RegistryLogin {
     /// The registry.
     pub(crate) host: String,

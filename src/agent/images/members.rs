@@ -1,20 +1,25 @@
-//! Copies images from other members. Only the layers that are missing here are sent.
+//! Images and other members: copies those that no registry gives, with only the layers that are missing here,
+//! and passes on those that a person sends to a member without an engine.
 
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use async_trait::async_trait;
+use futures_util::future::join_all;
 use raptor_api::{
-    AgentError, ExportImage, FindImages, ImageContent, ImageReport, PinImage, PinnedImage,
+    AgentError, BringImage, ExportImage, FindImages, FindLayers, ImageContent, ImageReport,
+    LayerReport, LoadReport, PinImage, PinnedImage, Request,
 };
 use raptor_machines::config::Artefact;
 use raptor_model::image::ImageBlob;
 use raptor_model::{Member, NodeId, Status};
 use raptor_runtime::{Image, ImageRequest, ImageSource, Stage};
 use raptor_sys::clock::wall_clock;
+use raptor_sys::docker::DockerError;
+use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use crate::handle::Command;
-use crate::images::Images;
+use crate::images::{Images, failed};
 
 /// How long a member may take to say whether it has an image.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -105,7 +110,7 @@ impl Images {
     }
 
     pub(super) async fn download(&self, node: NodeId, blob: &ImageBlob) -> Result<(), AgentError> {
-        let _turn = self.shared.turns.wait(&blob.sha256).await;
+        let _lock = self.shared.locks.lock(&blob.sha256).await;
         let wanted =
             Artefact { sha256: blob.sha256.clone(), bytes: blob.bytes, ..Artefact::default() };
         let mut attempt = 1;
@@ -125,42 +130,92 @@ impl Images {
     }
 }
 
+#[async_trait]
 impl ImageSource for Images {
-    fn find<'a>(&'a self, request: &'a ImageRequest<'a>) -> BoxFuture<'a, Vec<NodeId>> {
-        Box::pin(async move {
-            let wanted = match request.platform {
-                // `linux/arm64/v8`
-                Some(platform) => platform.split('/').nth(1).unwrap_or(platform).to_owned(),
-                None => self.shared.docker.architecture().await.unwrap_or_default(),
-            };
-            let reports = self.reports(&[request.image.to_owned()]).await;
-            let has_it = |reports: &[ImageReport]| {
-                reports.iter().any(|report| report.architecture == wanted)
-            };
-            let members = reports.into_iter().filter(|(_, reports)| has_it(reports));
-            members.map(|(member, _)| member.id).collect()
-        })
+    async fn find(&self, request: &ImageRequest<'_>) -> Vec<NodeId> {
+        let wanted = match request.platform {
+            // `linux/arm64/v8`
+            Some(platform) => platform.split('/').nth(1).unwrap_or(platform).to_owned(),
+            None => self.shared.docker.architecture().await.unwrap_or_default(),
+        };
+        let reports = self.reports(&[request.image.to_owned()]).await;
+        let has_it =
+            |reports: &[ImageReport]| reports.iter().any(|report| report.architecture == wanted);
+        let members = reports.into_iter().filter(|(_, reports)| has_it(reports));
+        members.map(|(member, _)| member.id).collect()
     }
 
-    fn copy<'a>(
-        &'a self,
-        request: &'a ImageRequest<'a>,
+    async fn copy(
+        &self,
+        request: &ImageRequest<'_>,
         members: Vec<NodeId>,
-        stage: Stage<'a>,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            let mut failures = Vec::new();
-            for node in members {
-                match self.copy_from(node, request.image, stage).await {
-                    Ok(()) => return Ok(()),
-                    Err(error) => failures.push(format!("member {}: {error}", node.short())),
-                }
+        stage: Stage<'_>,
+    ) -> Result<(), String> {
+        let mut failures = Vec::new();
+        for node in members {
+            match self.copy_from(node, request.image, stage).await {
+                Ok(()) => return Ok(()),
+                Err(error) => failures.push(format!("member {}: {error}", node.short())),
             }
-            Err(failures.join("; "))
-        })
+        }
+        Err(failures.join("; "))
     }
 
     fn note(&self, image: &Image) {
-        self.shared.brought.note(&image.name, wall_clock());
+        self.shared.fetched.note(&image.name, wall_clock());
+    }
+}
+
+impl Images {
+    /// Why this member has no engine; none if it has one.
+    pub(super) async fn missing_engine(&self) -> Option<DockerError> {
+        self.shared.docker.architecture().await.err().filter(DockerError::has_no_engine)
+    }
+
+    /// How many of an image's layers the engine has that would load it.
+    pub async fn find_layers(&self, request: &FindLayers) -> Result<LayerReport, AgentError> {
+        if let Some(cause) = self.missing_engine().await.filter(|_| !request.is_forwarded) {
+            let question = FindLayers { is_forwarded: true, ..request.clone() };
+            return self.ask_others(&question, cause).await;
+        }
+        let present = self.count_present(&request.layers).await?;
+        Ok(LayerReport { present })
+    }
+
+    /// Lets another member load an image whose files are here.
+    pub(super) async fn load_elsewhere(
+        &self,
+        content: &ImageContent,
+        cause: DockerError,
+    ) -> Result<LoadReport, AgentError> {
+        let request = BringImage { content: content.clone(), from: self.shared.me };
+        self.ask_others(&request, cause).await
+    }
+
+    /// Loads an image whose files another member has.
+    pub async fn bring(&self, request: &BringImage) -> Result<LoadReport, AgentError> {
+        // A member that has no engine either must not pass it on.
+        if let Some(cause) = self.missing_engine().await {
+            return Err(failed(cause));
+        }
+        for blob in request.content.blobs() {
+            self.download(request.from, blob).await?;
+        }
+        self.load(&request.content).await
+    }
+
+    /// The answer of the first member that has an engine. `cause`: why this one has none.
+    async fn ask_others<T: DeserializeOwned>(
+        &self,
+        question: &impl Request<Answer = T>,
+        cause: DockerError,
+    ) -> Result<T, AgentError> {
+        for member in self.others().await {
+            match self.shared.client.api(member.id).call(question).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => tracing::debug!(node = %member.id.short(), %error, "no engine there"),
+            }
+        }
+        Err(failed(cause))
     }
 }

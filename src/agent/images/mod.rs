@@ -2,8 +2,7 @@
 //! members, and go a day after no app needs them.
 
 mod app_images;
-mod brought;
-mod engine_elsewhere;
+mod fetched;
 mod login;
 mod members;
 
@@ -22,7 +21,7 @@ use raptor_machines::config::{ArtefactStore, Home};
 use raptor_model::image::ImageBlob;
 use raptor_model::{ImageReference, NodeId, Timestamp};
 use raptor_runtime::{
-    DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest, Turns,
+    DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFiles, ImageRequest, NamedLocks,
 };
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
@@ -32,7 +31,7 @@ use tokio::time::sleep;
 
 use crate::handle::{AgentHandle, Command};
 use crate::images::app_images::{app_images, policy_of};
-use crate::images::brought::BroughtImages;
+use crate::images::fetched::FetchedImages;
 use crate::net::PeerClient;
 use crate::secrets::Vault;
 
@@ -54,7 +53,6 @@ const STORED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time between two searches for what can go.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// Limit of remembered exports.
 const EXPORTS_MAX: usize = 64;
 
 /// The images of this member. Clones share everything.
@@ -68,12 +66,12 @@ struct Shared {
     docker: DockerImages,
     /// Layers and configurations on their way.
     store: ArtefactStore,
-    brought: BroughtImages,
+    fetched: FetchedImages,
     client: PeerClient,
     handle: AgentHandle,
     vault: Arc<Vault>,
     /// One download or export of the same thing at a time.
-    turns: Turns,
+    locks: NamedLocks,
     /// The files of images that were exported, by the image's id.
     exports: Mutex<BTreeMap<String, Export>>,
 }
@@ -108,7 +106,6 @@ fn before(now: Timestamp, age: Duration) -> Timestamp {
 }
 
 impl Images {
-    /// Creates it for the member `me` with this home.
     pub fn new(
         home: &Home,
         me: NodeId,
@@ -121,12 +118,12 @@ impl Images {
         let shared = Shared {
             me,
             docker: DockerImages::new(DOCKER),
-            brought: BroughtImages::read(store.folder()),
+            fetched: FetchedImages::read(store.folder()),
             store,
             client,
             handle,
             vault,
-            turns: Turns::default(),
+            locks: NamedLocks::default(),
             exports: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -156,18 +153,12 @@ impl Images {
     }
 
     /// How many of an image's `layers` the engine has, from the lowest one on.
-    ///
-    /// # Errors
-    /// The engine does not answer.
     pub async fn count_present(&self, layers: &[String]) -> Result<usize, AgentError> {
         self.shared.docker.count_present(layers).await.map_err(failed)
     }
 
     /// The reference of an image with its digest: the registry's, that of the last deploy, or what the
     /// caller's computer or a member knows.
-    ///
-    /// # Errors
-    /// Nobody has the image.
     pub async fn pin(&self, request: &PinImage) -> Result<PinnedImage, AgentError> {
         let image = &request.image;
         let reference = ImageReference::parse(image);
@@ -215,9 +206,6 @@ impl Images {
     }
 
     /// Brings an image to this member before a task needs it.
-    ///
-    /// # Errors
-    /// Neither a registry nor another member gives it.
     pub async fn prefetch(&self, image: &str) -> Result<(), AgentError> {
         let apps = self.shared.handle.ask(Command::Apps).await?;
         let login = RegistryLogin::of(&self.shared.vault, image);
@@ -235,15 +223,12 @@ impl Images {
     }
 
     /// Makes the configuration and some layers of an image ready for downloads.
-    ///
-    /// # Errors
-    /// This member does not have the image, or the disk is full.
     pub async fn export(&self, request: &ExportImage) -> Result<ImageContent, AgentError> {
         let image = self.shared.docker.find(&request.image).await.map_err(failed)?;
         let image = image.ok_or_else(|| {
             AgentError::NotFound(format!("this member does not have the image {}", request.image))
         })?;
-        let _turn = self.shared.turns.wait(&image.id).await;
+        let _lock = self.shared.locks.lock(&image.id).await;
         let mut export = match self.known_export(&image, &request.layers) {
             Some(export) => export,
             None => self.save(&image, &request.layers).await?,
@@ -287,9 +272,7 @@ impl Images {
     }
 
     /// Loads an image whose files were sent, or names those that are missing.
-    ///
-    /// # Errors
-    /// [`AgentError::Refused`] if the engine lacks a layer.
+    /// Fails with [`AgentError::Refused`] if the engine lacks a layer.
     pub async fn load(&self, content: &ImageContent) -> Result<LoadReport, AgentError> {
         let store = &self.shared.store;
         let missing = content.blobs().filter(|blob| store.find(&blob.sha256).is_none());
@@ -309,7 +292,7 @@ impl Images {
         let tag = tag.unwrap_or_else(|| content.image.clone());
         self.shared.docker.load(tag, config, layers).await.map_err(failed)?;
         match self.shared.docker.find(&content.image).await.map_err(failed)? {
-            Some(image) => self.shared.brought.note(&image.name, wall_clock()),
+            Some(image) => self.shared.fetched.note(&image.name, wall_clock()),
             None => {
                 return Err(AgentError::Refused("the engine has not kept the image".to_owned()));
             }
@@ -318,9 +301,6 @@ impl Images {
     }
 
     /// The images of all apps, and who has them.
-    ///
-    /// # Errors
-    /// When the agent is stopping.
     pub async fn list(&self) -> Result<Vec<AppImage>, AgentError> {
         let apps = self.shared.handle.ask(Command::Apps).await?;
         let needed = app_images(&apps, false);
@@ -353,19 +333,19 @@ impl Images {
     }
 
     async fn clean_once(&self, now: Timestamp) -> Result<(), AgentError> {
-        let Shared { store, brought, docker, handle, .. } = &*self.shared;
+        let Shared { store, fetched, docker, handle, .. } = &*self.shared;
         store
             .prune(&BTreeSet::new(), before(now, STORED_FOR))
             .and_then(|()| store.shrink(STORE_BYTES_MAX, before(now, IN_USE_FOR)))
             .map_err(|error| unavailable(&error))?;
-        if brought.is_empty() {
+        if fetched.is_empty() {
             return Ok(());
         }
         let needed = app_images(&*handle.ask(Command::Apps).await?, true).into_keys().collect();
-        for name in brought.unneeded(&needed, now) {
+        for name in fetched.unneeded(&needed, now) {
             if docker.remove(&name).await.map_err(failed)? {
                 tracing::info!(image = name, "an image that no app needs was removed");
-                brought.forget(&name);
+                fetched.forget(&name);
             }
         }
         Ok(())

@@ -1,13 +1,21 @@
-//! One app of the document with its parsed revisions.
+//! One app of the document: its current revisions, and how the planner and the API see it after the reports
+//! of all members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use raptor_model::{AppRecord, AppSpec, Fingerprint, Moment, Revision};
-use raptor_planner::services::{ServiceTarget, desired};
+use raptor_api::{AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskReport};
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, Fingerprint, Name, NodeId, Revision, ServiceSpec,
+};
+use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
 
-use crate::services::publish::Endpoint;
-use crate::services::tasks::KnownTasks;
+use crate::secrets::Vault;
+use crate::services::publish::{OPEN_PORTS_MAX, published};
+
+/// By name.
+pub(super) type KnownApps = BTreeMap<String, KnownApp>;
 
 /// An app of the document with the revisions that matter now.
 pub(super) struct KnownApp {
@@ -17,12 +25,16 @@ pub(super) struct KnownApp {
 }
 
 impl KnownApp {
-    /// Reads the desired and the last good revision. Those that `earlier` has are not parsed again.
-    pub(super) fn read(
-        record: &AppRecord,
-        secret_version: &dyn Fn(&str) -> String,
-        earlier: Option<&Self>,
-    ) -> Self {
+    pub(super) fn read_all(records: &AppRecords, vault: &Vault, earlier: &KnownApps) -> KnownApps {
+        let mut apps = KnownApps::new();
+        for (name, record) in records {
+            apps.insert(name.clone(), Self::read(record, vault, earlier.get(name)));
+        }
+        apps
+    }
+
+    /// Reads the desired and the last good revision. Those that `earlier` has are shared with it.
+    pub(super) fn read(record: &AppRecord, vault: &Vault, earlier: Option<&Self>) -> Self {
         let (mut specs, mut targets) = (BTreeMap::new(), BTreeMap::new());
         for revision in record.current_revisions() {
             let Some(stored) = record.revisions.get(revision) else { continue };
@@ -30,7 +42,9 @@ impl KnownApp {
             let known = earlier.and_then(|app| app.specs.get(revision)).cloned();
             match known.map_or_else(|| stored.spec().map(desired::with_jobs).map(Arc::new), Ok) {
                 Ok(spec) => {
-                    let services = desired::targets(record, &spec, secret_version);
+                    let services = desired::targets(record, &spec, &|secret| {
+                        vault.version(secret).unwrap_or_default()
+                    });
                     targets.insert(revision.clone(), services);
                     specs.insert(revision.clone(), spec);
                 }
@@ -64,18 +78,215 @@ impl KnownApp {
         let good = good.and_then(|good| self.specs.get(good));
         good.or_else(|| self.specs.get(self.record.desired.revision()))
     }
+
+    pub(super) fn view(
+        &self,
+        name: &str,
+        members: &KnownReports,
+        is_member_missing: bool,
+    ) -> AppView {
+        let tasks =
+            tasks_of(name, members).map(|(node, member, task)| self.task(node, member, task));
+        AppView {
+            name: name.to_owned(),
+            home: self.record.node,
+            volumes: self.record.volumes.clone(),
+            moves: self.record.moves.clone(),
+            is_member_missing,
+            desired: self.record.desired.clone(),
+            last_good: self.record.last_good.clone(),
+            failed: self.record.failed.keys().cloned().collect(),
+            revisions: self.targets.clone(),
+            tasks: tasks.collect(),
+        }
+    }
+
+    fn task(&self, node: NodeId, member: &KnownReport, task: &MemberTask) -> TaskView {
+        let TaskReport { id, revision, problem, .. } = &task.report;
+        let revision = self.revision_of_task(revision);
+        let target = self.targets.get(revision).and_then(|it| it.get(id.service()));
+        TaskView {
+            id: id.to_string(),
+            node,
+            service: id.service().to_owned(),
+            slot: id.slot(),
+            fingerprint: task.fingerprint.clone(),
+            state: aged(task.condition, member.age),
+            traffic: task.traffic,
+            restarts: task.failures,
+            holds: target.map(|target| target.holds.clone()).unwrap_or_default(),
+            problem: problem.clone(),
+        }
+    }
+
+    pub(super) fn report(
+        &self,
+        name: &str,
+        plan: &ServicePlan,
+        members: &KnownReports,
+    ) -> AppReport {
+        let spec = self.specs.get(&plan.revision);
+        let services = spec.into_iter().flat_map(|spec| &spec.services);
+        let report = |(service, spec): (&String, &ServiceSpec)| {
+            self.service_report(name, service, spec, plan, members)
+        };
+        AppReport {
+            revision: plan.revision.clone(),
+            attempt: self.record.desired.clone(),
+            is_complete: plan.is_complete,
+            is_settled: plan.is_settled,
+            services: services.map(report).collect(),
+            log: Vec::new(),
+        }
+    }
+
+    fn service_report(
+        &self,
+        app: &str,
+        service: &str,
+        spec: &ServiceSpec,
+        plan: &ServicePlan,
+        members: &KnownReports,
+    ) -> ServiceReport {
+        let fingerprint = self.fingerprint(&plan.revision, service);
+        let has_ports = !spec.ports.is_empty() || !spec.expose.is_empty();
+        let is_ready = |task: &MemberTask| match task.condition {
+            TaskState::Ready { .. } => true,
+            TaskState::Ended { exit_code } => exit_code == 0 && !has_ports,
+            _ => false,
+        };
+        let (mut tasks, mut ready, mut problem) = (Vec::new(), 0, None);
+        for (_, member, task) in
+            tasks_of(app, members).filter(|(.., task)| task.report.id.service() == service)
+        {
+            tasks.push(task_report(member, task));
+            if task.fingerprint != fingerprint {
+                // It is listed, and says nothing about the revision that is on its way.
+                continue;
+            }
+            if is_ready(task) {
+                ready += 1;
+            } else if !task.report.problem.is_empty() {
+                problem.get_or_insert_with(|| task.report.problem.clone());
+            }
+        }
+        let (places, unpublished) = places(app, service, spec, members);
+        let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
+        let mut notes: Vec<String> =
+            waiting.map(|waiting| waiting.reason.clone()).chain(problem).collect();
+        notes.dedup();
+        ServiceReport {
+            service: service.to_owned(),
+            ready,
+            replicas: plan.replicas.get(service).copied().unwrap_or_default(),
+            kind: ServiceKind::of(spec),
+            published: places,
+            unpublished,
+            note: notes.join("; "),
+            tasks,
+        }
+    }
 }
 
-/// The tasks of an app for the gateway.
-pub(super) fn endpoints<'a>(
-    now: Moment,
-    name: &'a str,
-    known: &'a KnownTasks,
-) -> Vec<Endpoint<'a>> {
-    let tasks = known.of(name).filter_map(|(id, task)| {
-        let addresses = &task.status.as_ref()?.addresses;
-        let ports = task.service(id).map_or(&[][..], |service| &service.ports);
-        Some(Endpoint { id, ports, state: task.state(now), traffic: task.traffic(), addresses })
-    });
-    tasks.collect()
+/// The first port that Linux gives to a program that asks for any.
+const FIRST_CHOSEN_PORT: u16 = 32_768;
+
+/// What a member said last.
+#[derive(Debug, Clone)]
+pub(super) struct KnownReport {
+    pub(super) name: Name,
+    pub(super) report: MemberReport,
+    /// Time since then.
+    pub(super) age: Duration,
+}
+
+/// The members that take part, with what they run.
+pub(super) type KnownReports = BTreeMap<NodeId, KnownReport>;
+
+/// The tasks of an app, with their members.
+fn tasks_of<'a>(
+    app: &'a str,
+    members: &'a KnownReports,
+) -> impl Iterator<Item = (NodeId, &'a KnownReport, &'a MemberTask)> {
+    let of_member = move |(node, member): (&'a NodeId, &'a KnownReport)| {
+        let tasks = member.report.tasks.iter().filter(move |task| task.report.id.app() == app);
+        tasks.map(move |task| (*node, member, task))
+    };
+    members.iter().flat_map(of_member)
+}
+
+/// The TCP ports that the ready tasks of each service have open, but for those that the system chose.
+pub(super) fn open_ports(app: &str, members: &KnownReports) -> BTreeMap<String, BTreeSet<u16>> {
+    let mut ports: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
+    for (.., task) in tasks_of(app, members) {
+        let is_ready = matches!(task.condition, TaskState::Ready { .. });
+        let fixed = task.ports.iter().filter(|port| is_ready && **port < FIRST_CHOSEN_PORT);
+        let fixed: BTreeSet<u16> = fixed.take(OPEN_PORTS_MAX).copied().collect();
+        if !fixed.is_empty() {
+            ports.entry(task.report.id.service().to_owned()).or_default().extend(fixed);
+        }
+    }
+    ports
+}
+
+/// The apps that have tasks.
+pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
+    let tasks = members.values().flat_map(|member| &member.report.tasks);
+    tasks.map(|task| task.report.id.app()).collect()
+}
+
+/// The state `age` later. How long a task is not ready, only its member can say.
+fn aged(state: TaskState, age: Duration) -> TaskState {
+    match state {
+        TaskState::Ready { lasted } => TaskState::Ready { lasted: lasted + age },
+        other => other,
+    }
+}
+
+/// An app that was removed from the document, and still has tasks.
+pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
+    let mut services: BTreeMap<&str, Vec<TaskReport>> = BTreeMap::new();
+    for (_, member, task) in tasks_of(app, members) {
+        services.entry(task.report.id.service()).or_default().push(task_report(member, task));
+    }
+    let service = |(service, tasks): (&str, Vec<TaskReport>)| ServiceReport {
+        service: service.to_owned(),
+        ready: 0,
+        replicas: 0,
+        kind: ServiceKind::Free,
+        published: Vec::new(),
+        unpublished: Vec::new(),
+        note: String::new(),
+        tasks,
+    };
+    AppReport { services: services.into_iter().map(service).collect(), ..AppReport::default() }
+}
+
+fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {
+    TaskReport { node: Some(member.name.clone()), ..task.report.clone() }
+}
+
+/// Where a service is published, and why some members do not publish it.
+fn places(
+    app: &str,
+    service: &str,
+    spec: &ServiceSpec,
+    members: &KnownReports,
+) -> (Vec<String>, Vec<String>) {
+    let (mut places, mut problems) = (Vec::new(), BTreeMap::<String, Vec<&str>>::new());
+    for member in members.values() {
+        let (found, why) = published(app, service, spec, &member.report.listeners);
+        for place in found {
+            if !places.contains(&place) {
+                places.push(place);
+            }
+        }
+        for why in why {
+            problems.entry(why).or_default().push(member.name.as_str());
+        }
+    }
+    let text = |(why, names): (String, Vec<&str>)| {
+        if names.len() == members.len() { why } else { format!("{why} on {}", names.join(", ")) }
+    };
+    (places, problems.into_iter().map(text).collect())
 }

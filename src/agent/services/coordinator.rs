@@ -1,35 +1,33 @@
 //! Plans all apps and orders the members to run them. One living member does this for the cluster.
 //!
 //! Nothing of a plan is remembered. If the coordinator dies, the next one continues from the tasks that run.
+//! A round waits for the document and for members to take their orders. What needs a runtime, such as a log
+//! or an image, is a future of its own that ends with the [`Term`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::{AppReport, MemberReport, PrefetchImage};
+use futures_util::future::join_all;
+use raptor_api::{AppReport, DocumentChange, MemberReport, TaskAction, WriteRequest};
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecords, Moment, NodeId, Revision, Role, ServiceSpec, Status, TaskId};
-use raptor_planner::machines::SeenMember;
-use raptor_planner::machines::fleet::assign::choose;
-use raptor_planner::services::plan::{MemberView, MemberViews, plan_all, successor, with_load};
-use raptor_planner::services::{AppView, ServicePlan, TaskView};
-use raptor_sys::clock::Clock;
+use raptor_model::{AppRecords, Attempt, HookEvent, Moment, NodeId, Revision, Status};
+use raptor_planner::services::plan::{MemberViews, plan_all, successor, with_load};
+use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
+use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
 
-use crate::AgentContext;
-use crate::controller::FleetObservation;
-use crate::handle::Command;
 use crate::secrets::Vault;
-use crate::services::AppsHandle;
-use crate::services::app::KnownApp;
-use crate::services::app_report::{KnownReport, KnownReports, apps_with_tasks, removed_app};
+use crate::services::app::{
+    KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, open_ports, removed_app,
+};
+use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
-use crate::services::member_link::{MemberLink, Serials, watch_member};
-
-/// What the coordinator is chosen for.
-const SUBJECT: &str = "apps";
+use crate::services::known_task::Serials;
+use crate::services::member_link::{ClusterMember, MemberLink, Membership};
+use crate::services::record;
 
 /// Time between two rounds: while something changes, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,348 +36,499 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the first report of a member that answers others.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Longest time for an order or a question.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longest time until a member answers with a new report, or with the same.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Pause after a member did not answer.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Longest time until this machine's own change of the document arrives here.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// After a member was lost, no deploy is called failed for this long: what it needs may be away.
-const DISTURBANCE: Duration = Duration::from_secs(60);
+const LOSS_GRACE: Duration = Duration::from_secs(60);
 
-/// Limit of reports that wait.
-const REPORTS: usize = 256;
+const NEWS_QUEUE: usize = 256;
 
-/// The member that plans, among those that answer. One whose agent has just started does not know enough yet.
-pub(crate) fn coordinator(seen: &FleetObservation) -> Option<NodeId> {
-    let may_plan = |(_, member): &(&NodeId, &SeenMember)| {
-        member.status == Status::Alive && member.role == Role::Full
-    };
-    let able = || seen.members.iter().filter(may_plan).map(|(node, _)| *node);
-    let settled = able().filter(|node| !seen.started_now.contains(node));
-    choose(SUBJECT, settled).or_else(|| choose(SUBJECT, able()))
+/// Each agent has one. It sleeps unless its member is chosen.
+pub(super) struct Coordinator {
+    pub(super) me: NodeId,
+    pub(super) link: Arc<dyn MemberLink>,
+    pub(super) apps: AppsHandle,
+    pub(super) hooks: AppHooks,
+    pub(super) vault: Arc<Vault>,
 }
 
-/// The last word of a member.
-struct MemberState {
+/// What it knows and does for as long as it is chosen.
+struct Term {
+    members: BTreeMap<NodeId, WatchedMember>,
+    known: KnownApps,
+    serials: Serials,
+    /// By app, the attempts that have failed and are not in the document yet.
+    failures: BTreeMap<String, Failure>,
+    /// By app, the last lines of the task because of which its last attempt failed.
+    failure_logs: BTreeMap<String, Vec<String>>,
+    prefetches: BTreeMap<String, Prefetch>,
+    futures: JoinSet<()>,
+    news: mpsc::Sender<News>,
+    news_queue: mpsc::Receiver<News>,
+}
+
+struct WatchedMember {
+    /// Its last report, and when that came.
     report: Option<(MemberReport, Moment)>,
     /// Since when it answers the other members.
     since: Moment,
-    /// Waits for its next report; none for this member itself.
-    watch: Option<JoinHandle<()>>,
+    watch: AbortHandle,
 }
 
-impl Drop for MemberState {
-    fn drop(&mut self) {
-        if let Some(watch) = &self.watch {
-            watch.abort();
+struct Failure {
+    attempt: Attempt,
+    reason: String,
+    /// None while they are read.
+    lines: Option<Vec<String>>,
+}
+
+/// The images of an app go to the members that would take over, once for each revision and set of members.
+struct Prefetch {
+    revision: Revision,
+    members: BTreeSet<NodeId>,
+    /// Dropping it ends the downloads.
+    _downloads: JoinSet<()>,
+}
+
+/// What the futures of a term find out.
+enum News {
+    Report(NodeId, MemberReport),
+    /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
+    FailureLog(String, Option<Vec<String>>),
+}
+
+/// The changes of the document from one round.
+#[derive(Default)]
+struct Decisions {
+    notes: Vec<String>,
+    changes: Vec<DocumentChange>,
+}
+
+impl Decisions {
+    fn add(&mut self, note: String, changes: Vec<DocumentChange>) {
+        if !changes.is_empty() {
+            self.notes.push(note);
+            self.changes.extend(changes);
         }
     }
 }
 
-/// The coordinator's end of each agent. It sleeps unless this member is chosen.
-pub(super) struct Coordinator {
-    pub(super) me: NodeId,
-    pub(super) services: AgentContext,
-    pub(super) apps: AppsHandle,
-    pub(super) hooks: AppHooks,
-    pub(super) vault: Arc<Vault>,
-    pub(super) clock: Clock,
-}
-
-/// What it knows between two rounds.
-struct Round {
-    members: BTreeMap<NodeId, MemberState>,
-    known: BTreeMap<String, KnownApp>,
-    /// The last lines of the task because of which an app's last attempt failed.
-    failure_logs: BTreeMap<String, Vec<String>>,
-    reports: mpsc::Sender<(NodeId, MemberReport)>,
-    /// The highest serial of each slot, by app, service and slot: no id is used twice.
-    serials: Serials,
-    /// The revision and the members for which each app's images were fetched beforehand.
-    prefetched: BTreeMap<String, (Revision, BTreeSet<NodeId>)>,
-}
-
 impl Coordinator {
     pub(super) async fn run(self) {
-        let (reports, mut reported) = mpsc::channel(REPORTS);
         let mut records = self.apps.records.subscribe();
-        let mut own = self.apps.own.subscribe();
-        let mut round: Option<Round> = None;
+        let mut term: Option<Term> = None;
         loop {
-            let wanted = records.borrow_and_update().clone();
-            own.borrow_and_update();
-            if round.is_none() && wanted.as_ref().is_none_or(|wanted| wanted.is_empty()) {
+            let wanted = records.borrow_and_update().clone().unwrap_or_default();
+            if term.is_none() && wanted.is_empty() {
                 // Most clusters have no apps.
                 if records.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
-            let seen = self.services.handle().ask(Command::Fleet).await.ok();
-            let is_chosen = seen
-                .as_ref()
-                .is_some_and(|seen| seen.is_settled && coordinator(seen) == Some(self.me));
-            let wait = match (seen, wanted) {
-                (Some(seen), Some(wanted)) if is_chosen && has_work(&wanted, round.as_ref()) => {
-                    let round = round.get_or_insert_with(|| Round {
-                        members: BTreeMap::new(),
-                        known: BTreeMap::new(),
-                        failure_logs: BTreeMap::new(),
-                        reports: reports.clone(),
-                        serials: Serials::new(),
-                        prefetched: BTreeMap::new(),
-                    });
-                    self.round(round, &seen, &wanted).await
-                }
-                (seen, _) => {
-                    round = None;
-                    // A dry run must not go by members that have changed since.
-                    self.apps.views.send_replace(Arc::default());
-                    self.apps.reports.send_replace(is_chosen.then(Arc::default));
-                    let is_settled = seen.is_some_and(|seen| seen.is_settled);
-                    if is_settled { IDLE_INTERVAL } else { BUSY_INTERVAL }
+            let seen = self.link.membership().await.unwrap_or_default();
+            let is_chosen = seen.coordinator == Some(self.me);
+            let has_work = !wanted.is_empty() || term.as_ref().is_some_and(Term::has_tasks);
+            let wait = if is_chosen && has_work {
+                self.round(term.get_or_insert_with(Term::new), &seen, &wanted).await
+            } else {
+                term = None;
+                // A dry run must not go by members that have changed since.
+                self.apps.views.send_replace(Arc::default());
+                self.apps.reports.send_replace(is_chosen.then(Arc::default));
+                if seen.coordinator.is_some() { IDLE_INTERVAL } else { BUSY_INTERVAL }
+            };
+            let news = async {
+                match &mut term {
+                    Some(term) => term.receive_news(&self.apps).await,
+                    None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                changed = records.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                }
-                _ = own.changed() => {}
+                Ok(()) = records.changed() => {}
                 () = self.apps.changed.notified() => {}
-                Some((node, report)) = reported.recv() => self.note(round.as_mut(), node, report),
+                () = news => {}
                 () = sleep(wait) => {}
             }
-            while let Ok((node, report)) = reported.try_recv() {
-                self.note(round.as_mut(), node, report);
-            }
         }
     }
 
-    fn note(&self, round: Option<&mut Round>, node: NodeId, report: MemberReport) {
-        let member = round.and_then(|round| round.members.get_mut(&node));
-        let Some(member) = member else { return };
-        let is_newer = |(known, _): &(MemberReport, Moment)| known.version <= report.version;
-        if member.report.as_ref().is_none_or(is_newer) {
-            member.report = Some((report, self.clock.now()));
-        }
-    }
-
-    /// Looks, plans, and gives the orders that are due. Returns the longest time until the next round.
-    async fn round(
-        &self,
-        round: &mut Round,
-        seen: &FleetObservation,
-        records: &Arc<AppRecords>,
-    ) -> Duration {
-        let now = self.clock.now();
-        self.watch_members(now, round, seen);
-        let is_missing =
-            |it: &MemberState| it.report.is_none() && now.since(it.since) < FIRST_REPORT_TIMEOUT;
-        if round.members.values().any(is_missing) {
+    /// Plans, and gives the orders that are due. Returns the longest time until the next round.
+    async fn round(&self, term: &mut Term, seen: &Membership, records: &AppRecords) -> Duration {
+        let now = self.apps.clock.now();
+        term.watch_members(now, seen, &self.link);
+        // A member's tasks would be started a second time if it were taken for empty.
+        if term
+            .members
+            .values()
+            .any(|member| member.report.is_none() && now.since(member.since) < FIRST_REPORT_TIMEOUT)
+        {
             return BUSY_INTERVAL;
         }
-        let reports = known_reports(now, round, seen);
-        let members = member_views(&reports, seen);
-        self.read_apps(round, records);
-        let removed = apps_with_tasks(&reports).into_iter();
-        let removed = removed.filter(|app| !records.contains_key(*app));
-        let mut results: BTreeMap<String, AppReport> =
-            removed.map(|app| (app.to_owned(), removed_app(app, &reports))).collect();
-        let view = |(name, app): (&String, &KnownApp)| {
-            (name.clone(), app.view(name, &reports, is_member_missing(app, seen)))
-        };
-        let views: BTreeMap<String, AppView> = round.known.iter().map(view).collect();
-        let plans = plan_all(&views, &members);
+        let reports = term.known_reports(now, seen);
+        term.read_apps(records, &self.vault, &reports);
+        let mut members = MemberViews::new();
+        for (node, member) in &seen.members {
+            members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
+        }
+        let mut views = BTreeMap::new();
+        for (name, app) in &term.known {
+            views.insert(name.clone(), app.view(name, &reports, is_member_missing(app, seen)));
+        }
+        let mut plans = plan_all(&views, &members);
+        let mut decisions = Decisions::default();
         let mut wait = IDLE_INTERVAL;
-        for (name, plan) in &plans {
+        for (name, plan) in &mut plans {
             wait = wait.min(interval(&views[name], plan));
-            let mut report = round.known[name].report(name, plan, &reports);
-            report.log = round.failure_logs.get(name).cloned().unwrap_or_default();
-            for step in &plan.steps {
-                tracing::info!(app = name, ?step, "app: step");
-            }
-            results.insert(name.clone(), report);
+            self.decide(term, &views[name], plan, &reports, &mut decisions);
         }
-        self.apps.reports.send_if_modified(|known| {
-            let is_new = known.as_deref() != Some(&results);
-            if is_new {
-                *known = Some(Arc::new(results));
-            }
-            is_new
-        });
-        let link = MemberLink { me: self.me, services: &self.services, apps: &self.apps };
+        self.report(term, &plans, &reports);
         // Where data is must be known before a task creates it.
-        let logs = link.record(&round.known, &views, &plans, &reports, &self.hooks).await;
-        round.failure_logs.extend(logs);
-        remember_serials(&mut round.serials, &views);
-        let answers = link.perform(&round.known, &round.serials, &plans).await;
-        for (node, report) in answers {
-            self.note(Some(round), node, report);
+        self.write(decisions).await;
+        self.order(term, &plans).await;
+        for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
+            term.prefetch(name, &views, &members, &self.link);
         }
-        self.fetch_beforehand(round, &views, &plans, &members);
         self.apps.views.send_replace(Arc::new((views, members)));
         wait
     }
 
-    /// Lets the member that would take over a service get its image, once for each revision and set of
-    /// members.
-    fn fetch_beforehand(
+    /// Adds what a plan decides for the document: where tasks and data are, and what became of the attempt.
+    fn decide(
         &self,
-        round: &mut Round,
-        views: &BTreeMap<String, AppView>,
-        plans: &BTreeMap<String, ServicePlan>,
-        members: &MemberViews,
+        term: &mut Term,
+        view: &AppView,
+        plan: &mut ServicePlan,
+        reports: &KnownReports,
+        decisions: &mut Decisions,
     ) {
-        let open = members.iter().filter(|(_, member)| member.is_alive && !member.is_drained);
-        let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
-        for (name, view) in views.iter().filter(|(name, _)| plans[*name].is_complete) {
-            let state = (view.target().clone(), open.clone());
-            if round.prefetched.get(name) == Some(&state) {
-                continue;
+        let app = &view.name;
+        if term.failures.contains_key(app) {
+            // The attempt has failed, whatever its tasks do while the log is read.
+            plan.steps.clear();
+            plan.volumes.clear();
+            (plan.is_complete, plan.is_settled) = (false, false);
+        }
+        let placed = record::placed(
+            app,
+            &term.known[app].record,
+            &plan.volumes,
+            &nodes(view),
+            &open_ports(app, reports),
+        );
+        decisions.add(format!("place {app}"), placed);
+        for step in &plan.steps {
+            tracing::info!(app = app.as_str(), ?step, "app: step");
+            match step {
+                Step::Accept { revision } => {
+                    term.failure_logs.remove(app);
+                    let changes = record::accepted(app, &term.known[app].record, revision);
+                    decisions.add(format!("{app} {revision} is ready"), changes);
+                    self.hooks
+                        .notify(HookEvent::Deployed, json!({"app": app, "revision": revision}));
+                }
+                Step::Fail { attempt, task, reason } => {
+                    let lines = task.is_none().then(Vec::new);
+                    let failure =
+                        Failure { attempt: attempt.clone(), reason: reason.clone(), lines };
+                    term.failures.insert(app.clone(), failure);
+                    if let Some((task, node)) = task.clone() {
+                        let (link, news) = (Arc::clone(&self.link), term.news.clone());
+                        term.futures.spawn(read_failure_log(link, app.clone(), task, node, news));
+                    }
+                }
+                Step::Start { .. } | Step::Drain { .. } | Step::Stop { .. } => {}
             }
-            round.prefetched.insert(name.clone(), state);
-            let members = with_load(members, views.values().filter(|other| other.name != *name));
-            for (node, image) in successor_images(&round.known[name], view, &members) {
-                tokio::spawn(prefetch(self.services.clone(), self.me, node, image));
+        }
+        if term.failures.get(app).is_some_and(|failure| failure.lines.is_some())
+            && let Some(Failure { attempt, reason, lines }) = term.failures.remove(app)
+        {
+            term.failure_logs.insert(app.clone(), lines.unwrap_or_default());
+            decisions.add(
+                format!("{app} {attempt} is not ready"),
+                record::failed(app, &attempt, &reason),
+            );
+            let details = json!({"app": app, "revision": attempt, "reason": reason});
+            self.hooks.notify(HookEvent::DeployFailed, details);
+        }
+    }
+
+    fn report(&self, term: &Term, plans: &BTreeMap<String, ServicePlan>, members: &KnownReports) {
+        let mut reports: BTreeMap<String, AppReport> = BTreeMap::new();
+        for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
+            reports.insert(app.to_owned(), removed_app(app, members));
+        }
+        for (name, plan) in plans {
+            let log = term.failure_logs.get(name).cloned().unwrap_or_default();
+            reports.insert(
+                name.clone(),
+                AppReport { log, ..term.known[name].report(name, plan, members) },
+            );
+        }
+        self.apps.reports.send_if_modified(|known| {
+            let is_new = known.as_deref() != Some(&reports);
+            if is_new {
+                *known = Some(Arc::new(reports));
             }
+            is_new
+        });
+    }
+
+    /// Writes, and waits until the change is seen here: otherwise the next plan would repeat it.
+    async fn write(&self, Decisions { notes, changes }: Decisions) {
+        if changes.is_empty() {
+            return;
+        }
+        let mut records = self.apps.records.subscribe();
+        match self.link.write(WriteRequest { note: notes.join("; "), changes }).await {
+            Ok(()) => drop(timeout(ARRIVAL_TIMEOUT, records.changed()).await),
+            Err(error) => tracing::warn!(%error, "the state of an app cannot be written"),
+        }
+    }
+
+    /// Orders the steps of all plans, each member's at once. One that does not answer gets its orders again
+    /// in the next round.
+    async fn order(&self, term: &mut Term, plans: &BTreeMap<String, ServicePlan>) {
+        let mut orders: BTreeMap<NodeId, Vec<TaskAction>> = BTreeMap::new();
+        for (name, plan) in plans {
+            for (node, action) in plan.steps.iter().filter_map(|step| term.action(name, step)) {
+                orders.entry(node).or_default().push(action);
+            }
+        }
+        let answers = orders.into_iter().map(|(node, actions)| async move {
+            (node, timeout(ANSWER_TIMEOUT, self.link.order(node, actions)).await)
+        });
+        for (node, answer) in join_all(answers).await {
+            match answer {
+                Ok(Ok(report)) => term.note_report(self.apps.clock.now(), node, report),
+                Ok(Err(error)) => tracing::warn!(%error, "a member does not take orders"),
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+impl Term {
+    fn new() -> Self {
+        let (news, news_queue) = mpsc::channel(NEWS_QUEUE);
+        Self {
+            members: BTreeMap::new(),
+            known: KnownApps::new(),
+            serials: Serials::default(),
+            failures: BTreeMap::new(),
+            failure_logs: BTreeMap::new(),
+            prefetches: BTreeMap::new(),
+            futures: JoinSet::new(),
+            news,
+            news_queue,
+        }
+    }
+
+    fn has_tasks(&self) -> bool {
+        let mut reports = self.members.values().filter_map(|member| member.report.as_ref());
+        reports.any(|(report, _)| !report.tasks.is_empty())
+    }
+
+    /// Waits for news, and takes in all that there is. May be dropped.
+    async fn receive_news(&mut self, apps: &AppsHandle) {
+        let mut batch = Vec::new();
+        self.news_queue.recv_many(&mut batch, NEWS_QUEUE).await;
+        for news in batch {
+            match news {
+                News::Report(node, report) => self.note_report(apps.clock.now(), node, report),
+                News::FailureLog(app, Some(lines)) => {
+                    if let Some(failure) = self.failures.get_mut(&app) {
+                        failure.lines = Some(lines);
+                    }
+                }
+                // The member has perhaps just died, and the revision is good.
+                News::FailureLog(app, None) => drop(self.failures.remove(&app)),
+            }
+        }
+    }
+
+    fn note_report(&mut self, now: Moment, node: NodeId, report: MemberReport) {
+        // The answer to an order may overtake the watch.
+        if let Some(member) = self.members.get_mut(&node)
+            && member.report.as_ref().is_none_or(|(known, _)| known.version <= report.version)
+        {
+            member.report = Some((report, now));
         }
     }
 
     /// Keeps a watch on each member that answers, and forgets the others.
-    fn watch_members(&self, now: Moment, round: &mut Round, seen: &FleetObservation) {
-        round.members.retain(|node, _| seen.members.get(node).is_some_and(is_there));
+    fn watch_members(&mut self, now: Moment, seen: &Membership, link: &Arc<dyn MemberLink>) {
+        while self.futures.try_join_next().is_some() {}
+        let is_gone = |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::answers);
+        for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
+            member.watch.abort();
+        }
         for (node, member) in &seen.members {
-            if !is_there(member) || round.members.contains_key(node) {
-                continue;
+            if member.answers() && !self.members.contains_key(node) {
+                let watch =
+                    self.futures.spawn(watch_member(Arc::clone(link), *node, self.news.clone()));
+                self.members.insert(*node, WatchedMember { report: None, since: now, watch });
             }
-            let watch = (*node != self.me).then(|| {
-                let (services, reports) = (self.services.clone(), round.reports.clone());
-                tokio::spawn(watch_member(services, *node, reports))
+        }
+    }
+
+    fn known_reports(&self, now: Moment, seen: &Membership) -> KnownReports {
+        let mut reports = KnownReports::new();
+        for (node, watched) in &self.members {
+            if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
+                let (name, report) = (member.name.clone(), report.clone());
+                reports.insert(*node, KnownReport { name, report, age: now.since(*at) });
+            }
+        }
+        reports
+    }
+
+    fn read_apps(&mut self, records: &AppRecords, vault: &Vault, reports: &KnownReports) {
+        self.known = KnownApp::read_all(records, vault, &self.known);
+        for task in reports.values().flat_map(|known| &known.report.tasks) {
+            self.serials.remember(&task.report.id);
+        }
+        self.serials.retain_apps(|app| records.contains_key(app));
+        self.failures.retain(|app, _| records.contains_key(app));
+        self.failure_logs.retain(|app, _| records.contains_key(app));
+        self.prefetches.retain(|app, _| records.contains_key(app));
+    }
+
+    /// What a step means for its member.
+    fn action(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
+        match step {
+            Step::Start { service, slot, revision, node } => {
+                let action = TaskAction::Start {
+                    app: app.to_owned(),
+                    service: service.clone(),
+                    slot: *slot,
+                    last_serial: self.serials.last(app, service, *slot),
+                    revision: revision.clone(),
+                    fingerprint: self.known.get(app)?.fingerprint(revision, service),
+                };
+                Some((*node, action))
+            }
+            Step::Drain { task, node } => {
+                Some((*node, TaskAction::Drain { task: task.parse().ok()? }))
+            }
+            Step::Stop { task, node } => {
+                Some((*node, TaskAction::Stop { task: task.parse().ok()? }))
+            }
+            Step::Accept { .. } | Step::Fail { .. } => None,
+        }
+    }
+
+    /// Lets the member that would take over each service get its image, so that it can do so at once.
+    fn prefetch(
+        &mut self,
+        app: &str,
+        views: &BTreeMap<String, AppView>,
+        members: &MemberViews,
+        link: &Arc<dyn MemberLink>,
+    ) {
+        let view = &views[app];
+        let open = members.iter().filter(|(_, member)| member.is_alive && !member.is_drained);
+        let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
+        if self
+            .prefetches
+            .get(app)
+            .is_some_and(|last| last.revision == *view.target() && last.members == open)
+        {
+            return;
+        }
+        let members = with_load(members, views.values().filter(|other| other.name != app));
+        let mut downloads = JoinSet::new();
+        for (name, service) in
+            self.known[app].target_spec().into_iter().flat_map(|spec| &spec.services)
+        {
+            let Runtime::Docker { image, .. } = &service.runtime else { continue };
+            let Some(node) = successor(view, &members, name) else { continue };
+            let (link, image) = (Arc::clone(link), image.clone());
+            downloads.spawn(async move {
+                // Then the member gets it when it needs it.
+                if let Err(error) = link.prefetch(node, &image).await {
+                    tracing::debug!(%error, image, "an image is not prefetched");
+                }
             });
-            round.members.insert(*node, MemberState { report: None, since: now, watch });
         }
-        if let Some(own) = round.members.get_mut(&self.me) {
-            let report = self.apps.own.borrow().report(now);
-            // The worker has not looked yet.
-            own.report = Some((report, now)).filter(|(report, _)| report.version > 0);
+        let prefetch =
+            Prefetch { revision: view.target().clone(), members: open, _downloads: downloads };
+        self.prefetches.insert(app.to_owned(), prefetch);
+    }
+}
+
+/// Sends each new report of a member.
+async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sender<News>) {
+    let mut version = 0;
+    loop {
+        match timeout(WATCH_TIMEOUT, link.next_report(node, version)).await {
+            // Version 0: the member does not know its own tasks yet.
+            Ok(Ok(MemberReport { version: 0, .. })) | Err(_) => {}
+            Ok(Ok(report)) => {
+                version = report.version;
+                if news.send(News::Report(node, report)).await.is_err() {
+                    return;
+                }
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "a member does not say what it runs");
+                sleep(RETRY_INTERVAL).await;
+            }
         }
     }
+}
 
-    fn read_apps(&self, round: &mut Round, records: &AppRecords) {
-        let vault = Arc::clone(&self.vault);
-        let secret_version = move |name: &str| vault.version(name).unwrap_or_default();
-        let earlier = std::mem::take(&mut round.known);
-        let read = |(name, app): (&String, _)| {
-            (name.clone(), KnownApp::read(app, &secret_version, earlier.get(name)))
-        };
-        round.known = records.iter().map(read).collect();
-        round.failure_logs.retain(|name, _| records.contains_key(name));
+async fn read_failure_log(
+    link: Arc<dyn MemberLink>,
+    app: String,
+    task: String,
+    node: NodeId,
+    news: mpsc::Sender<News>,
+) {
+    let lines =
+        timeout(ANSWER_TIMEOUT, link.last_lines(node, &task)).await.ok().and_then(Result::ok);
+    if lines.is_none() {
+        sleep(RETRY_INTERVAL).await;
     }
+    // The term owns this future and the queue.
+    let _ = news.send(News::FailureLog(app, lines)).await;
 }
 
-/// The image of each service, for the member that would run it next.
-fn successor_images(
-    app: &KnownApp,
-    view: &AppView,
-    members: &MemberViews,
-) -> Vec<(NodeId, String)> {
-    let services = app.target_spec().into_iter().flat_map(|spec| &spec.services);
-    let image = |(name, service): (&String, &ServiceSpec)| match &service.runtime {
-        Runtime::Docker { image, .. } => Some((successor(view, members, name)?, image.clone())),
-        Runtime::Process => None,
-    };
-    services.filter_map(image).collect()
-}
-
-/// Lets a member get an image, so that it can take over at once. If it fails, the member gets it when needed.
-async fn prefetch(services: AgentContext, me: NodeId, node: NodeId, image: String) {
-    let done = if node == me {
-        services.images().prefetch(&image).await
-    } else {
-        services.call(node, &PrefetchImage { image: image.clone() }).await
-    };
-    if let Err(error) = done {
-        tracing::debug!(%error, image, "an image is not fetched beforehand");
+/// The members that take requests for each service.
+fn nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
+    let mut nodes: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+    for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
+        nodes.entry(task.service.clone()).or_default().insert(task.node);
     }
-}
-
-fn remember_serials(serials: &mut Serials, views: &BTreeMap<String, AppView>) {
-    serials.retain(|(app, ..), _| views.contains_key(app));
-    for task in views.values().flat_map(|view| &view.tasks) {
-        let Ok(id) = task.id.parse::<TaskId>() else { continue };
-        let slot = (id.app().to_owned(), id.service().to_owned(), id.slot());
-        let last = serials.entry(slot).or_default();
-        *last = id.serial().max(*last);
-    }
-}
-
-/// Whether there are apps, or tasks of removed ones.
-fn has_work(records: &AppRecords, round: Option<&Round>) -> bool {
-    let reports = round.into_iter().flat_map(|round| round.members.values());
-    let mut reports = reports.filter_map(|member| member.report.as_ref());
-    !records.is_empty() || reports.any(|(report, _)| !report.tasks.is_empty())
-}
-
-fn is_there(member: &SeenMember) -> bool {
-    matches!(member.status, Status::Alive | Status::Suspect)
-}
-
-fn known_reports(now: Moment, round: &Round, seen: &FleetObservation) -> KnownReports {
-    let known = |(node, state): (&NodeId, &MemberState)| {
-        let (report, at) = state.report.as_ref()?;
-        let name = seen.members.get(node)?.name.clone();
-        Some((*node, KnownReport { name, report: report.clone(), age: now.since(*at) }))
-    };
-    round.members.iter().filter_map(known).collect()
-}
-
-/// The members before any has said what it runs. They may have Docker.
-pub(super) fn possible_members(seen: &FleetObservation) -> MemberViews {
-    let mut members = member_views(&KnownReports::new(), seen);
-    for (node, member) in &mut members {
-        member.is_alive = seen.members.get(node).is_some_and(is_there);
-        member.has_docker = true;
-    }
-    members
-}
-
-/// All members as places for tasks. The planner adds their load.
-fn member_views(reports: &KnownReports, seen: &FleetObservation) -> MemberViews {
-    let view = |(node, member): (&NodeId, &SeenMember)| {
-        let report = reports.get(node).map(|known| &known.report);
-        let view = MemberView {
-            name: member.name.clone(),
-            labels: member.labels.clone(),
-            is_alive: is_there(member) && report.is_some(),
-            is_drained: seen.drained.contains(node),
-            has_docker: report.is_some_and(|report| report.has_docker),
-            architecture: report.map(|it| it.architecture.clone()).unwrap_or_default(),
-            memory_bytes: report.map_or(0, |report| report.memory_bytes),
-            reserved_bytes: 0,
-            tasks: 0,
-        };
-        (*node, view)
-    };
-    seen.members.iter().map(view).collect()
+    nodes
 }
 
 /// True if the app may miss something that is away: a member was lost a moment ago, or one with its data is.
-fn is_member_missing(app: &KnownApp, seen: &FleetObservation) -> bool {
-    let lost = seen.members.iter().filter(|(_, member)| member.status == Status::Failed);
-    let lost: BTreeMap<&NodeId, Duration> =
-        lost.map(|(node, member)| (node, member.status_for)).collect();
-    let data: BTreeSet<&NodeId> = app.record.volumes.values().collect();
-    lost.iter().any(|(node, lost_for)| *lost_for < DISTURBANCE || data.contains(node))
+fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
+    seen.members.iter().any(|(node, member)| {
+        member.status == Status::Failed
+            && (member.status_for < LOSS_GRACE
+                || app.record.volumes.values().any(|owner| owner == node))
+    })
 }
 
-/// The longest time until the app must be looked at again. Members report what changes.
+/// The longest time until the app must be planned again. Members report what changes, but not that time
+/// passes.
 fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
-    if plan.revision.is_empty() {
-        // The revision is missing, or this version cannot read it.
-        IDLE_INTERVAL
-    } else if !plan.steps.is_empty()
-        || view.is_attempt()
-        || view.tasks.iter().any(TaskView::is_ending)
-    {
-        BUSY_INTERVAL
-    } else {
-        IDLE_INTERVAL
-    }
+    // Without a revision, the document lacks it or this version cannot read it.
+    let is_changing = !plan.revision.is_empty()
+        && (!plan.steps.is_empty()
+            || view.is_attempt()
+            || view.tasks.iter().any(TaskView::is_ending));
+    if is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL }
 }

@@ -1,21 +1,30 @@
-//! Hands this member's published ports to the gateway of the computer, and starts it if there is none.
+//! Hands this member's table of published ports to the gateway of the computer, and starts it if there is
+//! none.
+//!
+//! The gateway is another process and may hang. So tables are numbered, a future of its own sends the latest
+//! one, and whoever depends on a table waits for its number.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
 use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
-use raptor_model::{BUILD, ClusterId, NodeId};
+use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::exec::is_systemd_unit;
@@ -31,119 +40,216 @@ const RESTART_DELAY: Duration = Duration::from_millis(50);
 /// How often to ask whether a taken port has become free.
 const TAKEN_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Pause after a table could not be sent.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often to ask for the open requests of a task that drains.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Its unit, if systemd runs the agent: the gateway outlives it.
 const UNIT: &str = "raptor-gateway";
 
-/// The connection to the gateway.
+/// What this member asks of the gateway.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Table {
+    pub(super) listeners: Vec<Listener>,
+    /// What is open to these members ends.
+    pub(super) dead: BTreeSet<NodeId>,
+}
+
+/// What became of a table.
+#[derive(Debug, Default)]
+pub(super) struct Published {
+    /// Its number.
+    pub(super) table: u64,
+    pub(super) listeners: Vec<Listener>,
+    /// One for each listener. None if the gateway has not taken the table.
+    pub(super) reports: Option<Vec<ListenerReport>>,
+}
+
+impl Published {
+    pub(super) fn outcomes(&self) -> impl Iterator<Item = (&Listener, &ListenerReport)> {
+        self.listeners.iter().zip(self.reports.iter().flatten())
+    }
+}
+
+#[async_trait]
+pub(super) trait Gateway: Send + Sync {
+    /// Replaces all that this member publishes.
+    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError>;
+
+    async fn status(&self) -> Result<GatewayStatus, GatewayClientError>;
+
+    /// Waits until the gateway that runs now has ended.
+    async fn ended(&self);
+}
+
+/// Keeps the gateway up to date. Clones share everything.
+#[derive(Clone)]
 pub(super) struct GatewayLink {
-    client: GatewayClient,
-    home: Home,
-    owner: String,
-    part: GatewayPart,
-    service_ports: ServicePorts,
-    /// What the gateway said about the part; none if it does not have it.
-    reports: Option<Vec<ListenerReport>>,
-    /// Whether this agent has checked that the gateway is not older than itself.
-    is_checked: bool,
+    gateway: Arc<dyn Gateway>,
+    /// The latest table and its number, from 1.
+    wanted: watch::Sender<(u64, Table)>,
+    published: watch::Sender<Arc<Published>>,
 }
 
 impl GatewayLink {
+    pub(super) fn new(gateway: Arc<dyn Gateway>) -> Self {
+        Self { gateway, wanted: watch::Sender::default(), published: watch::Sender::default() }
+    }
+
+    /// Returns the table's number at once. An equal table keeps its number.
+    pub(super) fn publish(&self, listeners: Vec<Listener>, dead: BTreeSet<NodeId>) -> u64 {
+        let next = Table { listeners, dead };
+        self.wanted.send_if_modified(|(number, table)| {
+            let is_new = *number == 0 || *table != next;
+            if is_new {
+                (*number, *table) = (*number + 1, next);
+            }
+            is_new
+        });
+        self.wanted.borrow().0
+    }
+
+    pub(super) fn published(&self) -> Arc<Published> {
+        Arc::clone(&self.published.borrow())
+    }
+
+    /// Waits until nothing is open to a task that drains since `table`.
+    pub(super) async fn drained(&self, table: u64, task: &TaskId) {
+        let mut published = self.published.subscribe();
+        loop {
+            // Before that, the task may still get new requests. `self` keeps the sender.
+            drop(published.wait_for(|now| now.table >= table && now.reports.is_some()).await);
+            if self.published().listeners.is_empty()
+                || self
+                    .gateway
+                    .status()
+                    .await
+                    .is_ok_and(|status| status.open(&task.to_string()) == 0)
+            {
+                return;
+            }
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Sends each new table for ever, and notifies `wake` of the outcome.
+    pub(super) async fn run(self, wake: Arc<Notify>) {
+        let mut wanted = self.wanted.subscribe();
+        // Until then the gateway goes on with the table of the agent before.
+        drop(wanted.wait_for(|(number, _)| *number > 0).await);
+        loop {
+            let (number, table) = wanted.borrow_and_update().clone();
+            let answer = self.gateway.put(&table).await;
+            if let Err(error) = &answer {
+                tracing::warn!(error = %chain(error), "ports are not published");
+            }
+            let published = Arc::new(Published {
+                table: number,
+                listeners: table.listeners,
+                reports: answer.ok(),
+            });
+            self.published.send_replace(Arc::clone(&published));
+            wake.notify_one();
+            tokio::select! {
+                Ok(()) = wanted.changed() => {}
+                () = self.outdated(&published) => {}
+            }
+        }
+    }
+
+    /// Waits until the same table must be sent again.
+    async fn outdated(&self, published: &Published) {
+        if published.reports.is_none() {
+            return sleep(RETRY_INTERVAL).await;
+        }
+        if published.listeners.is_empty() {
+            return pending().await;
+        }
+        // A taken port may become free.
+        let is_taken = published
+            .outcomes()
+            .any(|(listener, report)| listener.network.is_none() && report.error.is_some());
+        let _ =
+            timeout(if is_taken { TAKEN_INTERVAL } else { Duration::MAX }, self.gateway.ended())
+                .await;
+        sleep(RESTART_DELAY).await;
+    }
+}
+
+/// The gateway of this computer.
+pub(super) struct LocalGateway {
+    client: GatewayClient,
+    home: Home,
+    cluster: ClusterId,
+    me: NodeId,
+    service_ports: ServicePorts,
+    /// Whether this agent has checked that the gateway is not older than itself.
+    is_checked: AtomicBool,
+}
+
+impl LocalGateway {
     pub(super) fn new(
         home: &Home,
         cluster: ClusterId,
         me: NodeId,
-        service_ports: &ServicePorts,
+        service_ports: ServicePorts,
     ) -> Self {
-        let part = GatewayPart { cluster: cluster.to_string(), ..GatewayPart::default() };
+        let client = GatewayClient::new(&home.gateway_folder());
         Self {
-            client: GatewayClient::new(&home.gateway_folder()),
+            client,
             home: home.clone(),
-            owner: me.to_string(),
-            part,
-            service_ports: service_ports.clone(),
-            reports: None,
-            is_checked: false,
+            cluster,
+            me,
+            service_ports,
+            is_checked: AtomicBool::new(false),
         }
     }
+}
 
-    /// What became of each listener.
-    pub(super) fn reports(&self) -> &[ListenerReport] {
-        self.reports.as_deref().unwrap_or_default()
-    }
-
-    /// Publishes exactly these listeners, and ends what is open to members that have died.
-    pub(super) async fn publish(&mut self, listeners: Vec<Listener>, dead: BTreeSet<NodeId>) {
-        let is_same = self.part.listeners == listeners && self.part.dead == dead;
-        let is_known = self.reports.is_some() && is_same;
-        let has_none = listeners.is_empty() && self.part.listeners.is_empty() && self.is_checked;
-        if !is_known && !has_none {
-            self.part.listeners = listeners;
-            self.part.dead = dead;
-            self.reports = None;
-            match self.put().await {
-                Ok(reports) => {
-                    self.service_ports.set(internal_ports(&self.part.listeners, &reports));
-                    tell_missing_names(&self.part.listeners, &reports);
-                    self.reports = Some(reports);
-                }
-                Err(error) => tracing::warn!(error = %chain(&error), "ports are not published"),
-            }
-        }
-    }
-
-    async fn put(&mut self) -> Result<Vec<ListenerReport>, GatewayClientError> {
+#[async_trait]
+impl Gateway for LocalGateway {
+    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError> {
         let running = self.client.status().await;
-        let is_current =
-            running.as_ref().is_ok_and(|status| self.is_checked || status.build == BUILD);
-        self.is_checked = true;
-        if !is_current {
-            if self.part.listeners.is_empty() && running.is_err() {
-                return Ok(Vec::new());
-            }
-            if let Err(error) = start_gateway(&self.home) {
-                tracing::warn!(%error, "the gateway cannot be started");
-            }
+        let is_checked = self.is_checked.swap(true, Ordering::Relaxed);
+        if table.listeners.is_empty()
+            && matches!(running, Err(GatewayClientError::Unreachable { .. }))
+        {
+            // Nothing to publish and nothing to take back.
+            self.service_ports.set(BTreeMap::new());
+            return Ok(Vec::new());
         }
+        if !running.is_ok_and(|status| is_checked || status.build == BUILD)
+            && let Err(error) = start_gateway(&self.home)
+        {
+            tracing::warn!(%error, "the gateway cannot be started");
+        }
+        let Table { listeners, dead } = table.clone();
+        let (owner, part) = (
+            self.me.to_string(),
+            GatewayPart { cluster: self.cluster.to_string(), listeners, dead },
+        );
         let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            match self.client.put(&self.owner, &self.part).await {
+        let reports = loop {
+            match self.client.put(&owner, &part).await {
                 Err(GatewayClientError::Unreachable { .. }) if Instant::now() < deadline => {
                     sleep(START_INTERVAL).await;
                 }
-                answer => return answer,
+                answer => break answer?,
             }
-        }
+        };
+        self.service_ports.set(internal_ports(&part.listeners, &reports));
+        warn_of_missing_names(&part.listeners, &reports);
+        Ok(reports)
     }
 
-    /// Waits until the ports must be published again: the gateway has ended, or a taken port may be free.
-    pub(super) async fn outdated(&mut self) {
-        if self.reports().is_empty() {
-            return std::future::pending().await;
-        }
-        let mut both = self.part.listeners.iter().zip(self.reports());
-        let is_taken =
-            both.any(|(listener, report)| listener.network.is_none() && report.error.is_some());
-        let limit = if is_taken { TAKEN_INTERVAL } else { Duration::MAX };
-        let _ = timeout(limit, self.client.ended()).await;
-        self.reports = None;
-        sleep(RESTART_DELAY).await;
+    async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
+        self.client.status().await
     }
 
-    /// True if the gateway does not have the published ports yet.
-    pub(super) fn is_behind(&self) -> bool {
-        self.reports.is_none() && !self.part.listeners.is_empty()
-    }
-
-    /// What is open to the tasks; none if that is unknown.
-    pub(super) async fn open_requests(&self) -> Option<GatewayStatus> {
-        if self.part.listeners.is_empty() {
-            return Some(GatewayStatus::default());
-        }
-        if self.is_behind() {
-            // A task that drains may still get new requests.
-            return None;
-        }
-        self.client.status().await.ok()
+    async fn ended(&self) {
+        self.client.ended().await;
     }
 }
 
@@ -156,7 +262,7 @@ fn internal_ports(
 }
 
 /// Containers then find only those services that run beside them, by Docker's own names.
-fn tell_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
+fn warn_of_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
     let mut names =
         listeners.iter().zip(reports).filter(|(listener, _)| listener.network.is_some());
     if let Some(error) = names.find_map(|(_, report)| report.error.as_ref()) {

@@ -14,7 +14,6 @@ use crate::handle::{AgentHandle, Command};
 /// Limit of queued events. More are dropped.
 const WAITING_MAX: usize = 64;
 
-/// The queue of events.
 #[derive(Clone)]
 pub(super) struct AppHooks {
     events: mpsc::Sender<(HookEvent, Value)>,
@@ -22,25 +21,30 @@ pub(super) struct AppHooks {
 }
 
 impl AppHooks {
-    /// Starts the queue of the agent in `home`.
-    pub(super) fn start(home: &Home, handle: AgentHandle, me: NodeId) -> Self {
-        let (events, mut queue) = mpsc::channel::<(HookEvent, Value)>(WAITING_MAX);
-        let home = sibling_home(home);
-        tokio::spawn(async move {
-            while let Some((event, payload)) = queue.recv().await {
-                run(&home, &handle, event, &payload).await;
-            }
-        });
-        Self { events, me }
+    /// Also returns the other end, for [`run_hooks`].
+    pub(super) fn new(me: NodeId) -> (Self, mpsc::Receiver<(HookEvent, Value)>) {
+        let (events, queue) = mpsc::channel(WAITING_MAX);
+        (Self { events, me }, queue)
     }
 
     /// Queues the hooks of an event. `details` are the fields besides the event and the member.
-    pub(super) fn tell(&self, event: HookEvent, mut details: Value) {
+    pub(super) fn notify(&self, event: HookEvent, mut details: Value) {
         details["event"] = json!(event);
         details["node"] = json!(self.me);
         if self.events.try_send((event, details)).is_err() {
             tracing::warn!(event = event.name(), "event dropped: earlier hooks take too long");
         }
+    }
+}
+
+pub(super) async fn run_hooks(
+    home: &Home,
+    handle: &AgentHandle,
+    mut queue: mpsc::Receiver<(HookEvent, Value)>,
+) {
+    let home = sibling_home(home);
+    while let Some((event, payload)) = queue.recv().await {
+        run(&home, handle, event, &payload).await;
     }
 }
 

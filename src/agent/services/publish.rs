@@ -1,7 +1,8 @@
 //! What this member asks of the gateway: a listener for each published port, and the tasks behind it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
@@ -10,8 +11,10 @@ use raptor_model::gateway::{
     MemberPort, Protocol, Route, service_port,
 };
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort};
-use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
+use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec};
 use raptor_planner::services::{TaskState, Traffic};
+
+use crate::services::known_task::KnownTask;
 
 /// Ports on which programs usually speak HTTP.
 const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
@@ -19,22 +22,52 @@ const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 90
 /// Most ports of a task that others reach without their being named in the file.
 pub(super) const OPEN_PORTS_MAX: usize = 32;
 
-/// A task as the gateway needs it.
-pub(super) struct Endpoint<'a> {
-    pub(super) id: &'a TaskId,
-    pub(super) state: TaskState,
-    pub(super) traffic: Traffic,
-    /// The ports in its own revision.
-    pub(super) ports: &'a [PublishedPort],
-    /// Where it listens, by port.
-    pub(super) addresses: &'a BTreeMap<u16, SocketAddr>,
+/// What a listener is for. Its text is the listener's name, by which the gateway reports it and other members
+/// ask for it.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ListenerKey<'a> {
+    /// An entry of `ports`.
+    Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
+    /// Takes streams from other members.
+    Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    /// Answers containers under the service's name.
+    Named { app: &'a str, service: &'a str, network: &'a str, port: u16 },
+}
+
+impl fmt::Display for ListenerKey<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Published { app, service, port } => {
+                write!(formatter, "{app}/{service} ")?;
+                if let Some(ip) = port.host_ip {
+                    write!(formatter, "{ip}:")?;
+                }
+                if let Some(published) = port.published {
+                    write!(formatter, "{published}:")?;
+                }
+                write!(formatter, "{}/{}", port.target, port.protocol)?;
+                if let Some(http) = &port.http {
+                    let scheme = if http.https { "https" } else { "http" };
+                    write!(formatter, " {scheme}://{}{}", http.host, http.path)?;
+                }
+                Ok(())
+            }
+            Self::Internal { app, service, port, protocol } => {
+                formatter.write_str(&service_port(app, service, port, protocol))
+            }
+            Self::Named { app, service, network, port } => {
+                write!(formatter, "{app}/{service} in {network}:{port}")
+            }
+        }
+    }
 }
 
 /// Everything that decides where the ports of an app lead.
 pub(super) struct Publisher<'a> {
     pub(super) app: &'a AppSpec,
     /// Those of this member.
-    pub(super) tasks: &'a [Endpoint<'a>],
+    pub(super) tasks: &'a [KnownTask],
+    pub(super) now: Moment,
     /// Says which members have tasks of each service, and which ports those have open.
     pub(super) record: &'a AppRecord,
     pub(super) me: NodeId,
@@ -51,13 +84,14 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
         listeners.extend(service.ports.iter().map(|port| publisher.published(name, port)));
         let nodes = publisher.record.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
-            let opened = service.ports.iter().map(|port| (port.target, protocol(port)));
-            let named = publisher.name_ports(name, service).into_iter();
-            let asked_for: BTreeSet<_> =
-                opened.chain(named.map(|port| (port, Protocol::Tcp))).collect();
-            let asked_for = asked_for.into_iter();
-            listeners
-                .extend(asked_for.map(|(port, protocol)| publisher.internal(name, port, protocol)));
+            let mut asked_for: BTreeSet<_> =
+                service.ports.iter().map(|port| (port.target, protocol(port))).collect();
+            asked_for.extend(
+                publisher.name_ports(name, service).into_iter().map(|port| (port, Protocol::Tcp)),
+            );
+            for (port, protocol) in asked_for {
+                listeners.push(publisher.internal(name, port, protocol));
+            }
         }
     }
     listeners
@@ -75,17 +109,22 @@ impl Publisher<'_> {
         if !is_named_by_gateway(service) {
             return BTreeSet::new();
         }
-        let published = service.ports.iter().map(|port| port.target);
-        let tasks = self.tasks.iter().filter(|task| task.id.service() == name);
-        let open = tasks.flat_map(|task| task.addresses.keys().take(OPEN_PORTS_MAX));
-        let known = self.record.ports.get(name).into_iter().flatten();
-        published.chain(service.expose.iter().copied()).chain(open.chain(known).copied()).collect()
+        let mut ports: BTreeSet<u16> = service.ports.iter().map(|port| port.target).collect();
+        ports.extend(&service.expose);
+        ports.extend(self.record.ports.get(name).into_iter().flatten());
+        for task in self.tasks.iter().filter(|task| task.id.service() == name) {
+            if let Some(status) = &task.status {
+                ports.extend(status.addresses.keys().take(OPEN_PORTS_MAX));
+            }
+        }
+        ports
     }
 
     /// The way to the tasks of a service, wherever they are.
     pub(super) fn route(&self, service: &str, port: u16, protocol: Protocol) -> Route {
         let mut route = self.own_route(service, port);
-        let name = service_port(&self.app.name, service, port, protocol);
+        let name =
+            ListenerKey::Internal { app: &self.app.name, service, port, protocol }.to_string();
         let others =
             self.record.nodes.get(service).into_iter().flatten().filter(|node| **node != self.me);
         route.backends.extend(others.map(|node| member(*node, &name, self.socket)));
@@ -100,7 +139,9 @@ impl Publisher<'_> {
             host: None,
             path: "/".to_owned(),
             service: format!("{}/{service}", self.app.name),
-            backends: tasks.filter_map(|task| task.backend(task.own_port(ports, port))).collect(),
+            backends: tasks
+                .filter_map(|task| backend(self.now, task, own_port(task, ports, port)))
+                .collect(),
         }
     }
 
@@ -114,7 +155,7 @@ impl Publisher<'_> {
             }
         }
         Listener {
-            name: listener_name(&self.app.name, service, port),
+            name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
             address: port.host_ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
             port: port.published.or(port.http.as_ref().map(usual_port)),
             // Encryption ends here: the tasks get plain HTTP.
@@ -130,7 +171,8 @@ impl Publisher<'_> {
 
     fn internal(&self, service: &str, port: u16, protocol: Protocol) -> Listener {
         Listener {
-            name: service_port(&self.app.name, service, port, protocol),
+            name: ListenerKey::Internal { app: &self.app.name, service, port, protocol }
+                .to_string(),
             address: Ipv4Addr::LOCALHOST.into(),
             port: None,
             protocol,
@@ -164,39 +206,27 @@ fn member(node: NodeId, port: &str, socket: &Path) -> Backend {
     }
 }
 
-impl Endpoint<'_> {
-    /// Its port for what `published` leads to `port`. While an update changes `80:8000` to `80:9000`, the old
-    /// task answers on 8000.
-    fn own_port(&self, published: &[PublishedPort], port: u16) -> u16 {
-        let is_changed = |own: &&PublishedPort| {
-            published.contains(&PublishedPort { target: port, ..(*own).clone() })
-        };
-        let same = self.ports.iter().find(|own| own.target == port);
-        same.or_else(|| self.ports.iter().find(is_changed)).map_or(port, |own| own.target)
+/// A task's port for what `published` leads to `port`. While an update changes `80:8000` to `80:9000`, the
+/// old task answers on 8000.
+fn own_port(task: &KnownTask, published: &[PublishedPort], port: u16) -> u16 {
+    let own = task.service().map_or(&[][..], |service| &service.ports);
+    if own.iter().any(|own| own.target == port) {
+        return port;
     }
-
-    fn backend(&self, port: u16) -> Option<Backend> {
-        let is_ready = matches!(self.state, TaskState::Ready { .. });
-        let state = match self.traffic {
-            Traffic::Open if is_ready => BackendState::Ready,
-            Traffic::Open => return None,
-            Traffic::Draining | Traffic::Drained => BackendState::Draining,
-        };
-        let address = BackendAddress::Task(*self.addresses.get(&port)?);
-        Some(Backend { task: self.id.to_string(), address, state })
-    }
+    let changed = own
+        .iter()
+        .find(|own| published.contains(&PublishedPort { target: port, ..(*own).clone() }));
+    changed.map_or(port, |own| own.target)
 }
 
-fn listener_name(app: &str, service: &str, port: &PublishedPort) -> String {
-    let PublishedPort { published, target, protocol, host_ip, http } = port;
-    let place = host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-    let published = published.map(|port| format!("{port}:")).unwrap_or_default();
-    let http = http.as_ref().map(|http| {
-        let scheme = if http.https { "https" } else { "http" };
-        format!(" {scheme}://{}{}", http.host, http.path)
-    });
-    let http = http.unwrap_or_default();
-    format!("{app}/{service} {place}{published}{target}/{protocol}{http}")
+fn backend(now: Moment, task: &KnownTask, port: u16) -> Option<Backend> {
+    let state = match task.traffic {
+        Traffic::Open if matches!(task.state(now), TaskState::Ready { .. }) => BackendState::Ready,
+        Traffic::Open => return None,
+        Traffic::Draining | Traffic::Drained => BackendState::Draining,
+    };
+    let address = BackendAddress::Task(*task.status.as_ref()?.addresses.get(&port)?);
+    Some(Backend { task: task.id.to_string(), address, state })
 }
 
 /// Where a service is published, and what went wrong.
@@ -208,7 +238,7 @@ pub(super) fn published(
 ) -> (Vec<String>, Vec<String>) {
     let (mut places, mut problems) = (Vec::new(), Vec::new());
     for port in &service.ports {
-        let listener = listener_name(app, name, port);
+        let listener = ListenerKey::Published { app, service: name, port }.to_string();
         let Some(report) = reports.iter().find(|report| report.name == listener) else { continue };
         problems.extend(report.error.as_ref().map(ToString::to_string));
         let Some(address) = report.address else { continue };
@@ -238,9 +268,11 @@ pub(super) fn published(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::collections::BTreeMap;
 
     use raptor_model::identity::testing::key;
+    use raptor_model::{Health, TaskPhase, TaskStatus};
+    use raptor_runtime::RuntimeKind;
 
     use super::*;
 
@@ -254,12 +286,23 @@ mod tests {
     fn published(port: PublishedPort, nodes: &[NodeId], me: NodeId) -> Vec<(String, Vec<String>)> {
         let id = "shop.web.1.1".parse().unwrap();
         let addresses = BTreeMap::from([(8000, ([127, 0, 0, 1], 9).into())]);
-        let (state, traffic) = (TaskState::Ready { lasted: Duration::ZERO }, Traffic::Open);
-        let tasks = [Endpoint { id: &id, state, traffic, ports: &[], addresses: &addresses }];
+        let (now, revision, fingerprint) = (Moment::START, "a".into(), "1".into());
+        let (phase, health) = (TaskPhase::Running, Health::Healthy);
+        let status = TaskStatus {
+            id,
+            revision,
+            fingerprint,
+            phase,
+            health,
+            addresses,
+            restarts: 0,
+            started_at: None,
+        };
+        let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status)];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
         let record = &AppRecord { nodes, ..AppRecord::default() };
         let (app, socket) = (&app(port), Path::new("/agent.sock"));
-        let found = listeners(&Publisher { app, tasks: &tasks, record, me, socket });
+        let found = listeners(&Publisher { app, tasks: &tasks, now, record, me, socket });
         let backends = |listener: &Listener| {
             let backends = listener.routes[0].backends.iter();
             backends.map(|backend| backend.address.to_string()).collect()

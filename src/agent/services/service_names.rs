@@ -2,19 +2,22 @@
 //! address that stays when its tasks are replaced or run elsewhere: the gateway answers there. Docker's own
 //! names remain for services with UDP ports, and where the agent does not run as root.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use raptor_api::error::chain;
-use raptor_model::gateway::{ContainerNetwork, Listener, ListenerReport, Protocol};
-use raptor_model::service::Runtime;
+use raptor_model::gateway::{ContainerNetwork, Listener, Protocol};
 use raptor_model::{AppSpec, ClusterId};
-use raptor_runtime::DockerRuntime;
+use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
+use tokio::task::{self, JoinSet};
 
 use crate::exec::is_installed;
-use crate::services::publish::{Publisher, is_named_by_gateway};
+use crate::services::gateway::Published;
+use crate::services::publish::{ListenerKey, Publisher, is_named_by_gateway};
 
 /// The machine's network devices.
 const DEVICES: &str = "/sys/class/net";
@@ -35,48 +38,127 @@ pub(super) struct ServiceNames {
     numbers: Numbers,
     /// By app and key.
     networks: BTreeMap<(String, String), ContainerNetwork>,
+    docker: Arc<dyn TaskRuntime>,
+    cluster: ClusterId,
+    /// The calls to the engine. Each gives the networks of its app that it has found.
+    calls: JoinSet<Vec<(String, ContainerNetwork)>>,
+    /// The apps with a call under way. One at a time, so that the removal of an app's networks cannot
+    /// overtake its next deploy.
+    busy: BTreeMap<String, task::Id>,
+    /// The apps whose networks were checked since the last reason to do so.
+    checked: BTreeSet<String>,
 }
 
 impl ServiceNames {
     /// `folder` is that of the gateway.
-    pub(super) fn new(folder: &Path) -> Self {
-        let file = folder.join("addresses.json");
-        Self { file, numbers: Numbers::new(), networks: BTreeMap::new() }
+    pub(super) fn new(folder: &Path, docker: Arc<dyn TaskRuntime>, cluster: ClusterId) -> Self {
+        Self {
+            file: folder.join("addresses.json"),
+            numbers: Numbers::new(),
+            networks: BTreeMap::new(),
+            docker,
+            cluster,
+            calls: JoinSet::new(),
+            busy: BTreeMap::new(),
+            checked: BTreeSet::new(),
+        }
     }
 
-    /// Finds or creates the networks in which services of the app look for each other.
-    pub(super) async fn find_networks(
-        &mut self,
-        docker: &DockerRuntime,
-        cluster: ClusterId,
-        app: &AppSpec,
-    ) {
-        let is_docker = |runtime: &Runtime| matches!(runtime, Runtime::Docker { .. });
-        let mut services: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
+    /// Makes [`Self::find_networks`] check again: an app or its tasks have changed.
+    pub(super) fn check_networks(&mut self) {
+        self.checked.clear();
+    }
+
+    /// The same because the engine may have restarted. Calls under way are not repeated for that, or tasks
+    /// that wait for a slow engine would never start.
+    pub(super) fn check_idle_networks(&mut self) {
+        self.checked.retain(|app| self.busy.contains_key(app));
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        !self.busy.is_empty()
+    }
+
+    pub(super) fn is_busy_with(&self, app: &str) -> bool {
+        self.busy.contains_key(app)
+    }
+
+    /// Begins to find or create the networks in which the services of `apps` look for each other.
+    pub(super) fn find_networks<'a>(&mut self, apps: impl Iterator<Item = &'a Arc<AppSpec>>) {
+        for app in apps {
+            if self.is_busy_with(&app.name) || !self.checked.insert(app.name.clone()) {
+                continue;
+            }
+            let missing = self.missing_networks(app);
+            if missing.is_empty() {
+                continue;
+            }
+            let (docker, cluster, spec) = (Arc::clone(&self.docker), self.cluster, Arc::clone(app));
+            let call = self.calls.spawn(async move {
+                let mut found = Vec::new();
+                for key in missing {
+                    match docker.shared_network(cluster, &spec, &key).await {
+                        Ok(network) => found.extend(network.map(|network| (key, network))),
+                        Err(error) => {
+                            tracing::debug!(error = %chain(&error), "no names for services")
+                        }
+                    }
+                }
+                found
+            });
+            self.busy.insert(app.name.clone(), call.id());
+        }
+    }
+
+    /// The keys of the networks that need names and are not known.
+    fn missing_networks(&mut self, app: &AppSpec) -> Vec<String> {
+        self.networks.retain(|(name, _), network| {
+            *name != app.name || Path::new(DEVICES).join(&network.bridge).exists()
+        });
+        let mut members: BTreeMap<&str, Vec<RuntimeKind>> = BTreeMap::new();
         for service in app.services.values() {
             for key in service.network_keys() {
-                let (count, has_containers) = services.entry(key).or_default();
-                *count += 1;
-                *has_containers |= is_docker(&service.runtime);
+                members.entry(key).or_default().push(RuntimeKind::of(service));
             }
         }
-        // Otherwise, the gateway can have no address there.
-        let can_name = rustix::process::geteuid().is_root() && is_installed("ip");
-        for (key, (count, has_containers)) in services {
-            let place = (app.name.clone(), key.to_owned());
-            let known = self.networks.get(&place);
-            if known.is_some_and(|network| Path::new(DEVICES).join(&network.bridge).exists()) {
-                continue;
+        let mut missing = Vec::new();
+        for (key, services) in members {
+            let needs_names = services.len() > 1 && services.contains(&RuntimeKind::Docker);
+            if needs_names
+                && !self.networks.contains_key(&(app.name.clone(), key.to_owned()))
+                && can_add_addresses()
+            {
+                missing.push(key.to_owned());
             }
-            self.networks.remove(&place);
-            if !can_name || !has_containers || count < 2 {
-                continue;
+        }
+        missing
+    }
+
+    /// Begins to remove the networks of an app that has no tasks left. False if that must wait for another
+    /// call.
+    pub(super) fn remove_networks(&mut self, app: &str) -> bool {
+        if self.is_busy_with(app) {
+            return false;
+        }
+        self.networks.retain(|(name, _), _| name != app);
+        let (docker, cluster, name) = (Arc::clone(&self.docker), self.cluster, app.to_owned());
+        let call = self.calls.spawn(async move {
+            if let Err(error) = docker.remove_networks(cluster, &name).await {
+                tracing::warn!(error = %chain(&error), app = name, "the networks of an app stay");
             }
-            match docker.container_network(cluster, app, key).await {
-                Ok(Some(network)) => drop(self.networks.insert(place, network)),
-                Ok(None) => {}
-                Err(error) => tracing::debug!(error = %chain(&error), "no names for services"),
-            }
+            Vec::new()
+        });
+        self.busy.insert(app.to_owned(), call.id());
+        true
+    }
+
+    /// Waits for the end of a call, and takes in its result. May be dropped.
+    pub(super) async fn next_result(&mut self) {
+        let Some(result) = self.calls.join_next_with_id().await else { return pending().await };
+        let (call, found) = result.unwrap_or_else(|error| (error.id(), Vec::new()));
+        let Some((app, _)) = self.busy.extract_if(.., |_, id| *id == call).next() else { return };
+        for (key, network) in found {
+            self.networks.insert((app.clone(), key), network);
         }
     }
 
@@ -93,14 +175,22 @@ impl ServiceNames {
                 let Some(address) = number.and_then(|number| network.address(number)) else {
                     continue;
                 };
-                listeners.extend(ports.iter().map(|port| Listener {
-                    name: format!("{}{port}", listener_prefix(&app.name, name, key)),
-                    address: address.into(),
-                    port: Some(*port),
-                    protocol: Protocol::Tcp,
-                    routes: vec![publisher.route(name, *port, Protocol::Tcp)],
-                    is_internal: false,
-                    network: Some(network.clone()),
+                listeners.extend(ports.iter().map(|port| {
+                    Listener {
+                        name: ListenerKey::Named {
+                            app: &app.name,
+                            service: name,
+                            network: key,
+                            port: *port,
+                        }
+                        .to_string(),
+                        address: address.into(),
+                        port: Some(*port),
+                        protocol: Protocol::Tcp,
+                        routes: vec![publisher.route(name, *port, Protocol::Tcp)],
+                        is_internal: false,
+                        network: Some(network.clone()),
+                    }
                 }));
             }
         }
@@ -108,32 +198,36 @@ impl ServiceNames {
     }
 
     /// The other services that a task of `service` finds at the gateway. It may not know their ports yet.
-    /// `reports` say where it answers.
     pub(super) fn hosts(
         &self,
         app: &AppSpec,
         service: &str,
-        reports: &[ListenerReport],
+        published: &Published,
     ) -> BTreeMap<String, IpAddr> {
         let mut hosts = BTreeMap::new();
         let Some(own) = app.services.get(service) else { return hosts };
-        let given = |name: &str| {
-            let begin = format!("--add-host={name}:");
-            own.engine_options.iter().any(|option| option.starts_with(&begin))
-        };
         for key in own.network_keys() {
-            // A task that listens on its own name needs an address of its own.
-            let others = app.services.iter().filter(|(name, _)| *name != service);
-            for (name, other) in
-                others.filter(|(_, other)| other.network_keys().any(|it| it == key))
-            {
-                let address = self.address(app, name, key);
-                let Some(address) = address.filter(|_| is_open(&app.name, key, reports)) else {
+            let Some(network) = self.networks.get(&(app.name.clone(), key.to_owned())) else {
+                continue;
+            };
+            // If the gateway cannot have addresses there, Docker's own names remain.
+            let mut outcomes = published.outcomes();
+            if outcomes.any(|(listener, report)| {
+                listener.network.as_ref() == Some(network) && report.address.is_none()
+            }) {
+                continue;
+            }
+            for (name, other) in &app.services {
+                // A task that listens on its own name needs an address of its own.
+                if name == service || !other.network_keys().any(|other| other == key) {
                     continue;
-                };
-                for name in std::iter::once(name).chain(&other.aliases).filter(|name| !given(name))
-                {
-                    hosts.entry(name.clone()).or_insert(address);
+                }
+                let Some(address) = self.address(app, name, network) else { continue };
+                for name in std::iter::once(name).chain(&other.aliases) {
+                    let given = format!("--add-host={name}:");
+                    if !own.engine_options.iter().any(|option| option.starts_with(&given)) {
+                        hosts.entry(name.clone()).or_insert(address);
+                    }
                 }
             }
         }
@@ -141,8 +235,7 @@ impl ServiceNames {
     }
 
     /// The address of a service in one of its networks.
-    fn address(&self, app: &AppSpec, service: &str, key: &str) -> Option<IpAddr> {
-        let network = self.networks.get(&(app.name.clone(), key.to_owned()))?;
+    fn address(&self, app: &AppSpec, service: &str, network: &ContainerNetwork) -> Option<IpAddr> {
         let number = self.numbers.get(&network.bridge)?.get(&service_key(app, service))?;
         network.address(*number).map(IpAddr::from)
     }
@@ -186,31 +279,27 @@ fn service_key(app: &AppSpec, service: &str) -> String {
     format!("{}/{service}", app.name)
 }
 
-fn listener_prefix(app: &str, service: &str, network: &str) -> String {
-    format!("{app}/{service} in {network}:")
-}
-
-/// Whether the gateway can have addresses in a network.
-fn is_open(app: &str, network: &str, reports: &[ListenerReport]) -> bool {
-    let (begin, end) = (format!("{app}/"), format!(" in {network}"));
-    let is_there = |report: &&ListenerReport| {
-        let place = report.name.rsplit_once(':').map_or("", |(place, _)| place);
-        place.starts_with(&begin) && place.ends_with(&end)
-    };
-    reports.iter().filter(is_there).all(|report| report.address.is_some())
+fn can_add_addresses() -> bool {
+    rustix::process::geteuid().is_root() && is_installed("ip")
 }
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::gateway::ListenerReport;
     use raptor_model::identity::testing::key;
-    use raptor_model::{AppRecord, ServiceSpec};
+    use raptor_model::{AppRecord, Moment, ServiceSpec};
 
     use super::*;
+    use crate::services::testing::{FakeRuntime, cluster};
+
+    fn names_in(folder: &Path) -> ServiceNames {
+        ServiceNames::new(folder, Arc::new(FakeRuntime::default()), cluster())
+    }
 
     #[test]
     fn services_keep_their_numbers_and_members_of_a_computer_agree() {
         let folder = tempfile::tempdir().unwrap();
-        let [mut one, mut other] = [0, 1].map(|_| ServiceNames::new(folder.path()));
+        let [mut one, mut other] = [0, 1].map(|_| names_in(folder.path()));
         assert_eq!(one.number("br-0", "shop/db"), Some(2));
         assert_eq!(other.number("br-0", "shop/api"), Some(3));
         assert_eq!(one.number("br-0", "shop/api"), Some(3));
@@ -233,7 +322,7 @@ mod tests {
         ];
         let services = services.map(|(name, service)| (name.to_owned(), service)).into();
         let app = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
-        let mut names = ServiceNames::new(tempfile::tempdir().unwrap().path());
+        let mut names = names_in(tempfile::tempdir().unwrap().path());
         for (key, subnet) in [("front", [172, 18, 0, 0]), ("back", [172, 19, 0, 0])] {
             let bridge = format!("br-{key}");
             let network = ContainerNetwork { bridge, subnet: subnet.into(), prefix_length: 16 };
@@ -241,13 +330,24 @@ mod tests {
         }
         let record = &AppRecord::default();
         let (me, socket) = (key(1).node_id(), Path::new("/agent.sock"));
-        names.listeners(&Publisher { app: &app, tasks: &[], record, me, socket });
-        let report = |name: &str, address: &str| ListenerReport {
-            name: name.to_owned(),
-            address: address.parse().ok(),
-            error: None,
+        let publisher = Publisher { app: &app, tasks: &[], now: Moment::START, record, me, socket };
+        names.listeners(&publisher);
+        let outcome = |key: &str, address: &str| {
+            let network = names.networks.get(&("shop".to_owned(), key.to_owned())).cloned();
+            let listener = Listener {
+                name: String::new(),
+                address: [0; 4].into(),
+                port: None,
+                protocol: Protocol::Tcp,
+                routes: Vec::new(),
+                is_internal: false,
+                network,
+            };
+            let report =
+                ListenerReport { name: String::new(), address: address.parse().ok(), error: None };
+            Published { table: 1, listeners: vec![listener], reports: Some(vec![report]) }
         };
-        let reports = [report("shop/api in front:80", "172.18.128.2:80")];
+        let reports = outcome("front", "172.18.128.2:80");
         let found = |name, reports| {
             let hosts = names.hosts(&app, name, reports);
             hosts.into_keys().collect::<Vec<String>>()
@@ -256,7 +356,7 @@ mod tests {
         // Nobody knows the ports of `db` yet.
         assert_eq!(found("api", &reports), ["db", "other", "web"]);
         assert_eq!(found("db", &reports), ["api", "other"]);
-        let reports = [report("shop/db in back:5432", "")];
+        let reports = outcome("back", "");
         assert_eq!(found("api", &reports), ["other", "web"], "Docker's names remain");
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
-use std::net::IpAddr;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -15,79 +14,63 @@ use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{
     CarriedFile, FolderOwner, MountSource, Runtime, SECRET_REFERENCE, ServiceSpec,
 };
-use raptor_model::{AppSpec, ClusterId, Fingerprint, Revision, TaskId, TaskSpec};
+use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_sys::files::create_folder;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
+use crate::services::known_task::KnownTask;
 
 /// Permissions of folders that a container's user must be able to read.
 const FOLDER_MODE: u32 = 0o755;
 
-/// How long the files of a revision may take to this member, and the time between two looks.
+/// How long the files of a revision may take to this member, and the poll interval.
 const FILES_TIMEOUT: Duration = Duration::from_secs(60);
 const FILES_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Prepares tasks on this member.
 #[derive(Clone)]
 pub(super) struct TaskPreparer {
     pub(super) cluster: ClusterId,
-    /// The folder of the controller's own files.
+    /// `services` in the agent's home.
     pub(super) folder: PathBuf,
     pub(super) artefacts: ArtefactStore,
     pub(super) vault: Arc<Vault>,
 }
 
-/// A task that is about to start.
-#[derive(Debug, Clone)]
-pub(super) struct TaskOrder {
-    pub(super) id: TaskId,
-    pub(super) revision: Revision,
-    pub(super) fingerprint: Fingerprint,
-    pub(super) app: Arc<AppSpec>,
-    /// Names that lead to the gateway.
-    pub(super) hosts: BTreeMap<String, IpAddr>,
-}
-
 impl TaskPreparer {
-    /// Writes the task's files and returns what its runtime needs. Blocks.
-    ///
-    /// # Errors
-    /// The reason, for people.
-    pub(super) fn prepare(&self, order: TaskOrder) -> Result<TaskSpec, String> {
-        let TaskOrder { id, revision, fingerprint, app, hosts } = order;
-        let service = app.services.get(id.service()).cloned().unwrap_or_default();
-        let volumes = app.volumes.clone();
-        let networks = app.networks.clone();
+    /// Writes the task's files and returns what its runtime needs, but for its hosts. Blocks. The error is
+    /// for people.
+    pub(super) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
+        let service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         Ok(TaskSpec {
+            id: task.id.clone(),
             cluster: self.cluster,
-            revision,
-            fingerprint,
-            carried: self.carried_files(&app, &service)?,
+            revision: task.revision.clone(),
+            fingerprint: task.fingerprint.clone(),
+            volumes: app.volumes.clone(),
+            networks: app.networks.clone(),
+            carried: self.carried_files(app, &service)?,
             environment: self.environment(&service)?,
-            secrets: self.secrets(&id, &service)?,
-            registry_logins: self.registry_logins(&id, &service)?,
-            hosts,
-            id,
+            secrets: self.secrets(&task.id, &service)?,
+            registry_logins: self.registry_logins(&task.id, &service)?,
+            hosts: BTreeMap::new(),
             service,
-            volumes,
-            networks,
         })
     }
 
-    /// Waits until the files of the revision have come from another member.
-    pub(super) async fn wait_for_files(&self, order: &TaskOrder) {
-        let service = order.app.services.get(order.id.service());
-        let mounts = service.into_iter().flat_map(|service| &service.mounts);
-        let files = mounts.flat_map(|mount| match &mount.source {
-            MountSource::Volume { name, .. } => {
-                order.app.volumes.get(name).map_or(&[][..], |volume| &volume.initial_files)
-            }
-            source => source.files(),
-        });
-        let files: Vec<&CarriedFile> = files.collect();
+    /// Waits until the files of a service have come from another member.
+    pub(super) async fn wait_for_files(&self, app: &AppSpec, service: &str) {
+        let mut files: Vec<&CarriedFile> = Vec::new();
+        for mount in app.services.get(service).into_iter().flat_map(|service| &service.mounts) {
+            files.extend(match &mount.source {
+                MountSource::Volume { name, .. } => {
+                    app.volumes.get(name).map_or(&[][..], |volume| &volume.initial_files)
+                }
+                source => source.files(),
+            });
+        }
         let deadline = Instant::now() + FILES_TIMEOUT;
         while Instant::now() < deadline
             && files.iter().any(|file| self.artefacts.find(&file.sha256).is_none())

@@ -8,9 +8,7 @@ use serde_json::Value;
 /// One service of the old or the new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
-    /// Its name.
     pub service: String,
-    /// What happens to it.
     pub change: ChangeKind,
     /// What differs, in a few words each.
     pub details: Vec<String>,
@@ -22,7 +20,6 @@ pub struct ServiceChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
-    /// It is new.
     Add,
     /// It differs.
     Update,

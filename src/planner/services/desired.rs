@@ -25,7 +25,6 @@ const MONITOR: Duration = Duration::from_secs(2);
 /// How long a task without any check must run to be ready.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 
-/// Digits of a fingerprint.
 const FINGERPRINT_DIGITS: usize = 16;
 
 /// The app as it runs: each command that must run before a service is a service that runs once.

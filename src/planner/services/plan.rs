@@ -1,15 +1,10 @@
-//! Plans the next steps of an app on all members, from what is desired and what runs. Pure.
+//! Plans the next steps of each app on all members, from what is desired and what runs. Pure.
 //!
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
-mod cluster;
 mod dry_run;
 mod placement;
 mod rollout;
-#[cfg(test)]
-mod simulation;
-#[cfg(test)]
-mod tests;
 mod view;
 
 use std::collections::BTreeMap;
@@ -18,10 +13,9 @@ use raptor_model::service::FailureAction;
 use raptor_model::{Attempt, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::services::plan::placement::{Placer, able_members};
+use crate::services::plan::placement::{Placer, able_members, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
-pub use cluster::{plan_all, with_load};
 pub use dry_run::dry_run;
 pub use placement::{MemberView, MemberViews, successor};
 pub use view::{
@@ -36,43 +30,25 @@ const FIRST_RESTARTS_MAX: u32 = 5;
 
 const PAUSED: &str = "its failed update is paused, as the file says; deploy again to go on";
 
-/// One step. The controller performs all steps of a plan and then plans again.
+/// One step. The coordinator performs all steps of a plan and then plans again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
-    /// Starts a task.
     Start {
-        /// Its service.
         service: String,
         /// Its number within the service, from 1.
         slot: u32,
-        /// The revision that describes it.
         revision: Revision,
-        /// The member that runs it.
         node: NodeId,
     },
     /// Sends no new requests to a task.
-    Drain {
-        /// The task.
-        task: String,
-        /// Its member.
-        node: NodeId,
-    },
+    Drain { task: String, node: NodeId },
     /// Ends a task and removes it.
-    Stop {
-        /// The task.
-        task: String,
-        /// Its member.
-        node: NodeId,
-    },
+    Stop { task: String, node: NodeId },
     /// Records that a revision is ready.
-    Accept {
-        /// The revision.
-        revision: Revision,
-    },
+    Accept { revision: Revision },
     /// Records that an attempt did not become ready.
     Fail {
-        /// The attempt.
         attempt: Attempt,
         /// The task that shows why, and its member. None if no member can run one.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,9 +61,7 @@ pub enum Step {
 /// A service that cannot go on yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Waiting {
-    /// The service.
     pub service: String,
-    /// What it waits for.
     pub reason: String,
 }
 
@@ -154,14 +128,14 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     // Tasks that end may make room.
     let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
-    let find = || {
-        find_failure(view, services, good).or_else(|| {
-            let shortage = placer.shortage.filter(|_| is_at_rest);
+    let shortage = placer.shortage.filter(|_| is_at_rest);
+    if may_fail
+        && let Some(failure) = find_failure(view, services, good).or_else(|| {
             let reason = find_unplaceable(services, members).or(shortage)?;
             Some(Step::Fail { attempt: view.desired.clone(), task: None, reason })
         })
-    };
-    if let Some(failure) = may_fail.then(find).flatten() {
+    {
+        // Nothing else is done for an attempt that has failed. The next plan leads back.
         (plan.is_complete, plan.is_settled) = (false, false);
         return ServicePlan { steps: vec![failure], ..plan };
     }
@@ -254,14 +228,17 @@ fn find_failure(
     services: &BTreeMap<String, ServiceTarget>,
     good: &BTreeMap<String, ServiceTarget>,
 ) -> Option<Step> {
-    let mut current = view.tasks.iter().filter_map(|task| {
-        let target = services.get(&task.service)?;
-        let good = good.get(&task.service).map(|good| &good.fingerprint);
-        let is_new = task.fingerprint == target.fingerprint && good != Some(&target.fingerprint);
-        (is_new && target.on_failure != FailureAction::Continue).then_some((task, target))
-    });
     let restarts_max = if view.last_good.is_some() { RESTARTS_MAX } else { FIRST_RESTARTS_MAX };
-    let cause = |(task, target): (&TaskView, &ServiceTarget)| {
+    for task in &view.tasks {
+        let Some(target) = services.get(&task.service) else { continue };
+        let is_unchanged =
+            good.get(&task.service).is_some_and(|good| good.fingerprint == target.fingerprint);
+        if task.fingerprint != target.fingerprint
+            || is_unchanged
+            || target.on_failure == FailureAction::Continue
+        {
+            continue;
+        }
         let detail = if task.problem.is_empty() { "it is not ready" } else { &task.problem };
         let cause = match task.state {
             TaskState::Ended { exit_code: 0 } if target.has_ports => {
@@ -275,13 +252,73 @@ fn find_failure(
             TaskState::Unready { lasted, .. } if lasted >= target.ready_timeout => {
                 format!("{detail}, after {} s", lasted.as_secs())
             }
-            _ => return None,
+            _ => continue,
         };
-        Some(Step::Fail {
+        return Some(Step::Fail {
             attempt: view.desired.clone(),
             task: Some((task.id.clone(), task.node)),
             reason: format!("{}: {cause}", task.service),
-        })
-    };
-    current.find_map(cause)
+        });
+    }
+    None
 }
+
+/// The next steps of each app. Each plan knows what the other apps run, and what the plans before it start.
+/// `members` have no load yet.
+pub fn plan_all(
+    views: &BTreeMap<String, AppView>,
+    members: &MemberViews,
+) -> BTreeMap<String, ServicePlan> {
+    let mut members = with_load(members, views.values());
+    let mut plans = BTreeMap::new();
+    for (name, view) in views {
+        let mut replicas = replicas(view);
+        remove_load(&mut members, view, &replicas);
+        let plan = plan(view, &members);
+        for step in &plan.steps {
+            if let Step::Start { service, slot, node, .. } = step {
+                replicas.insert((service, *slot), *node);
+            }
+        }
+        add_load(&mut members, view, &replicas);
+        plans.insert(name.clone(), plan);
+    }
+    plans
+}
+
+/// The members with the tasks of `apps`, and with the memory that these reserve.
+pub fn with_load<'a>(
+    members: &MemberViews,
+    apps: impl Iterator<Item = &'a AppView>,
+) -> MemberViews {
+    let mut members = members.clone();
+    for view in apps {
+        add_load(&mut members, view, &replicas(view));
+    }
+    members
+}
+
+fn add_load(members: &mut MemberViews, view: &AppView, replicas: &BTreeMap<(&str, u32), NodeId>) {
+    for ((service, _), node) in replicas {
+        let Some(member) = members.get_mut(node) else { continue };
+        member.tasks += 1;
+        member.reserved_bytes = member.reserved_bytes.saturating_add(view.reserved_bytes(service));
+    }
+}
+
+fn remove_load(
+    members: &mut MemberViews,
+    view: &AppView,
+    replicas: &BTreeMap<(&str, u32), NodeId>,
+) {
+    for ((service, _), node) in replicas {
+        let Some(member) = members.get_mut(node) else { continue };
+        member.tasks -= 1;
+        member.reserved_bytes = member.reserved_bytes.saturating_sub(view.reserved_bytes(service));
+    }
+}
+
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;

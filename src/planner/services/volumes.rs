@@ -8,7 +8,6 @@ use crate::services::desired::volume_name;
 /// A volume that an app uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppVolume {
-    /// The app.
     pub app: String,
     /// Its services that use the volume.
     pub services: Vec<String>,

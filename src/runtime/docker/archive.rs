@@ -27,16 +27,13 @@ const PIECE_SIZE: usize = 256 * 1024;
 pub struct ImageFile {
     /// SHA-256 of its bytes.
     pub sha256: String,
-    /// Number of bytes.
     pub bytes: u64,
-    /// Where it is.
     pub path: PathBuf,
 }
 
 /// The files of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFiles {
-    /// The configuration.
     pub config: ImageFile,
     /// Layers by their `diff id`: the SHA-256 of the layer without compression.
     pub layers: BTreeMap<String, ImageFile>,
@@ -65,9 +62,6 @@ pub(super) fn digits(digest: &str) -> String {
 }
 
 /// Writes the configuration and the `wanted` ones of an image's `layers` into `folder`.
-///
-/// # Errors
-/// The archive cannot be read, or it lacks a file.
 pub(super) fn unpack(
     archive: impl Read,
     layers: &[String],
@@ -138,9 +132,6 @@ fn write_file(source: &mut impl Read, path: PathBuf) -> io::Result<ImageFile> {
 
 /// Writes an archive with one image. Layers without a path are left out: Docker does not open the files of
 /// layers that it has.
-///
-/// # Errors
-/// A file cannot be read, or `docker load` ended early.
 pub(super) fn pack(
     archive: impl Write,
     tag: &str,

@@ -92,9 +92,6 @@ pub(super) fn aliases(spec: &TaskSpec) -> Vec<&str> {
 }
 
 /// The arguments for the task. `readiness` is stored in a label.
-///
-/// # Errors
-/// A file that should be mounted is not on this machine.
 pub(super) fn container(
     spec: &TaskSpec,
     image: &str,

@@ -1,19 +1,23 @@
-//! Checks the containers of tasks. The engine's own checks would begin after 30 seconds.
+//! What raptor finds out about running containers by itself: their health, because the engine's own checks
+//! would begin after 30 seconds, and their open ports.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::BufReader;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use hyper::Method;
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::docker::{DockerError, Engine};
+use raptor_sys::sockets;
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::docker::status::{Container, Readiness};
 use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
@@ -56,18 +60,17 @@ impl HealthMonitors {
                 let (engine, found) = (engine.clone(), container.clone());
                 let changes = changes.clone();
                 let task = tokio::spawn(async move {
-                    let tell = |health| {
+                    let notify = |health| {
                         sender.send_replace(health);
                         changes.send_replace(());
                     };
-                    check(&engine, &found, tell).await;
+                    check(&engine, &found, notify).await;
                 });
                 HealthMonitor { start: container.start().to_owned(), health, task }
             });
         }
     }
 
-    /// The health of a container.
     pub(super) fn health(&self, container: &Container) -> Health {
         let monitors = lock(&self.monitors);
         monitors.get(&container.id).map_or(Health::Starting, |monitor| *monitor.health.borrow())
@@ -88,7 +91,7 @@ impl HealthMonitors {
 }
 
 /// Checks one run of a container.
-async fn check(engine: &Engine, container: &Container, tell: impl Fn(Health)) {
+async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) {
     let Readiness { check, port } = container.readiness();
     let address = port.and_then(|port| container.addresses().get(&port).copied());
     let test = || async {
@@ -112,9 +115,9 @@ async fn check(engine: &Engine, container: &Container, tell: impl Fn(Health)) {
     };
     if matches!(check.test, HealthTest::Default | HealthTest::Disabled) {
         until_ready(test).await;
-        tell(Health::Healthy);
+        notify(Health::Healthy);
     } else {
-        monitor(HealthSchedule::new(&check), test, tell).await;
+        monitor(HealthSchedule::new(&check), test, notify).await;
     }
 }
 
@@ -139,4 +142,37 @@ async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<b
     while answer.chunk().await?.is_some() {}
     let ended: Option<Ended> = engine.get(&format!("/exec/{id}/json")).await?;
     Ok(ended.is_some_and(|ended| ended.exit_code == Some(0)))
+}
+
+/// Shorter than the poll interval of a new task.
+const OPEN_PORTS_LIFETIME: Duration = Duration::from_millis(900);
+
+/// The ports on which containers listen, by a process of each. Images need not name theirs.
+///
+/// The kernel goes through the sockets of the whole machine to answer, which takes 50 ms on a busy one. So
+/// the agent asks seldom, and on another thread than its own.
+#[derive(Debug, Default)]
+pub(super) struct OpenPorts {
+    known: BTreeMap<u32, (Instant, Health, Vec<u16>)>,
+}
+
+impl OpenPorts {
+    /// The ports in the network of a process. A container whose health has changed may have others.
+    pub(super) async fn of(&mut self, pid: u32, health: Health) -> Vec<u16> {
+        self.known.retain(|_, (at, ..)| at.elapsed() < OPEN_PORTS_LIFETIME);
+        if let Some((.., ports)) = self.known.get(&pid).filter(|(_, then, _)| *then == health) {
+            return ports.clone();
+        }
+        let ports = spawn_blocking(move || read_open_ports(pid)).await.unwrap_or_default();
+        self.known.insert(pid, (Instant::now(), health, ports.clone()));
+        ports
+    }
+}
+
+fn read_open_ports(pid: u32) -> Vec<u16> {
+    // The process may have ended.
+    let open = |table| File::open(format!("/proc/{pid}/net/{table}")).ok();
+    let tables = ["tcp", "tcp6"].into_iter().filter_map(open);
+    let listening = tables.flat_map(|table| sockets::listening(BufReader::new(table)));
+    listening.filter(|socket| !socket.is_loopback).map(|socket| socket.port).collect()
 }

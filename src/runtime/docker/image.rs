@@ -14,7 +14,7 @@ pub struct Image {
     pub id: String,
     /// Bytes on disk, with the layers that other images share.
     pub size: u64,
-    /// The processor that it needs, such as `amd64`.
+    /// The architecture that it needs, such as `amd64`.
     pub architecture: String,
     /// A name by which the engine knows it.
     #[serde(skip)]

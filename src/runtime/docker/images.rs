@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use raptor_model::service::PullPolicy;
@@ -23,11 +23,10 @@ use crate::docker::image::Image;
 /// A slow connection needs long for some gigabytes.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 /// How long a registry may take to say something while another member has the image.
-const REGISTRY_PATIENCE: Duration = Duration::from_secs(5);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a registry may take to name a digest.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Images to describe at the same time.
-const LOOKS_AT_ONCE: usize = 8;
+const INSPECTIONS_AT_ONCE: usize = 8;
 
 /// Receives what is done now, in a few words.
 pub type Stage<'a> = &'a (dyn Fn(&str) + Send + Sync);
@@ -35,7 +34,6 @@ pub type Stage<'a> = &'a (dyn Fn(&str) + Send + Sync);
 /// An image that a task needs.
 #[derive(Debug, Clone, Copy)]
 pub struct ImageRequest<'a> {
-    /// Its reference.
     pub image: &'a str,
     /// When to ask a registry.
     pub policy: PullPolicy,
@@ -46,19 +44,20 @@ pub struct ImageRequest<'a> {
 }
 
 /// The other members, which may have an image that no registry gives.
+#[async_trait]
 pub trait ImageSource: Send + Sync {
     /// The members that have the image.
-    fn find<'a>(&'a self, request: &'a ImageRequest<'a>) -> BoxFuture<'a, Vec<NodeId>>;
+    async fn find(&self, request: &ImageRequest<'_>) -> Vec<NodeId>;
 
     /// Copies the image from one of `members` into the engine.
-    fn copy<'a>(
-        &'a self,
-        request: &'a ImageRequest<'a>,
+    async fn copy(
+        &self,
+        request: &ImageRequest<'_>,
         members: Vec<NodeId>,
-        stage: Stage<'a>,
-    ) -> BoxFuture<'a, Result<(), String>>;
+        stage: Stage<'_>,
+    ) -> Result<(), String>;
 
-    /// Notes that raptor has brought an image, so that it may remove it.
+    /// Notes that raptor has fetched an image, so that it may remove it.
     fn note(&self, image: &Image);
 }
 
@@ -70,30 +69,30 @@ pub struct DockerImages {
 
 /// A lock for each thing that is on its way, by name.
 #[derive(Debug, Default)]
-pub struct Turns(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub struct NamedLocks(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
-impl Turns {
+impl NamedLocks {
     /// Waits until nobody else works on `name`.
-    pub async fn wait(&self, name: &str) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         self.lock_of(name).lock_owned().await
     }
 
     fn lock_of(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = lock(&self.0);
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        if let Some(turn) = turns.get(name).and_then(Weak::upgrade) {
-            return turn;
+        let mut locks = lock(&self.0);
+        locks.retain(|_, named| named.strong_count() > 0);
+        if let Some(named) = locks.get(name).and_then(Weak::upgrade) {
+            return named;
         }
-        let turn = Arc::default();
-        turns.insert(name.to_owned(), Arc::downgrade(&turn));
-        turn
+        let named = Arc::default();
+        locks.insert(name.to_owned(), Arc::downgrade(&named));
+        named
     }
 }
 
 #[derive(Debug)]
 struct Shared {
     client: DockerClient,
-    turns: Turns,
+    locks: NamedLocks,
 }
 
 #[derive(Deserialize)]
@@ -105,8 +104,8 @@ struct Listed {
 impl DockerImages {
     /// Creates it for the client `program`. It looks for an engine when it is first used.
     pub fn new(program: &str) -> Self {
-        let (client, turns) = (DockerClient::new(program), Turns::default());
-        Self { shared: Arc::new(Shared { client, turns }) }
+        let (client, locks) = (DockerClient::new(program), NamedLocks::default());
+        Self { shared: Arc::new(Shared { client, locks }) }
     }
 
     async fn engine(&self) -> Result<&Engine, DockerError> {
@@ -114,38 +113,34 @@ impl DockerImages {
     }
 
     /// The image, if the engine has it under any name.
-    ///
-    /// # Errors
-    /// The engine does not answer.
     pub async fn find(&self, image: &str) -> Result<Option<Image>, DockerError> {
         let reference = ImageReference::parse(image);
-        if let Some(found) = self.look(image).await? {
+        if let Some(found) = self.find_exact(image).await? {
             return Ok(Some(found));
         }
         let Some(digest) = reference.digest else { return Ok(None) };
         // An image of this computer alone is pinned to its id.
         let id = format!("sha256:{digest}");
-        if let Some(found) = self.look(&reference.name()).await?.filter(|image| image.id == id) {
+        if let Some(found) =
+            self.find_exact(&reference.name()).await?.filter(|image| image.id == id)
+        {
             return Ok(Some(found));
         }
         for name in reference.copy_tag().into_iter().chain([id]) {
-            if let Some(found) = self.look(&name).await? {
+            if let Some(found) = self.find_exact(&name).await? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
     }
 
-    async fn look(&self, name: &str) -> Result<Option<Image>, DockerError> {
+    async fn find_exact(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let found: Option<Image> =
             self.engine().await?.get(&format!("/images/{name}/json")).await?;
         Ok(found.map(|image| image.named(name)))
     }
 
     /// The image for a task. It comes from the engine, else from a registry, else from a member of `source`.
-    ///
-    /// # Errors
-    /// Nobody has it, or the engine does not answer.
     pub async fn get(
         &self,
         request: ImageRequest<'_>,
@@ -153,7 +148,7 @@ impl DockerImages {
         stage: Stage<'_>,
     ) -> Result<Image, DockerError> {
         // Only one caller at a time brings an image; the others find it.
-        let _turn = self.shared.turns.wait(request.image).await;
+        let _lock = self.shared.locks.lock(request.image).await;
         let present = self.find(request.image).await?;
         if let (Some(image), PullPolicy::Missing | PullPolicy::Never) = (&present, request.policy) {
             return Ok(image.clone());
@@ -164,7 +159,7 @@ impl DockerImages {
         };
         let has_other = present.is_some() || !members.is_empty();
         let why = match self.pull(request, has_other, stage).await? {
-            Ok(()) => return self.brought(request.image, source).await,
+            Ok(()) => return self.note_fetched(request.image, source).await,
             Err(why) => why,
         };
         if let Some(image) = present {
@@ -179,19 +174,24 @@ impl DockerImages {
         }
         let copied = source.copy(&request, members, stage).await;
         copied.map_err(|error| unavailable(format!("{why}; {error}")))?;
-        self.brought(request.image, Some(source)).await
+        self.note_fetched(request.image, Some(source)).await
+    }
+
+    /// An image that [`Self::get`] has returned a moment ago.
+    pub(super) async fn fetched(&self, name: &str) -> Result<Image, DockerError> {
+        self.find(name).await?.ok_or_else(|| DockerError::ImageUnavailable {
+            image: name.to_owned(),
+            message: "it disappeared after it had been fetched".to_owned(),
+        })
     }
 
     /// An image that was not here before.
-    async fn brought(
+    async fn note_fetched(
         &self,
         name: &str,
         source: Option<&dyn ImageSource>,
     ) -> Result<Image, DockerError> {
-        let image = self.find(name).await?.ok_or_else(|| DockerError::ImageUnavailable {
-            image: name.to_owned(),
-            message: "it disappeared after it had been brought here".to_owned(),
-        })?;
+        let image = self.fetched(name).await?;
         if let Some(source) = source {
             source.note(&image);
         }
@@ -212,7 +212,7 @@ impl DockerImages {
         }
         let answered = Notify::new();
         let silence = async {
-            let answer = tokio::time::timeout(REGISTRY_PATIENCE, answered.notified()).await;
+            let answer = tokio::time::timeout(REGISTRY_TIMEOUT, answered.notified()).await;
             if answer.is_ok() || !has_other {
                 std::future::pending::<()>().await;
             }
@@ -263,11 +263,8 @@ impl DockerImages {
         self.shared.client.run_with_lines(call, on_line).await
     }
 
-    /// The digest that the registry gives an image now, as `sha256:DIGITS`, and the processors for which it
-    /// has the image. `login` is the header `X-Registry-Auth`.
-    ///
-    /// # Errors
-    /// The registry does not answer or does not have the image.
+    /// The digest that the registry gives an image now, as `sha256:DIGITS`, and the architectures for which
+    /// it has the image. `login` is the header `X-Registry-Auth`.
     pub async fn registry_digest(
         &self,
         image: &str,
@@ -297,10 +294,7 @@ impl DockerImages {
         Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
     }
 
-    /// The processor of the engine's machine, such as `amd64`.
-    ///
-    /// # Errors
-    /// The engine does not answer.
+    /// The architecture of the engine's machine, such as `amd64`.
     pub async fn architecture(&self) -> Result<String, DockerError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -312,9 +306,6 @@ impl DockerImages {
     }
 
     /// The image `name`, as the client program describes it. The engine may be on another computer.
-    ///
-    /// # Errors
-    /// There is no client program, or its engine does not answer.
     pub async fn inspect(&self, name: &str) -> Result<Option<Image>, DockerError> {
         let arguments = ["image", "inspect", "--format", "{{json .}}", name];
         let command = "docker image inspect".to_owned();
@@ -329,16 +320,13 @@ impl DockerImages {
     }
 
     /// How many of an image's `layers` the engine has, from the lowest one on.
-    ///
-    /// # Errors
-    /// The engine does not answer.
     pub async fn count_present(&self, layers: &[String]) -> Result<usize, DockerError> {
         let engine = self.engine().await?;
         let listed: Vec<Listed> = engine.get("/images/json").await?.unwrap_or_default();
         let ids: BTreeSet<String> = listed.into_iter().map(|image| image.id).collect();
         let images: Vec<Option<Image>> = stream::iter(ids)
             .map(async |id| engine.get(&format!("/images/{id}/json")).await)
-            .buffer_unordered(LOOKS_AT_ONCE)
+            .buffer_unordered(INSPECTIONS_AT_ONCE)
             .try_collect()
             .await?;
         let in_common = |image: Image| {
@@ -348,9 +336,6 @@ impl DockerImages {
     }
 
     /// Writes the configuration of an image and the `wanted` layers into `folder`.
-    ///
-    /// # Errors
-    /// The engine does not have it, or the disk is full.
     pub async fn save(
         &self,
         image: &Image,
@@ -367,9 +352,6 @@ impl DockerImages {
     }
 
     /// Loads an image as `tag`. Layers without a file must be in the engine.
-    ///
-    /// # Errors
-    /// The engine lacks a layer, or refuses the image.
     pub async fn load(
         &self,
         tag: String,
@@ -385,9 +367,6 @@ impl DockerImages {
     }
 
     /// Removes a name of an image, and the image if it was the last one. Returns false if it is in use.
-    ///
-    /// # Errors
-    /// The engine does not answer.
     pub async fn remove(&self, name: &str) -> Result<bool, DockerError> {
         let path = format!("/images/{name}");
         let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;

@@ -6,12 +6,12 @@
 
 mod archive;
 mod arguments;
+mod events;
 mod health;
 mod image;
 mod images;
 mod logs;
 mod networks;
-mod open_ports;
 mod status;
 
 use std::path::PathBuf;
@@ -19,11 +19,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use async_trait::async_trait;
 use hyper::{Method, StatusCode};
+use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::Runtime;
 use raptor_model::{
-    ClusterId, LogLine, LogQuery, NodeId, Progress, TaskId, TaskPhase, TaskSpec, TaskStatus,
+    AppSpec, ClusterId, LogLine, LogQuery, NodeId, TaskId, TaskPhase, TaskSpec, TaskStatus,
 };
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
 use serde::Deserialize;
@@ -32,21 +33,20 @@ use tokio::sync::{Mutex, OnceCell, mpsc, watch};
 use tokio::time::sleep;
 
 use crate::docker::arguments::{ContainerArguments, container_name};
-use crate::docker::health::HealthMonitors;
-use crate::docker::open_ports::OpenPorts;
-use crate::docker::status::{Container, NODE_LABEL};
-use crate::{LOG_QUEUE, TaskCause, TaskError, TaskFuture, TaskRuntime};
+use crate::docker::events::{ContainerCache, Events};
+use crate::docker::health::{HealthMonitors, OpenPorts};
+use crate::docker::status::Container;
+use crate::{LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use image::Image;
-pub use images::{DockerImages, ImageRequest, ImageSource, Stage, Turns};
+pub use images::{DockerImages, ImageRequest, ImageSource, NamedLocks, Stage};
 
-/// Containers to describe at the same time.
-const LOOKS_AT_ONCE: usize = 8;
 /// Pause before events are asked for again after the engine has gone.
 const EVENTS_PAUSE: Duration = Duration::from_millis(500);
-/// The events that change a task's status. Others come with each health check.
-const EVENTS: [&str; 7] = ["create", "start", "die", "stop", "destroy", "pause", "unpause"];
+
+/// For people, fetching, creating and starting are one step.
+const START: &str = "start its container";
 
 /// Whose containers the runtime `docker` runs.
 #[derive(Debug, Clone)]
@@ -76,13 +76,13 @@ struct Shared {
     health: HealthMonitors,
     open_ports: Mutex<OpenPorts>,
     has_adopted: AtomicBool,
-    changes: watch::Sender<()>,
+    containers: Mutex<ContainerCache>,
+    events: Arc<Events>,
     /// Locked while networks are created: the engine takes two of the same name at once.
     networks: Mutex<()>,
 }
 
 impl DockerRuntime {
-    /// Makes the runtime.
     pub fn new(settings: &DockerRuntimeSettings) -> Self {
         Self::with_images(settings, DockerImages::new(&settings.program), None)
     }
@@ -104,29 +104,10 @@ impl DockerRuntime {
             open_ports: Mutex::default(),
             has_adopted: AtomicBool::new(false),
             networks: Mutex::default(),
-            changes: watch::channel(()).0,
+            containers: Mutex::default(),
+            events: Arc::default(),
         };
         Self { shared: Arc::new(shared) }
-    }
-
-    /// Checks whether the engine answers.
-    ///
-    /// # Errors
-    /// There is none, or this user has no access to it.
-    pub async fn check(&self) -> Result<(), TaskError> {
-        let answer = async { self.engine().await?.call(Method::GET, "/_ping", None).await };
-        answer.await.map(drop).map_err(TaskError::new(None, "use the Docker engine"))
-    }
-
-    /// Removes the networks of an app that has no tasks left here. Those that other members on this computer
-    /// use stay.
-    ///
-    /// # Errors
-    /// The engine does not answer.
-    pub async fn remove_networks(&self, cluster: ClusterId, app: &str) -> Result<(), TaskError> {
-        self.remove_app_networks(cluster, app)
-            .await
-            .map_err(TaskError::new(None, "remove the app's networks"))
     }
 
     async fn remove_app_networks(&self, cluster: ClusterId, app: &str) -> Result<(), DockerError> {
@@ -153,12 +134,12 @@ impl DockerRuntime {
         let find = async || {
             let engine = self.shared.client.engine().await?.clone();
             let weak = Arc::downgrade(&self.shared);
-            let events = engine.clone();
+            let followed = engine.clone();
             tokio::spawn(async move {
                 while let Some(shared) = weak.upgrade() {
-                    let (node, changes) = (shared.node, shared.changes.clone());
+                    let (node, events) = (shared.node, Arc::clone(&shared.events));
                     drop(shared);
-                    follow_events(&events, node, &changes).await;
+                    events.follow(&followed, node).await;
                     sleep(EVENTS_PAUSE).await;
                 }
             });
@@ -171,31 +152,24 @@ impl DockerRuntime {
         container_name(id, &self.shared.node)
     }
 
-    async fn start_task(&self, spec: &TaskSpec, progress: &dyn Progress) -> Result<(), TaskCause> {
-        let Runtime::Docker { image, pull } = &spec.service.runtime else {
-            let message = "its service runs processes".to_owned();
-            return Err(TaskCause::Settings { path: "runtime".to_owned(), message });
-        };
-        let engine = self.engine().await?;
+    async fn fetch_image(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskCause> {
+        self.engine().await?;
+        let request = image_request(spec)?;
+        self.shared.images.get(request, self.shared.source.as_deref(), stage).await?;
+        Ok(())
+    }
+
+    /// Not `docker run`: it would start the container whenever it gets that far, also if the task is not
+    /// wanted any more, or its agent is dead.
+    async fn create_container(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
         let name = self.container(&spec.id);
         let path = format!("/containers/{name}/json");
-        if let Some(found) = engine.get::<Container>(&path).await? {
-            // An agent died after it had created the container.
-            return if found.is_new() { Ok(self.finish_start(spec, &name).await?) } else { Ok(()) };
+        if self.engine().await?.get::<Container>(&path).await?.is_some() {
+            return Ok(());
         }
-        let networks = arguments::networks(spec);
-        let options = spec.service.engine_options.iter();
-        let request = ImageRequest {
-            image,
-            policy: *pull,
-            platform: options.filter_map(|it| it.strip_prefix("--platform=")).next_back(),
-            logins: spec.registry_logins.as_deref(),
-        };
-        let task = spec.id.to_string();
-        let stage = |text: &str| progress.stage(&task, text);
-        let found = self.shared.images.get(request, self.shared.source.as_deref(), &stage).await?;
+        let found = self.shared.images.fetched(image_request(spec)?.image).await?;
         // Not before: a task without an image must leave nothing behind.
-        self.create_networks((spec.cluster, spec.id.app()), &networks).await?;
+        self.create_networks((spec.cluster, spec.id.app()), &arguments::networks(spec)).await?;
         let readiness = arguments::readiness(spec, found.healthcheck().as_ref());
         let mut container = arguments::container(spec, &found.name, &self.shared.node, &readiness)?;
         let home = format!("--label={HOME_LABEL}={}", self.shared.home.display());
@@ -205,16 +179,13 @@ impl DockerRuntime {
             container.arguments.insert(0, format!("--network=container:{name}"));
         }
         let initial_files = self.new_volumes(spec).await?;
-        if networks.len() <= 1 && initial_files.is_empty() {
-            return Ok(self.create(&["run", "--detach"], &container).await?);
-        }
-        self.create(&["create"], &container).await?;
+        self.run_create(&container).await?;
         for (source, target) in initial_files {
             let target = format!("{name}:{target}");
             let arguments = ["cp", "--archive", &source, &target];
             self.shared.client.run(DockerCommand::new(&arguments)).await?;
         }
-        Ok(self.finish_start(spec, &name).await?)
+        Ok(())
     }
 
     /// The newest container of a service, whose network another service uses.
@@ -233,14 +204,9 @@ impl DockerRuntime {
         }
     }
 
-    /// Runs the client program with the container's arguments.
-    async fn create(
-        &self,
-        verb: &[&str],
-        container: &ContainerArguments,
-    ) -> Result<(), DockerError> {
-        let words = container.arguments.iter().map(String::as_str);
-        let words: Vec<&str> = verb.iter().copied().chain(words).collect();
+    async fn run_create(&self, container: &ContainerArguments) -> Result<(), DockerError> {
+        let mut words = vec!["create"];
+        words.extend(container.arguments.iter().map(String::as_str));
         let call = DockerCommand::new(&words)
             .input(container.environment_file.as_bytes())
             .environment(&container.environment);
@@ -248,8 +214,13 @@ impl DockerRuntime {
     }
 
     /// Connects a new container to its other networks and starts it.
-    async fn finish_start(&self, spec: &TaskSpec, name: &str) -> Result<(), DockerError> {
-        let engine = self.engine().await?;
+    async fn start_container(&self, spec: &TaskSpec) -> Result<(), DockerError> {
+        let (engine, name) = (self.engine().await?, self.container(&spec.id));
+        let found = engine.get::<Container>(&format!("/containers/{name}/json")).await?;
+        if found.is_some_and(|container| !container.is_new()) {
+            // The engine would run a job again.
+            return Ok(());
+        }
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
             let endpoint = json!({"Aliases": arguments::aliases(spec)});
@@ -294,23 +265,12 @@ impl DockerRuntime {
     }
 
     async fn list_tasks(&self) -> Result<Vec<TaskStatus>, DockerError> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct Listed {
-            id: String,
-        }
         let shared = &self.shared;
         let engine = self.engine().await?;
-        let filters = json!({"label": [format!("{NODE_LABEL}={}", shared.node)]}).to_string();
-        let path = format!("/containers/json?all=true&filters={}", encode(&filters));
-        let listed: Vec<Listed> = engine.get(&path).await?.unwrap_or_default();
-        let containers: Vec<Option<Container>> = stream::iter(listed)
-            .map(async |Listed { id }| engine.get(&format!("/containers/{id}/json")).await)
-            .buffer_unordered(LOOKS_AT_ONCE)
-            .try_collect()
-            .await?;
-        let containers: Vec<Container> = containers.into_iter().flatten().collect();
-        shared.health.update(engine, &containers, &shared.changes);
+        // Held to the end: an older answer must not end the health checks of a newer container.
+        let mut cache = shared.containers.lock().await;
+        let containers = cache.list(engine, shared.node, &shared.events).await?;
+        shared.health.update(engine, &containers, &shared.events.changes);
         if !shared.has_adopted.swap(true, Ordering::Relaxed) {
             shared.health.adopt().await;
         }
@@ -330,70 +290,86 @@ impl DockerRuntime {
     }
 }
 
-/// Reports changes until the engine ends.
-async fn follow_events(engine: &Engine, node: NodeId, changes: &watch::Sender<()>) {
-    let label = format!("{NODE_LABEL}={node}");
-    let filters = json!({"type": ["container"], "label": [label], "event": EVENTS}).to_string();
-    let path = format!("/events?filters={}", encode(&filters));
-    if let Ok(mut events) = engine.call(Method::GET, &path, None).await {
-        // Something may have changed before.
-        changes.send_replace(());
-        while let Ok(Some(_)) = events.chunk().await {
-            changes.send_replace(());
-        }
-        changes.send_replace(());
-    }
+fn image_request(spec: &TaskSpec) -> Result<ImageRequest<'_>, TaskCause> {
+    let Runtime::Docker { image, pull } = &spec.service.runtime else {
+        let message = "its service runs processes".to_owned();
+        return Err(TaskCause::Settings { path: "runtime".to_owned(), message });
+    };
+    let options = spec.service.engine_options.iter();
+    Ok(ImageRequest {
+        image,
+        policy: *pull,
+        platform: options.filter_map(|option| option.strip_prefix("--platform=")).next_back(),
+        logins: spec.registry_logins.as_deref(),
+    })
 }
 
+#[async_trait]
 impl TaskRuntime for DockerRuntime {
-    fn start<'a>(&'a self, spec: &'a TaskSpec, progress: &'a dyn Progress) -> TaskFuture<'a, ()> {
-        Box::pin(async move {
-            match self.start_task(spec, progress).await {
-                // Another call for the same task was faster.
-                Ok(()) | Err(TaskCause::Docker(DockerError::NameTaken)) => Ok(()),
-                Err(cause) => Err(TaskError::new(spec.id.clone(), "start its container")(cause)),
+    async fn fetch(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
+        self.fetch_image(spec, stage).await.map_err(TaskError::new(spec.id.clone(), START))
+    }
+
+    async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
+        match self.create_container(spec).await {
+            // Another call for the same task was faster.
+            Ok(()) | Err(TaskCause::Docker(DockerError::NameTaken)) => Ok(()),
+            Err(cause) => Err(TaskError::new(spec.id.clone(), START)(cause)),
+        }
+    }
+
+    async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
+        self.start_container(spec).await.map_err(TaskError::new(spec.id.clone(), START))
+    }
+
+    async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError> {
+        let seconds = grace.as_millis().div_ceil(1000);
+        let path = format!("/containers/{}/stop?t={seconds}", self.container(id));
+        let stop = async {
+            let answer = self.engine().await?.call_within(grace, Method::POST, &path).await?;
+            if answer.status() == StatusCode::NOT_FOUND {
+                return Ok(());
             }
-        })
+            answer.done("stop the container").await.map(drop)
+        };
+        stop.await.map_err(TaskError::new(id.clone(), "stop its container"))
     }
 
-    fn stop<'a>(&'a self, id: &'a TaskId, grace: Duration) -> TaskFuture<'a, ()> {
-        Box::pin(async move {
-            let seconds = grace.as_millis().div_ceil(1000);
-            let path = format!("/containers/{}/stop?t={seconds}", self.container(id));
-            let stop = async {
-                let answer = self.engine().await?.call_within(grace, Method::POST, &path).await?;
-                if answer.status() == StatusCode::NOT_FOUND {
-                    return Ok(());
-                }
-                answer.done("stop the container").await.map(drop)
-            };
-            stop.await.map_err(TaskError::new(id.clone(), "stop its container"))
-        })
+    async fn remove(&self, id: &TaskId) -> Result<(), TaskError> {
+        let path = format!("/containers/{}?force=true&v=true", self.container(id));
+        let remove = async {
+            let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;
+            // The engine may be removing it already.
+            if [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&answer.status()) {
+                return Ok(());
+            }
+            answer.done("remove the container").await.map(drop)
+        };
+        remove.await.map_err(TaskError::new(id.clone(), "remove its container"))
     }
 
-    fn remove<'a>(&'a self, id: &'a TaskId) -> TaskFuture<'a, ()> {
-        Box::pin(async move {
-            let path = format!("/containers/{}?force=true&v=true", self.container(id));
-            let remove = async {
-                let answer = self.engine().await?.call(Method::DELETE, &path, None).await?;
-                // The engine may be removing it already.
-                if [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&answer.status()) {
-                    return Ok(());
-                }
-                answer.done("remove the container").await.map(drop)
-            };
-            remove.await.map_err(TaskError::new(id.clone(), "remove its container"))
-        })
+    async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
+        self.list_tasks().await.map_err(TaskError::new(None, "list the containers"))
     }
 
-    fn list(&self) -> TaskFuture<'_, Vec<TaskStatus>> {
-        Box::pin(async move {
-            self.list_tasks().await.map_err(TaskError::new(None, "list the containers"))
-        })
+    async fn shared_network(
+        &self,
+        cluster: ClusterId,
+        app: &AppSpec,
+        key: &str,
+    ) -> Result<Option<ContainerNetwork>, TaskError> {
+        let network = arguments::app_network(cluster, &app.name, &app.networks, key);
+        let found = self.find_network((cluster, &app.name), &network).await;
+        found.map_err(TaskError::new(None, "create the app's networks"))
+    }
+
+    async fn remove_networks(&self, cluster: ClusterId, app: &str) -> Result<(), TaskError> {
+        let removed = self.remove_app_networks(cluster, app).await;
+        removed.map_err(TaskError::new(None, "remove the app's networks"))
     }
 
     fn changes(&self) -> watch::Receiver<()> {
-        self.shared.changes.subscribe()
+        self.shared.events.changes.subscribe()
     }
 
     fn logs(&self, id: &TaskId, query: LogQuery) -> mpsc::Receiver<LogLine> {

@@ -3,22 +3,21 @@
 use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
+use raptor_model::ClusterId;
 use raptor_model::gateway::ContainerNetwork;
-use raptor_model::{AppSpec, ClusterId};
 use raptor_sys::docker::{DockerError, Engine, encode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::docker::DockerRuntime;
-use crate::docker::arguments::{AppNetwork, app_network};
+use crate::docker::arguments::AppNetwork;
 use crate::docker::status::or_default;
-use crate::error::TaskError;
 
 /// The option with the name of a network's bridge.
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
-/// The engine names bridges after this many letters of the network's id.
+/// The engine names bridges after this many characters of the network's id.
 const BRIDGE_ID_LENGTH: usize = 12;
 
 /// The needed parts of `GET /networks/NAME`.
@@ -66,23 +65,7 @@ impl Network {
 }
 
 impl DockerRuntime {
-    /// The app's network `key`, which is created if it is not there. None: the gateway has no addresses in
-    /// it.
-    ///
-    /// # Errors
-    /// The engine refuses.
-    pub async fn container_network(
-        &self,
-        cluster: ClusterId,
-        app: &AppSpec,
-        key: &str,
-    ) -> Result<Option<ContainerNetwork>, TaskError> {
-        let network = app_network(cluster, &app.name, &app.networks, key);
-        let found = self.find_network((cluster, &app.name), &network).await;
-        found.map_err(TaskError::new(None, "create the app's networks"))
-    }
-
-    async fn find_network(
+    pub(super) async fn find_network(
         &self,
         app: (ClusterId, &str),
         network: &AppNetwork,

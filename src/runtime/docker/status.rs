@@ -112,6 +112,10 @@ impl Container {
         self.config.labels.get(TASK_LABEL)?.parse().ok()
     }
 
+    pub(super) fn state(&self) -> &str {
+        &self.state.status
+    }
+
     pub(super) fn is_running(&self) -> bool {
         self.state.status == "running"
     }

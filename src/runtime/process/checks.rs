@@ -30,7 +30,7 @@ pub(super) struct Checks {
     pub(super) ports: BTreeMap<u16, u16>,
     /// Its process group.
     pub(super) group: i32,
-    pub(super) tell: mpsc::UnboundedSender<Change>,
+    pub(super) notify: mpsc::UnboundedSender<Change>,
 }
 
 impl Checks {
@@ -42,8 +42,8 @@ impl Checks {
     }
 
     /// The receiver lives as long as these checks.
-    fn tell(&self, change: Change) {
-        let _ = self.tell.send(change);
+    fn notify(&self, change: Change) {
+        let _ = self.notify.send(change);
     }
 
     /// The health check, if it is only whether the main port accepts.
@@ -57,12 +57,12 @@ impl Checks {
         let is_main = self.spec.service.readiness_port() == Some(target);
         until_ready(|| async {
             let Some(address) = ports::find(self.group, target, given).await else { return false };
-            self.tell(Change::Address(target, address));
+            self.notify(Change::Address(target, address));
             true
         })
         .await;
         if is_main && self.needs_only_port() {
-            self.tell(Change::Health(Health::Healthy));
+            self.notify(Change::Health(Health::Healthy));
         }
     }
 
@@ -79,10 +79,10 @@ impl Checks {
             }
         };
         if !self.needs_only_port() {
-            monitor(HealthSchedule::new(check), test, |health| self.tell(Change::Health(health)))
+            monitor(HealthSchedule::new(check), test, |health| self.notify(Change::Health(health)))
                 .await;
         } else if self.spec.service.readiness_port().is_none() {
-            self.tell(Change::Health(Health::Healthy));
+            self.notify(Change::Health(Health::Healthy));
         }
     }
 

@@ -9,21 +9,25 @@
 //! | `stdout`, `stderr` | the program's output as pipes that survive the supervisor | the program |
 //! | `log/N` | the output with times | the supervisor |
 //! | `work/` | the program's working folder | the program |
+//!
+//! After a change, the supervisor sends a datagram to `changes.sock` beside the folders.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixDatagram as StdDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raptor_model::{Health, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp};
-use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{FileError, SocketPath, create_folder, read_bounded, write_atomic};
 use rustix::fs::{FlockOperation, Mode, fcntl_lock};
 use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::net::UnixDatagram;
 
 /// A revision has at most some hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
@@ -33,7 +37,6 @@ const STAGING_PREFIX: &str = ".new-";
 /// Prefix of a folder that is being deleted.
 const REMOVED_PREFIX: &str = ".gone-";
 
-/// One task's folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFolder {
     path: PathBuf,
@@ -111,9 +114,6 @@ impl TaskFolder {
     }
 
     /// Records a task. The folder appears complete or not at all. `prepare` fills its working folder.
-    ///
-    /// # Errors
-    /// It cannot be written; or `prepare` fails.
     pub(super) fn create<E: From<FileError>>(
         tasks: &Path,
         spec: &TaskSpec,
@@ -166,7 +166,6 @@ impl TaskFolder {
         &self.path
     }
 
-    /// The program's working folder.
     pub(super) fn work(&self) -> PathBuf {
         self.path.join("work")
     }
@@ -175,10 +174,6 @@ impl TaskFolder {
         self.path.join("task.json").exists()
     }
 
-    /// The task that was recorded here.
-    ///
-    /// # Errors
-    /// The record is missing or damaged.
     pub(super) fn spec(&self) -> io::Result<TaskSpec> {
         self.read("task.json")
     }
@@ -188,10 +183,6 @@ impl TaskFolder {
         self.read("state.json").unwrap_or_default()
     }
 
-    /// Replaces the state.
-    ///
-    /// # Errors
-    /// The disk is full, or the folder is gone.
     pub(super) fn write_state(&self, state: &ProcessState) -> Result<(), FileError> {
         if state.is_final() {
             // A job that is done must stay done after a power failure.
@@ -215,10 +206,6 @@ impl TaskFolder {
         Ok(())
     }
 
-    /// The task's status.
-    ///
-    /// # Errors
-    /// The record is damaged.
     pub(super) fn status(&self) -> io::Result<TaskStatus> {
         let TaskSpec { id, revision, fingerprint, .. } = self.spec()?;
         let ProcessState { phase, health, restarts, started_at, addresses, .. } = self.state();
@@ -244,7 +231,6 @@ impl TaskFolder {
         fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??.pid
     }
 
-    /// Deletes the folder.
     pub(super) fn remove(&self) -> Result<(), FileError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let removed = self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"));
@@ -277,4 +263,26 @@ impl TaskFolder {
 /// These types have only keys of text, so that this cannot fail.
 fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
+}
+
+const CHANGES_SOCKET: &str = "changes.sock";
+
+/// Notifies the agent that the task in `folder` has changed. Without an agent nobody needs to know.
+pub(super) fn notify_agent(folder: &TaskFolder) {
+    let Some(tasks) = folder.path().parent() else { return };
+    let send = || {
+        let path = SocketPath::new(&tasks.join(CHANGES_SOCKET))?;
+        let socket = StdDatagram::unbound()?;
+        // A full queue already wakes the agent.
+        socket.set_nonblocking(true)?;
+        socket.send_to(&[0], path.as_path())
+    };
+    let _: io::Result<usize> = send();
+}
+
+/// Receives these datagrams. Replaces the socket of an agent that died.
+pub(super) fn listen_for_changes(tasks: &Path) -> io::Result<UnixDatagram> {
+    let path = tasks.join(CHANGES_SOCKET);
+    let _ = std::fs::remove_file(&path);
+    UnixDatagram::bind(SocketPath::new(&path)?.as_path())
 }

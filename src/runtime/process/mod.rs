@@ -3,11 +3,9 @@
 //! Each task has a folder and a supervisor, a process of its own. The agent starts a supervisor again when it
 //! was killed; the program goes on meanwhile.
 
-mod changes;
 mod checks;
 mod folder;
-mod log_reader;
-mod log_writer;
+mod logs;
 mod mounts;
 mod ports;
 mod program;
@@ -21,7 +19,8 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_model::{LogLine, LogQuery, Progress, TaskId, TaskSpec, TaskStatus};
+use async_trait::async_trait;
+use raptor_model::{LogLine, LogQuery, TaskId, TaskSpec, TaskStatus};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{create_folder, installed_program};
 use raptor_sys::process::ProcessStat;
@@ -32,7 +31,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::error::TaskError;
-use crate::{LOG_QUEUE, TaskCause, TaskFuture, TaskRuntime};
+use crate::process::folder::listen_for_changes;
+use crate::process::logs::send_lines;
+use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
 pub use folder::TaskFolder;
 pub(crate) use mounts::missing;
@@ -48,7 +49,7 @@ const SETTLED: Duration = Duration::from_secs(10);
 const UNIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a supervisor may take to write the end of its task after the grace period.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often to look besides waiting for messages of supervisors.
+/// How often to check besides waiting for messages of supervisors.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where the runtime `process` keeps its tasks, and how it starts supervisors.
@@ -64,7 +65,6 @@ pub struct ProcessSettings {
     pub through_systemd: bool,
 }
 
-/// The runtime `process`.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
     shared: Arc<Shared>,
@@ -81,15 +81,12 @@ struct Shared {
 impl ProcessRuntime {
     /// Opens the runtime, and takes over the tasks that an earlier agent started. There must be only one for
     /// each folder.
-    ///
-    /// # Errors
-    /// The folder cannot be used.
     pub fn open(settings: &ProcessSettings) -> Result<Self, TaskError> {
         let failed = TaskError::new::<SystemError>;
         let step = "open the tasks' folder";
         create_folder(&settings.tasks).map_err(TaskError::new(None, step))?;
         let io = |source| failed(None, step)(SystemError::io("use", &settings.tasks, source));
-        let socket = changes::listen(&settings.tasks).map_err(io)?;
+        let socket = listen_for_changes(&settings.tasks).map_err(io)?;
         TaskFolder::clean(&settings.tasks).map_err(io)?;
         let tasks = TaskFolder::all(&settings.tasks).map_err(io)?;
         let (changes, _) = watch::channel(());
@@ -233,44 +230,36 @@ pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
     }
 }
 
+#[async_trait]
 impl TaskRuntime for ProcessRuntime {
-    fn start<'a>(&'a self, spec: &'a TaskSpec, _: &'a dyn Progress) -> TaskFuture<'a, ()> {
-        Box::pin(async move {
-            let step = "start its process";
-            let mut folder = self.folder(&spec.id);
-            if !folder.exists() {
-                let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;
-                let created =
-                    TaskFolder::create(tasks, spec, |work| mounts::prepare(work, volumes, spec));
-                folder = created
-                    .map_err(|cause: TaskCause| TaskError::new(spec.id.clone(), step)(cause))?;
-            }
-            self.watch(spec.id.clone(), folder);
-            Ok(())
-        })
+    async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
+        // The folder is not made in `create`: the next agent starts whatever has one.
+        let mut folder = self.folder(&spec.id);
+        if !folder.exists() {
+            let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;
+            folder = TaskFolder::create(tasks, spec, |work| mounts::prepare(work, volumes, spec))
+                .map_err(TaskError::new::<TaskCause>(spec.id.clone(), "start its process"))?;
+        }
+        self.watch(spec.id.clone(), folder);
+        Ok(())
     }
 
-    fn stop<'a>(&'a self, id: &'a TaskId, grace: Duration) -> TaskFuture<'a, ()> {
-        Box::pin(self.stop_task(id, grace))
+    async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError> {
+        self.stop_task(id, grace).await
     }
 
-    fn remove<'a>(&'a self, id: &'a TaskId) -> TaskFuture<'a, ()> {
-        Box::pin(async move {
-            self.stop_task(id, Duration::ZERO).await?;
-            let folder = self.folder(id);
-            folder.remove().map_err(TaskError::new(id.clone(), "remove its folder"))
-        })
+    async fn remove(&self, id: &TaskId) -> Result<(), TaskError> {
+        self.stop_task(id, Duration::ZERO).await?;
+        self.folder(id).remove().map_err(TaskError::new(id.clone(), "remove its folder"))
     }
 
-    fn list(&self) -> TaskFuture<'_, Vec<TaskStatus>> {
-        Box::pin(async move {
-            let tasks = &self.shared.settings.tasks;
-            let folders = TaskFolder::all(tasks).map_err(|source| {
-                TaskError::new(None, "list the tasks")(SystemError::io("read", tasks, source))
-            })?;
-            // One that is being removed has no record.
-            Ok(folders.values().filter_map(|folder| folder.status().ok()).collect())
-        })
+    async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
+        let tasks = &self.shared.settings.tasks;
+        let folders = TaskFolder::all(tasks).map_err(|source| {
+            TaskError::new(None, "list the tasks")(SystemError::io("read", tasks, source))
+        })?;
+        // One that is being removed has no record.
+        Ok(folders.values().filter_map(|folder| folder.status().ok()).collect())
     }
 
     fn changes(&self) -> watch::Receiver<()> {
@@ -281,7 +270,7 @@ impl TaskRuntime for ProcessRuntime {
         let (sender, receiver) = mpsc::channel(LOG_QUEUE);
         let folder = self.folder(id);
         tokio::spawn(async move {
-            if let Err(error) = log_reader::send_lines(&folder, query, &sender).await {
+            if let Err(error) = send_lines(&folder, query, &sender).await {
                 tracing::debug!(%error, folder = %folder.path().display(), "cannot read a log");
             }
         });

@@ -1,7 +1,7 @@
 //! The ports of a process task: free ones that it is given, and those on which it really listens.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use raptor_model::service::ServiceSpec;

@@ -1,4 +1,4 @@
-//! The program of a process task: its command, environment and process group.
+//! The program of a process task: its command, environment, process group and signals.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -26,7 +26,7 @@ const SECRETS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 const INHERITED: [&str; 9] =
     ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
-/// Without pidfds (Linux 5.3), how often to look whether a process has ended.
+/// Without pidfds (Linux 5.3), how often to check whether a process has ended.
 const END_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running program, which leads its own process group.
@@ -100,9 +100,6 @@ pub(super) fn command(
 
 impl Program {
     /// Starts the service's program.
-    ///
-    /// # Errors
-    /// It does not exist, or may not be run.
     pub(super) fn start(
         folder: &TaskFolder,
         spec: &TaskSpec,
@@ -205,6 +202,28 @@ pub(super) async fn wait_for_end(pid: i32, start_ticks: u64) {
     }
 }
 
+/// `SIGINT`, `INT` or `2`; none for what is no signal.
+pub(crate) fn parse_signal(text: &str) -> Option<Signal> {
+    if let Ok(number) = text.parse() {
+        return Signal::from_named_raw(number);
+    }
+    let name = text.to_ascii_uppercase();
+    Some(match name.strip_prefix("SIG").unwrap_or(&name) {
+        "HUP" => Signal::HUP,
+        "INT" => Signal::INT,
+        "QUIT" => Signal::QUIT,
+        "ABRT" => Signal::ABORT,
+        "KILL" => Signal::KILL,
+        "USR1" => Signal::USR1,
+        "USR2" => Signal::USR2,
+        "ALRM" => Signal::ALARM,
+        "TERM" => Signal::TERM,
+        "CONT" => Signal::CONT,
+        "WINCH" => Signal::WINCH,
+        _ => return None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use raptor_model::service::PublishedPort;
@@ -234,5 +253,13 @@ mod tests {
         assert_eq!(variables["PORT"], "40002");
         assert_eq!(variables["PORT_80"], "40001");
         assert_eq!(variables["URL"], "http://localhost:40002");
+    }
+
+    #[test]
+    fn signals_are_known_by_name_and_number() {
+        for text in ["SIGQUIT", "quit", "3"] {
+            assert_eq!(parse_signal(text), Some(Signal::QUIT), "{text}");
+        }
+        assert_eq!([parse_signal("SIGNAL"), parse_signal("0"), parse_signal("")], [None; 3]);
     }
 }

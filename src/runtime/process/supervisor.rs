@@ -14,23 +14,20 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use crate::STOP_GRACE;
 use crate::process::checks::{Change, Checks};
-use crate::process::folder::{ProcessState, TaskFolder};
-use crate::process::log_writer::LogCopier;
-use crate::process::program::Program;
-use crate::process::{changes, ports};
+use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
+use crate::process::logs::LogCopier;
+use crate::process::ports;
+use crate::process::program::{Program, parse_signal};
 use crate::restart::RestartCounter;
-use crate::{STOP_GRACE, signals};
 
-/// How often to look whether the task's folder is gone: then its machine was destroyed.
+/// How often to check whether the task's folder is gone: then its machine was destroyed.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
 
 type Terminate = tokio::signal::unix::Signal;
 
 /// Supervises the task in `folder` until it has ended for good. Does nothing if another process does so.
-///
-/// # Errors
-/// The folder is damaged, or the system lacks resources.
 pub fn supervise(folder: &Path) -> io::Result<()> {
     // This fails only for the leader of a session, which needs no new one.
     let _ = rustix::process::setsid();
@@ -182,13 +179,13 @@ impl Supervisor {
         if self.must_stop() {
             return Ended::Stopped(self.stop(program, terminate).await);
         }
-        let (tell, mut changes) = mpsc::unbounded_channel();
+        let (notify, mut changes) = mpsc::unbounded_channel();
         let checks = Checks {
             folder: self.folder.clone(),
             spec: self.spec.clone(),
             ports: self.state.ports.clone(),
             group: program.record.pid,
-            tell,
+            notify,
         };
         let mut checks = pin!(checks.run());
         let mut folder_checks = interval(FOLDER_INTERVAL);
@@ -231,7 +228,7 @@ impl Supervisor {
         };
         let mut deadline = Instant::now() + grace();
         let name = self.spec.service.stop_signal.as_deref();
-        program.signal(name.and_then(signals::parse).unwrap_or(Signal::TERM));
+        program.signal(name.and_then(parse_signal).unwrap_or(Signal::TERM));
         let code = loop {
             tokio::select! {
                 code = program.ended() => break code,
@@ -249,7 +246,7 @@ impl Supervisor {
     /// Writes the state and tells the agent, if one runs. A full disk must not stop the task.
     fn save(&self) {
         if self.folder.write_state(&self.state).is_ok() {
-            changes::notify(&self.folder);
+            notify_agent(&self.folder);
         }
     }
 }

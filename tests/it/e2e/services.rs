@@ -66,6 +66,18 @@ impl Shop {
     pub(super) fn new(members: usize) -> Self {
         let sandbox = Sandbox::new();
         sandbox.spawn(members);
+        Self::in_cluster(sandbox)
+    }
+
+    /// One member, whose agent has a variable that the commands do not have.
+    pub(super) fn with_agent_variable(key: &str, value: &str) -> Self {
+        let sandbox = Sandbox::new();
+        sandbox.raptor(["spawn"]).env(key, value).success();
+        sandbox.wait_for_alive(1);
+        Self::in_cluster(sandbox)
+    }
+
+    fn in_cluster(sandbox: Sandbox) -> Self {
         fs::create_dir(sandbox.path().join("shop")).unwrap();
         let shop = Self { sandbox, port: free_port() };
         shop.write("server.pl", SERVER);

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::service::{Runtime, ServiceSpec};
-use raptor_model::{
-    ClusterId, LogQuery, NoProgress, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus,
-};
+use raptor_model::{ClusterId, LogQuery, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus};
 use raptor_runtime::{TaskError, TaskRuntime};
 
 use crate::support::wait::wait_until;
@@ -60,7 +58,9 @@ impl<R: TaskRuntime> TaskAgent<R> {
     }
 
     pub fn start_task(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        self.run(self.runtime.start(spec, &NoProgress))
+        self.run(self.runtime.fetch(spec, &|_| {}))?;
+        self.run(self.runtime.create(spec))?;
+        self.run(self.runtime.start(spec))
     }
 
     pub fn stop(&self, id: &TaskId, grace: Duration) {

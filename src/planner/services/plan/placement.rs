@@ -11,17 +11,14 @@ use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView
 /// A member as a place for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberView {
-    /// Its name.
     pub name: Name,
-    /// Its labels.
     pub labels: Labels,
     /// Whether it answers.
     pub is_alive: bool,
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
-    /// Whether it has a Docker engine.
     pub has_docker: bool,
-    /// Its processor, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
+    /// Its architecture, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
     pub architecture: String,
     /// Its memory; 0 if unknown.
     pub memory_bytes: u64,
@@ -31,7 +28,6 @@ pub struct MemberView {
     pub tasks: u32,
 }
 
-/// The members of the cluster.
 pub type MemberViews = BTreeMap<NodeId, MemberView>;
 
 impl MemberView {
@@ -56,7 +52,7 @@ impl MemberView {
             && placement.constraints.iter().all(|constraint| self.satisfies(node, constraint))
     }
 
-    /// Whether the image exists for its processor. A 64-bit one also runs the programs of its 32-bit form.
+    /// Whether the image exists for its architecture. A 64-bit one also runs the programs of its 32-bit form.
     fn can_execute(&self, target: &ServiceTarget) -> bool {
         let (own, wanted) = (self.architecture.as_str(), &target.placement.architectures);
         let fits = |it: &String| {
@@ -90,18 +86,16 @@ fn keep(
 }
 
 /// The members that answer and can run a service, if nothing else runs there.
-///
-/// # Errors
-/// There is none. The text says why.
+/// The error says why not, for people.
 pub(super) fn able_members<'a>(
     members: &'a MemberViews,
     target: &ServiceTarget,
 ) -> Result<Candidates<'a>, String> {
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
-    keep(&mut able, |_, it| it.is_alive, || "no member answers".to_owned())?;
+    keep(&mut able, |_, member| member.is_alive, || "no member answers".to_owned())?;
     keep(
         &mut able,
-        |_, it| it.has_docker || !target.needs_docker,
+        |_, member| member.has_docker || !target.needs_docker,
         || {
             "no member has Docker; `raptor slave USER@HOST --server-type docker` adds one"
                 .to_owned()
@@ -109,7 +103,7 @@ pub(super) fn able_members<'a>(
     )?;
     keep(
         &mut able,
-        |_, it| it.can_execute(target),
+        |_, member| member.can_execute(target),
         || {
             let names: Vec<&str> =
                 target.placement.architectures.iter().map(String::as_str).collect();
@@ -121,13 +115,13 @@ pub(super) fn able_members<'a>(
     )?;
     keep(
         &mut able,
-        |node, it| it.may_run(node, target),
+        |node, member| member.may_run(node, target),
         || "no member is one that its `placement` allows".to_owned(),
     )?;
     let megabytes = target.reserved_memory_bytes / 1_000_000;
     keep(
         &mut able,
-        |_, it| it.is_large_enough(target),
+        |_, member| member.is_large_enough(target),
         || format!("no member has the {megabytes} MB that it reserves"),
     )?;
     Ok(able)
@@ -198,9 +192,7 @@ impl<'a> Placer<'a> {
     }
 
     /// Chooses the member for a task that takes the place of `replaced`.
-    ///
-    /// # Errors
-    /// No member can run it. The text says why.
+    /// The error says why not, for people.
     pub(super) fn place(
         &mut self,
         (service, slot): (&'a str, u32),
@@ -292,7 +284,7 @@ impl<'a> Placer<'a> {
         let mut fit = able_members(self.members, target)?;
         keep(
             &mut fit,
-            |_, it| !it.is_drained,
+            |_, member| !member.is_drained,
             || {
                 "every member that could run it is drained; `raptor drain NODE --undo` ends that"
                     .to_owned()
@@ -301,7 +293,7 @@ impl<'a> Placer<'a> {
         let megabytes = target.reserved_memory_bytes / 1_000_000;
         keep(
             &mut fit,
-            |node, it| self.has_room(node, it, target),
+            |node, member| self.has_room(node, member, target),
             || format!("no member has the {megabytes} MB free that it reserves"),
         )?;
         keep(
@@ -339,14 +331,17 @@ impl<'a> Placer<'a> {
     fn is_port_free(&self, node: NodeId, target: &ServiceTarget, replaced: &[&TaskView]) -> bool {
         let ports: BTreeSet<&HostResource> =
             target.holds.iter().filter(|it| matches!(it, HostResource::Port(_))).collect();
-        let others = self.view.tasks.iter().filter(|task| task.node == node && task.is_alive());
-        let mut others = others.filter(|task| !replaced.iter().any(|it| it.id == task.id));
-        ports.is_empty()
-            || (!others.any(|task| task.holds.iter().any(|it| ports.contains(it)))
-                && !self
-                    .added
-                    .iter()
-                    .any(|(other, service)| *other == node && self.uses_port(service, &ports)))
+        if ports.is_empty() {
+            return true;
+        }
+        for task in self.view.tasks.iter().filter(|task| task.node == node && task.is_alive()) {
+            // The task that is replaced frees its ports first.
+            let is_replaced = replaced.iter().any(|old| old.id == task.id);
+            if !is_replaced && task.holds.iter().any(|held| ports.contains(held)) {
+                return false;
+            }
+        }
+        !self.added.iter().any(|(other, service)| *other == node && self.uses_port(service, &ports))
     }
 
     fn uses_port(&self, service: &str, ports: &BTreeSet<&HostResource>) -> bool {
@@ -371,8 +366,7 @@ impl<'a> Placer<'a> {
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> impl Ord + use<> {
-        let works_here = |task: &&&TaskView| task.node == node && !task.is_failing();
-        let is_same_place = replaced.iter().any(|task| works_here(&task));
+        let is_same_place = replaced.iter().any(|task| task.node == node && !task.is_failing());
         let has_failed = replaced.iter().any(|task| task.node == node && task.is_failing());
         let zones: Vec<u32> = target
             .placement

@@ -1,5 +1,7 @@
-//! Brings the tasks of one service to what its revision says.
+//! Brings the tasks of one service to what its revision says: starts the missing ones, and retires the others
+//! before or after that, as its update order says.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -44,7 +46,20 @@ impl Place {
     }
 }
 
-/// The next step to end a task; none while it is being done.
+/// The tasks of a service, compared with its places.
+struct Inventory<'a> {
+    places: usize,
+    /// One task of this revision for each place that has one.
+    current: Vec<&'a TaskView>,
+    /// How many of these do their work.
+    working: usize,
+    /// All others: of another revision, on the wrong member, or too many.
+    outdated: Vec<&'a TaskView>,
+    /// The places without a current task.
+    missing: Vec<Place>,
+}
+
+/// The next step to end a task; none while it is being done. Only a ready task has requests to drain.
 pub(super) fn retire(task: &TaskView) -> Option<Step> {
     let (id, node) = (task.id.clone(), task.node);
     match (task.state, task.traffic) {
@@ -57,41 +72,79 @@ pub(super) fn retire(task: &TaskView) -> Option<Step> {
 impl<'a> Rollout<'a> {
     /// Adds the steps that are due. Returns true if all tasks are there and no other one takes requests.
     pub(super) fn plan(&self, placer: &mut Placer<'a>, plan: &mut ServicePlan) -> bool {
-        let wanted = self.places();
-        let replicas = u32::try_from(wanted.len()).unwrap_or(u32::MAX);
-        plan.replicas.insert(self.name.to_owned(), replicas);
-        let current: Vec<&TaskView> =
-            wanted.iter().filter_map(|place| self.current_in(*place)).collect();
-        let others: Vec<&TaskView> =
-            self.tasks.iter().copied().filter(|task| !is_among(task, &current)).collect();
-        let missing: Vec<Place> = wanted
-            .iter()
-            .copied()
-            .filter(|place| !current.iter().any(|task| place.has(task)))
-            .collect();
-        let work = Work { places: wanted.len(), current: &current, others: &others, missing };
-        let mut ends = Vec::new();
-        let starts = if self.target.is_stop_first || !self.foreign.is_empty() {
-            self.stop_first(&work, &mut ends)
+        let tasks = self.inventory();
+        plan.replicas.insert(self.name.to_owned(), u32::try_from(tasks.places).unwrap_or(u32::MAX));
+
+        // A renamed service must wait for the data of its old name, whatever order its file asks for.
+        let (starts, retired) = if self.target.is_stop_first || !self.foreign.is_empty() {
+            self.stop_first(&tasks)
         } else {
-            self.start_first(&work, &mut ends)
+            self.start_first(&tasks)
         };
-        let has_place = self.start(&starts, &others, placer, plan);
-        plan.steps.extend(ends);
-        let is_unhealthy = |task: &&&TaskView| match task.state {
-            TaskState::Unready { lasted, was_ready, has_failed } => {
-                was_ready && (has_failed || lasted >= UNHEALTHY_MAX)
+        let is_placed = self.start(&starts, &tasks.outdated, placer, plan);
+        plan.steps.extend(retired.into_iter().filter_map(retire));
+
+        // During an update an unhealthy task makes the attempt fail. Afterwards it is stopped, and the next
+        // plan finds its place empty.
+        if self.is_accepted() {
+            for task in &tasks.current {
+                if let TaskState::Unready { lasted, was_ready: true, has_failed } = task.state
+                    && (has_failed || lasted >= UNHEALTHY_MAX)
+                {
+                    plan.steps.push(Step::Stop { task: task.id.clone(), node: task.node });
+                }
             }
-            _ => false,
-        };
-        let is_accepted = self.good == Some(&self.target.fingerprint);
-        let unhealthy = current.iter().filter(is_unhealthy).filter(|_| is_accepted);
-        plan.steps
-            .extend(unhealthy.map(|task| Step::Stop { task: task.id.clone(), node: task.node }));
-        has_place
-            && work.missing.is_empty()
-            && self.in_place(&current) == current.len()
-            && others.iter().all(|task| !task.is_alive() || task.traffic != Traffic::Open)
+        }
+        is_placed
+            && tasks.missing.is_empty()
+            && tasks.working == tasks.current.len()
+            && !tasks.outdated.iter().any(|task| is_open(task))
+    }
+
+    /// True if the service cannot become ready now, and the deploy does not wait for it.
+    pub(super) fn is_stuck(&self, waiting: &[Waiting]) -> bool {
+        let mut has_failed = false;
+        for task in self.tasks.iter().filter(|task| task.fingerprint == self.target.fingerprint) {
+            let is_late = match task.state {
+                TaskState::Unready { lasted, .. } => lasted >= self.target.ready_timeout,
+                _ => false,
+            };
+            has_failed |= is_late || task.is_failing() || !task.is_alive();
+        }
+        if self.is_accepted() {
+            // This deploy does not change the service, and so is not to blame for it.
+            has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
+        } else {
+            has_failed && self.target.on_failure == FailureAction::Continue
+        }
+    }
+
+    /// True if the last good revision runs the same: no update of this service is under way.
+    fn is_accepted(&self) -> bool {
+        self.good == Some(&self.target.fingerprint)
+    }
+
+    fn inventory(&self) -> Inventory<'a> {
+        let places = self.places();
+        let (mut current, mut missing) = (Vec::new(), Vec::new());
+        for place in &places {
+            match self.current_in(*place) {
+                Some(task) => current.push(task),
+                None => missing.push(*place),
+            }
+        }
+        let mut outdated = self.tasks.clone();
+        // Two members that could not reach each other may have used the same id.
+        outdated.retain(|task| {
+            !current.iter().any(|kept| kept.id == task.id && kept.node == task.node)
+        });
+        Inventory {
+            places: places.len(),
+            working: self.count_working(&current),
+            current,
+            outdated,
+            missing,
+        }
     }
 
     /// The tasks that the service must have: a number, or one on each member that may run it.
@@ -99,109 +152,191 @@ impl<'a> Rollout<'a> {
         if self.view.is_past_job(self.name) {
             return Vec::new();
         }
+        // A global service that a person has stopped has no replicas.
         if !self.target.is_global || self.target.replicas == 0 {
             return (1..=self.target.replicas).map(|slot| Place { slot, node: None }).collect();
         }
-        let fits = |(node, member): &(&NodeId, &MemberView)| {
-            member.is_open() && member.may_run(**node, self.target)
-        };
+        let mut places = Vec::new();
         let mut taken: BTreeSet<u32> = self.tasks.iter().map(|task| task.slot).collect();
-        let place = |(node, _): (&NodeId, &MemberView)| {
-            let known = self.tasks.iter().find(|task| task.node == *node).map(|task| task.slot);
-            let free = || (1..=u32::MAX).find(|slot| !taken.contains(slot));
-            let slot = known.or_else(free).unwrap_or(1);
+        for (node, member) in self.members {
+            if !member.is_open() || !member.may_run(*node, self.target) {
+                continue;
+            }
+            // A member keeps its slot when others come and go.
+            let slot = match self.tasks.iter().find(|task| task.node == *node) {
+                Some(task) => task.slot,
+                None => (1..=u32::MAX).find(|slot| !taken.contains(slot)).unwrap_or(1),
+            };
             taken.insert(slot);
-            Place { slot, node: Some(*node) }
-        };
-        self.members.iter().filter(fits).map(place).collect()
+            places.push(Place { slot, node: Some(*node) });
+        }
+        places
     }
 
-    /// The task of this revision in a place. If there are two, the one that is ready or the older one stays.
+    /// The task of this revision in a place. After a network was split there may be two; the one that has
+    /// been ready for longer stays.
     fn current_in(&self, place: Place) -> Option<&'a TaskView> {
-        let fits = |task: &&TaskView| {
-            place.has(task)
-                && task.fingerprint == self.target.fingerprint
-                && task.traffic == Traffic::Open
-                && task.state != TaskState::Stopping
-                && !self.must_move(task)
-        };
-        let rank = |task: &&TaskView| match task.state {
-            TaskState::Ready { lasted } => (3, lasted),
-            TaskState::Unready { lasted, .. } => (2, lasted),
-            TaskState::Starting => (2, Duration::ZERO),
-            _ => (1, Duration::ZERO),
-        };
-        // The first of equals, so that the choice does not change.
-        self.tasks.iter().copied().filter(fits).rev().max_by_key(rank)
+        let mut best = None;
+        for task in &self.tasks {
+            let is_current = place.has(task) && task.fingerprint == self.target.fingerprint;
+            if !is_current || task.is_ending() || self.must_move(task) {
+                continue;
+            }
+            let rank = match task.state {
+                TaskState::Ready { lasted } => (3, lasted),
+                TaskState::Unready { lasted, .. } => (2, lasted),
+                TaskState::Starting => (2, Duration::ZERO),
+                TaskState::Ended { .. } | TaskState::Stopping => (1, Duration::ZERO),
+            };
+            // The first of equals, so that the next plan makes the same choice.
+            if best.is_none_or(|(best, _)| rank > best) {
+                best = Some((rank, *task));
+            }
+        }
+        best.map(|(_, task)| task)
     }
 
-    /// True if the task may not stay on its member, or cannot start there, and another member can take it.
+    /// True if the task must be replaced by one on another member.
     fn must_move(&self, task: &TaskView) -> bool {
         if let Some(other) = &self.target.beside {
+            // It uses the network of the other, and follows it.
             return member_of(self.view, other).is_some_and(|node| node != task.node);
         }
         if !self.target.binds.is_empty() {
-            // Its data was restored elsewhere while its member was away.
-            let mut places =
-                self.target.binds.iter().filter_map(|it| self.view.volumes.get(&it.key()));
-            return !self.target.is_global && places.any(|node| *node != task.node);
+            // It stays with its data, even on a drained member. But the data may have been restored elsewhere
+            // while its member was away. A global service has data of its own on each member.
+            let mut owners =
+                self.target.binds.iter().filter_map(|data| self.view.volumes.get(&data.key()));
+            return !self.target.is_global && owners.any(|node| *node != task.node);
         }
-        let moves_to = self.view.moves.get(self.name).filter(|node| **node != task.node);
-        if moves_to.is_some_and(|node| self.members.get(node).is_some_and(MemberView::is_open)) {
+        if let Some(node) = self.view.moves.get(self.name)
+            && *node != task.node
+            && self.members.get(node).is_some_and(MemberView::is_open)
+        {
             return true;
         }
-        let may_stay = |node: &NodeId| {
-            let member = self.members.get(node);
-            member.is_some_and(|member| !member.is_drained && member.may_run(*node, self.target))
-        };
-        let is_accepted = self.good == Some(&self.target.fingerprint);
-        let is_stuck = is_accepted && task.is_failing();
-        let other = |(node, member): (&NodeId, &MemberView)| {
-            *node != task.node && member.is_open() && member.may_run(*node, self.target)
-        };
-        (is_stuck || !may_stay(&task.node))
-            && !self.target.is_global
-            && self.members.iter().any(other)
-    }
-
-    /// True if the service cannot become ready now, and the deploy does not wait for it: the last good
-    /// revision has the same service, or its file says `failure_action: continue`.
-    pub(super) fn is_stuck(&self, waiting: &[Waiting]) -> bool {
-        let is_current = |task: &&&TaskView| task.fingerprint == self.target.fingerprint;
-        let has_failed = |task: &&TaskView| {
-            task.is_failing()
-                || match task.state {
-                    TaskState::Unready { lasted, .. } => lasted >= self.target.ready_timeout,
-                    _ => !task.is_alive(),
-                }
-        };
-        let has_failed = self.tasks.iter().filter(is_current).any(has_failed);
-        if self.good == Some(&self.target.fingerprint) {
-            has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
-        } else {
-            has_failed && self.target.on_failure == FailureAction::Continue
+        if self.target.is_global {
+            // Its places follow the members.
+            return false;
         }
+        let member = self.members.get(&task.node);
+        let may_stay = member
+            .is_some_and(|member| !member.is_drained && member.may_run(task.node, self.target));
+        // If the same has worked before, the member may be at fault. During an update, the revision is.
+        let fails_here = self.is_accepted() && task.is_failing();
+        // A task in a bad place is better than none.
+        (fails_here || !may_stay)
+            && self.members.iter().any(|(node, member)| {
+                *node != task.node && member.is_open() && member.may_run(*node, self.target)
+            })
     }
 
-    /// How many tasks do their work: ready, and watched for a moment if no other proves the revision.
-    fn in_place(&self, current: &[&TaskView]) -> usize {
-        let is_proven = self.good.is_none_or(|good| *good == self.target.fingerprint)
-            || current.iter().any(|task| {
-                matches!(task.state, TaskState::Ready { lasted } if lasted >= self.target.monitor)
+    /// How many of the current tasks can be relied on, so that their predecessors may go.
+    fn count_working(&self, current: &[&TaskView]) -> usize {
+        // The first new task of an update is watched for `monitor`. A first revision has nothing to lose.
+        let is_proven = self.good.is_none()
+            || self.is_accepted()
+            || current.iter().any(|task| match task.state {
+                TaskState::Ready { lasted } => lasted >= self.target.monitor,
+                _ => false,
             });
-        let works = |task: &&&TaskView| match task.state {
+        let working = current.iter().filter(|task| match task.state {
             // One that has ended meanwhile may end again.
             TaskState::Ready { lasted } => {
                 is_proven && lasted >= self.target.delay && task.restarts == 0
             }
+            // A job has done its work. A server has not.
             TaskState::Ended { exit_code } => exit_code == 0 && !self.target.has_ports,
             _ => false,
-        };
-        current.iter().filter(works).count()
+        });
+        working.count()
+    }
+
+    /// New tasks first; an old one ends when its successor works. Returns the places to fill and the tasks to
+    /// retire.
+    fn start_first(&self, tasks: &Inventory<'a>) -> (Vec<Place>, Vec<&'a TaskView>) {
+        let serving = tasks.outdated.iter().filter(|task| task.is_serving()).count();
+        let mut starts = Vec::new();
+        if self.can_start {
+            // `parallelism` protects the tasks that serve. Without any, all start at once.
+            let budget = if serving == 0 {
+                usize::MAX
+            } else {
+                self.budget(tasks.current.len() - tasks.working)
+            };
+            starts.extend(tasks.missing.iter().take(budget));
+        }
+
+        // The old task of a slot whose new one serves goes first, so that no slot is empty. Then the highest
+        // slots, which are those that scaling down removes.
+        let mut outdated = tasks.outdated.clone();
+        outdated.sort_by_key(|old| {
+            let has_successor =
+                tasks.current.iter().any(|new| new.slot == old.slot && new.is_serving());
+            (!has_successor, Reverse(old.slot))
+        });
+        let mut surplus = (tasks.working + serving).saturating_sub(tasks.places);
+        let mut retired = Vec::new();
+        for task in outdated {
+            if self.is_finished_job(task) {
+                continue;
+            }
+            if task.is_serving() {
+                // Never fewer tasks serve than the service asks for.
+                if surplus > 0 {
+                    surplus -= 1;
+                    retired.push(task);
+                }
+            } else if !is_open(task) || self.is_abandoned(task) || tasks.working >= tasks.places {
+                // One of the last good revision that is not ready may recover, and stays until it is
+                // replaced.
+                retired.push(task);
+            }
+        }
+        (starts, retired)
+    }
+
+    /// The old task of a place ends before the new one starts, because both would use the same data or port.
+    /// Returns the places to fill and the tasks to retire.
+    fn stop_first(&self, tasks: &Inventory<'a>) -> (Vec<Place>, Vec<&'a TaskView>) {
+        let (mut starts, mut retired) = (Vec::new(), Vec::new());
+        // A place is out of service from the drain of its old task until the new one works.
+        let mut out_of_service = tasks.current.len() - tasks.working;
+        for place in &tasks.missing {
+            let holders: Vec<_> =
+                tasks.outdated.iter().filter(|task| place.has(task) && task.is_alive()).collect();
+            if holders.iter().all(|task| task.is_ending()) {
+                out_of_service += 1;
+            }
+            // A task that is stopping still holds its data: its member reports it until nothing of it can
+            // run.
+            if self.can_start && holders.is_empty() && self.foreign.is_empty() {
+                starts.push(*place);
+            }
+        }
+        // Nothing is stopped for a successor that would then wait for its dependencies.
+        if self.can_start {
+            retired.extend(&self.foreign);
+        }
+        let mut budget = self.budget(out_of_service);
+        for task in &tasks.outdated {
+            if self.is_finished_job(task) {
+                continue;
+            }
+            let needs_successor = tasks.missing.iter().any(|place| place.has(task));
+            if !is_open(task) || !needs_successor {
+                // Its end takes no further place out of service.
+                retired.push(*task);
+            } else if self.can_start && (budget > 0 || self.is_abandoned(task)) {
+                budget = budget.saturating_sub(1);
+                retired.push(*task);
+            }
+        }
+        (starts, retired)
     }
 
     /// How many more tasks may be replaced now.
-    fn room(&self, in_progress: usize) -> usize {
+    fn budget(&self, in_progress: usize) -> usize {
         let limit = match self.target.parallelism {
             0 => usize::MAX,
             some => some as usize,
@@ -209,140 +344,56 @@ impl<'a> Rollout<'a> {
         limit.saturating_sub(in_progress)
     }
 
-    /// Starts tasks in these places. False if one has no member.
-    fn start(
-        &self,
-        missing: &[Place],
-        others: &[&TaskView],
-        placer: &mut Placer<'a>,
-        plan: &mut ServicePlan,
-    ) -> bool {
-        for place in missing {
-            let replaced: Vec<&TaskView> =
-                others.iter().copied().filter(|task| place.has(task)).collect();
-            let node = match place.node {
-                Some(node) => {
-                    placer.take((self.name, place.slot), self.target, node);
-                    Ok(node)
-                }
-                None => placer.place((self.name, place.slot), self.target, &replaced),
-            };
-            match node {
-                Ok(node) => plan.steps.push(Step::Start {
-                    service: self.name.to_owned(),
-                    slot: place.slot,
-                    revision: self.revision.clone(),
-                    node,
-                }),
-                Err(reason) => {
-                    plan.waiting.push(Waiting { service: self.name.to_owned(), reason });
-                    return false;
-                }
-            }
-        }
-        true
-    }
-
     /// True for a job of the last good revision. It stays until the next one is accepted, so that a rollback
     /// does not run it again.
     fn is_finished_job(&self, task: &TaskView) -> bool {
         task.state == TaskState::Ended { exit_code: 0 }
             && self.good == Some(&task.fingerprint)
-            && self.good != Some(&self.target.fingerprint)
+            && !self.is_accepted()
     }
 
-    /// True if nobody needs a task that is not ready: it belongs to neither revision.
-    fn is_leftover(&self, task: &TaskView) -> bool {
-        !matches!(task.state, TaskState::Ready { .. })
-            && self.good.is_none_or(|good| *good != task.fingerprint)
+    /// True for an outdated task that is not ready and that no rollback needs, such as one of a failed
+    /// attempt.
+    fn is_abandoned(&self, task: &TaskView) -> bool {
+        !matches!(task.state, TaskState::Ready { .. }) && self.good != Some(&task.fingerprint)
     }
 
-    /// New tasks first. An old one ends when its successor does its work. Returns where tasks must start.
-    fn start_first(&self, work: &Work<'_>, steps: &mut Vec<Step>) -> Vec<Place> {
-        let Work { places, current, others, missing } = work;
-        let working = self.in_place(current);
-        let serving = others.iter().filter(|task| task.is_serving()).count();
-        let mut starts = Vec::new();
-        if self.can_start {
-            let room = if serving == 0 { usize::MAX } else { self.room(current.len() - working) };
-            starts.extend(missing.iter().take(room));
-        }
-        let mut spare = (working + serving).saturating_sub(*places);
-        // The old task of a slot whose new one works goes first.
-        let has_successor =
-            |task: &TaskView| current.iter().any(|new| new.slot == task.slot && new.is_serving());
-        let mut old = others.to_vec();
-        old.sort_by_key(|task| (!has_successor(task), std::cmp::Reverse(task.slot)));
-        for task in old {
-            let may_go = if self.is_finished_job(task) {
-                false
-            } else if task.is_serving() {
-                let is_spare = spare > 0;
-                spare = spare.saturating_sub(1);
-                is_spare
+    /// Starts tasks in these places. False if one has no member.
+    fn start(
+        &self,
+        places: &[Place],
+        outdated: &[&TaskView],
+        placer: &mut Placer<'a>,
+        plan: &mut ServicePlan,
+    ) -> bool {
+        for place in places {
+            let (service, replica) = (self.name.to_owned(), (self.name, place.slot));
+            let node = if let Some(node) = place.node {
+                placer.take(replica, self.target, node);
+                node
             } else {
-                let is_over = task.traffic != Traffic::Open || !task.is_alive();
-                is_over || self.is_leftover(task) || working >= *places
+                let replaced: Vec<&TaskView> =
+                    outdated.iter().copied().filter(|task| place.has(task)).collect();
+                match placer.place(replica, self.target, &replaced) {
+                    Ok(node) => node,
+                    Err(reason) => {
+                        plan.waiting.push(Waiting { service, reason });
+                        return false;
+                    }
+                }
             };
-            if may_go {
-                steps.extend(retire(task));
-            }
+            plan.steps.push(Step::Start {
+                service,
+                slot: place.slot,
+                revision: self.revision.clone(),
+                node,
+            });
         }
-        starts
-    }
-
-    /// The old task of a slot ends before the new one starts, because both would use the same data or port.
-    /// Returns where tasks must start.
-    fn stop_first(&self, work: &Work<'_>, steps: &mut Vec<Step>) -> Vec<Place> {
-        let Work { current, others, missing, .. } = work;
-        let is_held = |place: &Place| others.iter().any(|task| place.has(task) && task.is_alive());
-        let is_going = |place: &&Place| {
-            let mut alive = others.iter().filter(|task| place.has(task) && task.is_alive());
-            alive.all(|task| task.is_ending())
-        };
-        let in_progress =
-            current.len() - self.in_place(current) + missing.iter().filter(is_going).count();
-        let mut room = self.room(in_progress);
-        let mut starts = Vec::new();
-        if self.can_start {
-            for task in &self.foreign {
-                steps.extend(retire(task));
-            }
-            let free = missing.iter().filter(|place| self.foreign.is_empty() && !is_held(place));
-            starts.extend(free);
-        }
-        for task in *others {
-            let is_replaced = missing.iter().any(|place| place.has(task));
-            let may_go = if self.is_finished_job(task) {
-                false
-            } else if !task.is_alive() || task.traffic != Traffic::Open || !is_replaced {
-                true
-            } else if self.can_start && (room > 0 || self.is_leftover(task)) {
-                room = room.saturating_sub(1);
-                true
-            } else {
-                false
-            };
-            if may_go {
-                steps.extend(retire(task));
-            }
-        }
-        starts
+        true
     }
 }
 
-/// The tasks of a service, sorted.
-struct Work<'a> {
-    /// Number of tasks that must be there.
-    places: usize,
-    /// Those of this revision.
-    current: &'a [&'a TaskView],
-    /// Those that must go.
-    others: &'a [&'a TaskView],
-    /// Where none of this revision is.
-    missing: Vec<Place>,
-}
-
-fn is_among(task: &TaskView, tasks: &[&TaskView]) -> bool {
-    tasks.iter().any(|other| other.id == task.id && other.node == task.node)
+/// True if a task takes requests, or will when it is ready.
+fn is_open(task: &TaskView) -> bool {
+    task.is_alive() && task.traffic == Traffic::Open
 }

@@ -16,7 +16,6 @@ const FAILING_RESTARTS: u32 = 5;
 /// One app on all members that answer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppView {
-    /// Its name.
     pub name: String,
     /// The member that the last deploy talked to. Folders of the machine are there.
     pub home: Option<NodeId>,
@@ -102,11 +101,9 @@ pub struct ServiceTarget {
     pub replicas: u32,
     /// Whether each member that fits runs one task.
     pub is_global: bool,
-    /// Whether its tasks need Docker.
     pub needs_docker: bool,
     /// Whether its tasks answer on a port. One that has ended does not, whatever its exit status.
     pub has_ports: bool,
-    /// Which members may run it.
     pub placement: Placement,
     /// Memory that a member must have free for each task.
     pub reserved_memory_bytes: u64,
@@ -161,9 +158,7 @@ impl HostResource {
 /// A dependency on another service of the app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Need {
-    /// The other service.
     pub service: String,
-    /// Its state.
     pub condition: Condition,
 }
 
@@ -189,22 +184,15 @@ pub enum Condition {
     Completed,
 }
 
-/// One task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskView {
-    /// Its id.
     pub id: String,
-    /// Its member.
     pub node: NodeId,
-    /// Its service.
     pub service: String,
     /// Its number within the service, from 1.
     pub slot: u32,
-    /// The fingerprint with which it was started.
     pub fingerprint: Fingerprint,
-    /// Its state.
     pub state: TaskState,
-    /// Whether it gets requests.
     pub traffic: Traffic,
     /// How often its program was started again since it last stayed ready for a while.
     pub restarts: u32,
@@ -237,14 +225,12 @@ impl TaskView {
     }
 }
 
-/// The state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskState {
     /// Its image is fetched, or its container is created. Its program has not run yet.
     Starting,
     /// It starts, restarts, or fails its health check.
     Unready {
-        /// For how long.
         lasted: Duration,
         /// True if it was ready before.
         was_ready: bool,
@@ -252,15 +238,9 @@ pub enum TaskState {
         has_failed: bool,
     },
     /// It can take requests.
-    Ready {
-        /// For how long.
-        lasted: Duration,
-    },
+    Ready { lasted: Duration },
     /// Its program has ended and is not started again.
-    Ended {
-        /// The exit status.
-        exit_code: i32,
-    },
+    Ended { exit_code: i32 },
     /// It was told to end.
     Stopping,
 }

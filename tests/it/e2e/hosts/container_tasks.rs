@@ -9,7 +9,7 @@ use raptor_model::service::{
     RestartPolicy, Runtime, SecretMount,
 };
 use raptor_model::{Health, LogQuery, NodeId, SecretKey, TaskPhase, TaskSpec, TaskStatus};
-use raptor_runtime::{DockerRuntime, DockerRuntimeSettings};
+use raptor_runtime::{DockerRuntime, DockerRuntimeSettings, TaskRuntime as _};
 
 use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
 use crate::support::tasks::{TaskAgent, task};

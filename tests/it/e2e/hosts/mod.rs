@@ -28,6 +28,7 @@ mod service_network;
 mod services;
 mod slave;
 pub(crate) mod slave_failures;
+mod slow_engine;
 mod systemd;
 mod vagrant;
 

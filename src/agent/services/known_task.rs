@@ -1,25 +1,21 @@
-//! What the controller remembers about each task: since when it is ready, and whether it drains.
+//! What this member knows about its tasks: since when each is ready, how far its runner is, and what follows
+//! from that for the planner.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::{MemberReport, MemberTask, ReportedState, TaskReport};
+use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{DependencyCondition, HealthTest, RestartCondition};
 use raptor_model::{
     AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, TaskExit, TaskId, TaskPhase,
     TaskStatus,
 };
 use raptor_planner::services::{TaskState, Traffic};
-
-/// A task that could not be started is tried again after this time.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Longest time for the open requests of a task that is replaced.
-const DRAIN_MAX: Duration = Duration::from_secs(30);
-
-/// The same if its successor waits for its end. New requests wait, too, and its program may finish the open
-/// ones after its signal.
-const BRIEF_DRAIN_MAX: Duration = Duration::from_secs(1);
+use raptor_runtime::RuntimeKind;
+use raptor_sys::clock::wall_clock;
 
 /// A task that has been ready for so long has recovered.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -27,85 +23,104 @@ const RECOVERY_TIME: Duration = Duration::from_secs(10);
 /// A task that ended so often since it last stayed ready is called failing.
 const FAILING_RESTARTS: u32 = 5;
 
-/// One task.
+/// For so long after it became ready, a task may open further ports.
+const SETTLING_TIME: Duration = Duration::from_secs(30);
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub(super) struct KnownTask {
-    /// Its runtime's last word; none while it is being started.
-    pub(super) status: Option<TaskStatus>,
-    /// Whether it is a container.
-    pub(super) is_docker: bool,
-    /// The revision of the app with which it was started.
+    pub(super) id: TaskId,
+    pub(super) runtime: RuntimeKind,
+    /// The revision with which it was started.
     pub(super) revision: Revision,
-    /// What it runs. See [`raptor_planner::services::ServiceTarget::fingerprint`].
     pub(super) fingerprint: Fingerprint,
-    /// Its app. The task needs it until it has stopped, when the document may have another or none.
+    /// The task needs its app until it has stopped, when the document may have another or none.
     app: Option<Arc<AppSpec>>,
     /// The port that shows that it is ready, if its service names no other check.
     readiness_port: Option<u16>,
     /// When its runtime starts it again, without a limit.
     comes_back: RestartCondition,
+
+    // What its runner must do.
+    /// The names that lead to the gateway. It is not created before they are known.
+    pub(super) hosts: Option<BTreeMap<String, IpAddr>>,
+    /// The first table of the gateway in which it drains.
+    pub(super) drain_table: Option<u64>,
+    pub(super) is_stopping: bool,
+
+    // How far its runner is.
+    pub(super) is_starting: bool,
     /// What its start does now, such as pulling the image.
     pub(super) stage: String,
-    /// Why it could not be started, and when.
-    pub(super) start_error: Option<(String, Moment)>,
-    pub(super) is_starting: bool,
-    pub(super) is_stopping: bool,
-    /// Since when it drains.
-    pub(super) draining: Option<Moment>,
-    pub(super) is_drained: bool,
+    pub(super) start_error: Option<String>,
+    pub(super) traffic: Traffic,
+
+    // What its runtime has said.
+    pub(super) status: Option<TaskStatus>,
     is_ready: bool,
     was_ready: bool,
-    /// How its program ended last.
     last_exit: Option<TaskExit>,
-    /// How often it had been started again when it last stayed ready, and whether a hook knows that it fails.
+    /// How often it had been started again when it last stayed ready.
     restarts_when_ready: u32,
-    is_told: bool,
+    is_failure_notified: bool,
     /// Since when it is ready or not.
     since: Moment,
-    /// How long it was seen not to be ready, in whole seconds.
+    /// How long it was seen not to be ready. Whole seconds, so that not every listing makes a new report.
     unready_for: Duration,
 }
 
 impl KnownTask {
-    /// A task that this controller starts now.
-    pub(super) fn starting(
+    pub(super) fn new(
         now: Moment,
-        is_docker: bool,
-        revision: &str,
-        fingerprint: &str,
+        id: TaskId,
+        runtime: RuntimeKind,
+        revision: Revision,
+        fingerprint: Fingerprint,
     ) -> Self {
         Self {
-            status: None,
-            is_docker,
-            revision: revision.into(),
-            fingerprint: fingerprint.into(),
+            id,
+            runtime,
+            revision,
+            fingerprint,
             app: None,
             readiness_port: None,
             comes_back: RestartCondition::Never,
+            hosts: None,
+            drain_table: None,
+            is_stopping: false,
+            is_starting: true,
             stage: String::new(),
             start_error: None,
-            is_starting: true,
-            is_stopping: false,
-            draining: None,
-            is_drained: false,
+            traffic: Traffic::Open,
+            status: None,
             is_ready: false,
             was_ready: false,
             last_exit: None,
             restarts_when_ready: 0,
-            is_told: false,
+            is_failure_notified: false,
             since: now,
             unready_for: Duration::ZERO,
         }
     }
 
-    /// Notes what its app says about it.
-    pub(super) fn set_app(&mut self, id: &TaskId, app: &Arc<AppSpec>) {
-        let Some(service) = app.services.get(id.service()) else { return };
-        let mut waits =
-            app.services.values().filter_map(|other| other.depends_on.get(id.service()));
+    /// A task that an earlier agent has started.
+    pub(super) fn adopted(now: Moment, runtime: RuntimeKind, status: TaskStatus) -> Self {
+        let (revision, fingerprint) = (status.revision.clone(), status.fingerprint.clone());
+        let mut task = Self::new(now, status.id.clone(), runtime, revision, fingerprint);
+        task.is_starting = status.phase == TaskPhase::Starting;
+        task.hosts = Some(BTreeMap::new());
+        task.observe(now, status);
+        task
+    }
+
+    pub(super) fn set_app(&mut self, app: &Arc<AppSpec>) {
+        let name = self.id.service();
+        let Some(service) = app.services.get(name) else { return };
+        let mut dependents = app.services.values().filter_map(|other| other.depends_on.get(name));
         let runs_once =
-            waits.any(|wait| wait.condition == DependencyCondition::CompletedSuccessfully);
+            dependents.any(|need| need.condition == DependencyCondition::CompletedSuccessfully);
         if service.restart.max_attempts.is_none() && !runs_once {
             self.comes_back = service.restart.condition;
         }
@@ -114,17 +129,36 @@ impl KnownTask {
         self.app = Some(Arc::clone(app));
     }
 
-    /// Its service; `id` is its own.
-    pub(super) fn service(&self, id: &TaskId) -> Option<&ServiceSpec> {
-        self.app.as_ref()?.services.get(id.service())
+    pub(super) fn app(&self) -> Option<&AppSpec> {
+        self.app.as_deref()
     }
 
-    fn observe(&mut self, now: Moment, status: TaskStatus) {
+    pub(super) fn service(&self) -> Option<&ServiceSpec> {
+        self.app()?.services.get(self.id.service())
+    }
+
+    pub(super) fn phase(&self) -> Option<&TaskPhase> {
+        self.status.as_ref().map(|status| &status.phase)
+    }
+
+    pub(super) fn drain(&mut self) {
+        if self.traffic == Traffic::Open {
+            self.traffic = Traffic::Draining;
+        }
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Takes in what its runtime has said just now. Only this makes the time of an unready task pass: a busy
+    /// engine is silent for seconds, and the task may have become ready meanwhile.
+    pub(super) fn observe(&mut self, now: Moment, status: TaskStatus) {
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
-        let was_new = self.status.as_ref().is_some_and(|known| known.phase == TaskPhase::Starting);
-        let has_begun = was_new && status.phase != TaskPhase::Starting;
-        // It may have ended and started between two looks.
+        let has_begun =
+            self.phase() == Some(&TaskPhase::Starting) && status.phase != TaskPhase::Starting;
+        // It may have ended and started between two listings.
         if is_ready != self.is_ready || restarts != Some(status.restarts) || has_begun {
             self.since = now;
         }
@@ -132,20 +166,25 @@ impl KnownTask {
         self.was_ready |= is_ready;
         // What an earlier agent saw is forgotten.
         if is_ready && (restarts.is_none() || now.since(self.since) >= RECOVERY_TIME) {
-            (self.restarts_when_ready, self.is_told) = (status.restarts, false);
+            (self.restarts_when_ready, self.is_failure_notified) = (status.restarts, false);
         }
         if let TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } = &status.phase {
             self.last_exit = Some(exit.clone());
         }
         self.status = Some(status);
+        if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
+            let seconds = if is_ready { 0 } else { now.since(self.since).as_secs() };
+            self.unready_for = Duration::from_secs(seconds);
+        }
     }
 
-    /// Notes that its runtime was asked just now. Only this makes the time of an unready task pass: a busy
-    /// engine is silent for seconds, and the task may have become ready meanwhile.
-    pub(super) fn note_look(&mut self, now: Moment) {
-        let seconds = if self.is_ready { 0 } else { now.since(self.since).as_secs() };
-        if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
-            self.unready_for = Duration::from_secs(seconds);
+    /// How often its runtime must be asked for what causes no event: that it is still not ready, that it
+    /// stays ready, and which ports it has opened. None if events are enough.
+    pub(super) fn poll_interval(&self, now: Moment) -> Option<Duration> {
+        match self.state(now) {
+            TaskState::Unready { .. } => Some(POLL_INTERVAL),
+            TaskState::Ready { lasted } if lasted < SETTLING_TIME => Some(POLL_INTERVAL),
+            _ => None,
         }
     }
 
@@ -157,15 +196,15 @@ impl KnownTask {
 
     /// True once when it has ended many times without becoming ready.
     pub(super) fn begins_to_fail(&mut self) -> bool {
-        let is_new = !self.is_told && self.failures() >= FAILING_RESTARTS;
-        self.is_told |= is_new;
+        let is_new = !self.is_failure_notified && self.failures() >= FAILING_RESTARTS;
+        self.is_failure_notified |= is_new;
         is_new
     }
 
     /// Its state for the planner.
     pub(super) fn state(&self, now: Moment) -> TaskState {
         let lasted = if self.is_ready { now.since(self.since) } else { self.unready_for };
-        let phase = self.status.as_ref().map(|status| &status.phase);
+        let phase = self.phase();
         if self.is_stopping {
             return TaskState::Stopping;
         }
@@ -197,26 +236,30 @@ impl KnownTask {
         TaskState::Unready { lasted, was_ready: self.was_ready, has_failed }
     }
 
-    pub(super) fn traffic(&self) -> Traffic {
-        match (self.draining, self.is_drained) {
-            (None, _) => Traffic::Open,
-            (Some(_), false) => Traffic::Draining,
-            (Some(_), true) => Traffic::Drained,
-        }
-    }
-
-    /// Notes how many requests are open. None if the gateway does not know. `is_awaited`: its successor
-    /// starts when it has ended.
-    pub(super) fn note_open(&mut self, now: Moment, open: Option<u64>, is_awaited: bool) {
-        let longest = if is_awaited { BRIEF_DRAIN_MAX } else { DRAIN_MAX };
-        if let Some(since) = self.draining {
-            self.is_drained |= open == Some(0) || now.since(since) >= longest;
+    fn report(&self, now: Moment) -> MemberTask {
+        let (status, state) = (self.status.as_ref(), self.state(now));
+        MemberTask {
+            report: TaskReport {
+                id: self.id.clone(),
+                node: None,
+                state: ReportedState::of(state, self.traffic),
+                is_container: self.runtime == RuntimeKind::Docker,
+                revision: self.revision.clone(),
+                restarts: status.map_or(0, |status| status.restarts),
+                started_at: status.and_then(|status| status.started_at),
+                problem: self.problem(),
+            },
+            fingerprint: self.fingerprint.clone(),
+            condition: state,
+            traffic: self.traffic,
+            failures: self.failures(),
+            ports: status.into_iter().flat_map(|status| status.addresses.keys().copied()).collect(),
         }
     }
 
     /// Why it is not ready, in a few words.
     pub(super) fn problem(&self) -> String {
-        if let Some((error, _)) = &self.start_error {
+        if let Some(error) = &self.start_error {
             return error.clone();
         }
         let Some(status) = &self.status else { return self.stage.clone() };
@@ -229,7 +272,7 @@ impl KnownTask {
             }
             TaskPhase::Running => match self.readiness_port {
                 // The image may have a check.
-                Some(port) if self.is_docker => {
+                Some(port) if self.runtime == RuntimeKind::Docker => {
                     format!("its health check or port {port} does not answer")
                 }
                 Some(port) => format!("port {port} does not accept connections"),
@@ -249,44 +292,75 @@ fn explain(exit: &TaskExit) -> String {
     }
 }
 
-/// All tasks of this member.
-#[derive(Debug, Default)]
-pub(super) struct KnownTasks {
+/// What this member runs.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct OwnTasks {
+    /// Grows with each change, also over restarts of the agent.
+    pub(super) version: u64,
+    pub(super) has_docker: bool,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
-    /// The highest serial of each slot, so that no id is used twice.
-    serials: BTreeMap<(String, String, u32), u64>,
+    pub(super) listeners: Vec<ListenerReport>,
 }
 
-impl KnownTasks {
-    /// Takes over all tasks that a runtime lists.
-    pub(super) fn observe(&mut self, now: Moment, is_docker: bool, statuses: Vec<TaskStatus>) {
-        let of_runtime = self.tasks.iter().filter(|(_, task)| task.is_docker == is_docker);
-        let mut gone: Vec<TaskId> = of_runtime.map(|(id, _)| id.clone()).collect();
-        for status in statuses {
-            gone.retain(|id| *id != status.id);
-            self.remember_serial(&status.id);
-            let known = self.tasks.entry(status.id.clone()).or_insert_with(|| KnownTask {
-                is_starting: false,
-                ..KnownTask::starting(now, is_docker, &status.revision, &status.fingerprint)
-            });
-            known.observe(now, status);
+impl OwnTasks {
+    /// Replaces everything. False if nothing differs.
+    pub(super) fn replace(&mut self, next: Self) -> bool {
+        let next = Self { version: self.version, ..next };
+        let is_new = self.version == 0 || *self != next;
+        if is_new {
+            let version = wall_clock().as_millis().max(self.version + 1);
+            *self = Self { version, ..next };
         }
-        for id in gone {
-            let Some(task) = self.tasks.get(&id) else { continue };
-            let waits = match &task.start_error {
-                Some((_, at)) => now.since(*at) < RETRY_INTERVAL,
-                None => task.is_starting || task.is_stopping,
-            };
-            if !waits {
-                self.tasks.remove(&id);
-            }
-        }
+        is_new
     }
 
-    fn remember_serial(&mut self, id: &TaskId) {
-        let slot = (id.app().to_owned(), id.service().to_owned(), id.slot());
-        let last = self.serials.entry(slot).or_default();
+    /// The report for the coordinator.
+    pub(super) fn report(&self, now: Moment) -> MemberReport {
+        MemberReport {
+            version: self.version,
+            has_docker: self.has_docker,
+            architecture: architecture().to_owned(),
+            memory_bytes: memory_bytes(),
+            tasks: self.tasks.values().map(|task| task.report(now)).collect(),
+            listeners: self.listeners.clone(),
+        }
+    }
+}
+
+/// The architecture, as Docker names it.
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// The machine's memory; 0 if unknown.
+fn memory_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    kilobytes.unwrap_or_default() * 1024
+}
+
+/// The highest serial of each slot, by app, service and slot, so that no id is used twice.
+#[derive(Debug, Default)]
+pub(super) struct Serials(BTreeMap<(String, String, u32), u64>);
+
+impl Serials {
+    pub(super) fn last(&self, app: &str, service: &str, slot: u32) -> u64 {
+        self.0.get(&(app.to_owned(), service.to_owned(), slot)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn remember(&mut self, id: &TaskId) {
+        let last =
+            self.0.entry((id.app().to_owned(), id.service().to_owned(), id.slot())).or_default();
         *last = id.serial().max(*last);
+    }
+
+    pub(super) fn retain_apps(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.0.retain(|(app, ..), _| is_kept(app));
     }
 
     /// A new id for a task in a slot. `last_serial` is the highest on any member.
@@ -297,20 +371,10 @@ impl KnownTasks {
         slot: u32,
         last_serial: u64,
     ) -> Option<TaskId> {
-        let key = (app.to_owned(), service.to_owned(), slot);
-        let own = self.serials.get(&key).copied().unwrap_or_default();
-        let serial = own.max(last_serial).saturating_add(1);
+        let serial = self.last(app, service, slot).max(last_serial).saturating_add(1);
         let id = TaskId::new(app, service, slot, serial).ok()?;
-        self.remember_serial(&id);
+        self.remember(&id);
         Some(id)
-    }
-
-    /// The tasks of an app.
-    pub(super) fn of<'a>(
-        &'a self,
-        app: &'a str,
-    ) -> impl Iterator<Item = (&'a TaskId, &'a KnownTask)> {
-        self.tasks.iter().filter(move |(id, _)| id.app() == app)
     }
 }
 
@@ -331,6 +395,11 @@ mod tests {
         }
     }
 
+    fn new_task(now: Moment) -> KnownTask {
+        let id = "shop.web.1.1".parse().unwrap();
+        KnownTask::new(now, id, RuntimeKind::Docker, "".into(), "".into())
+    }
+
     #[test]
     fn slow_engine_does_not_use_up_the_time_of_a_new_task() {
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
@@ -339,22 +408,21 @@ mod tests {
             was_ready: false,
             has_failed: false,
         };
-        let mut task = KnownTask::starting(at(0), true, "", "");
-        let mut look = |seconds, phase| {
+        let mut task = new_task(at(0));
+        let mut observe = |seconds, phase| {
             task.observe(at(seconds), TaskStatus { health: Health::Starting, ..status(0, phase) });
-            task.note_look(at(seconds));
             task.state(at(seconds + 7))
         };
-        assert_eq!(look(1, TaskPhase::Starting), TaskState::Starting);
-        assert_eq!(look(9, TaskPhase::Running), unready(0));
-        assert_eq!(look(19, TaskPhase::Running), unready(10));
+        assert_eq!(observe(1, TaskPhase::Starting), TaskState::Starting);
+        assert_eq!(observe(9, TaskPhase::Running), unready(0));
+        assert_eq!(observe(19, TaskPhase::Running), unready(10));
     }
 
     #[test]
     fn task_recovers_only_when_it_stays_ready() {
         let exit = TaskExit { code: Some(3), ..TaskExit::default() };
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
-        let mut task = KnownTask::starting(at(0), false, "", "");
+        let mut task = new_task(at(0));
         for restarts in 0..5 {
             let seconds = u64::from(restarts) * 10;
             task.observe(at(seconds), status(restarts, TaskPhase::Running));
@@ -372,21 +440,10 @@ mod tests {
     fn task_that_its_runtime_should_have_restarted_has_not_ended_for_good() {
         let exit = TaskExit { code: Some(128), ..TaskExit::default() };
         let now = Moment::START;
-        let mut task = KnownTask::starting(now, true, "", "");
+        let mut task = new_task(now);
         task.observe(now, status(0, TaskPhase::Exited { exit }));
         assert_eq!(task.state(now), TaskState::Ended { exit_code: 128 });
         task.comes_back = RestartCondition::OnFailure;
         assert!(matches!(task.state(now), TaskState::Unready { was_ready: true, .. }));
-    }
-
-    #[test]
-    fn open_connections_do_not_hold_up_a_successor_that_waits() {
-        let at = |seconds| Moment::at(Duration::from_secs(seconds));
-        let mut task = KnownTask::starting(at(0), false, "", "");
-        task.draining = Some(at(0));
-        task.note_open(at(2), Some(1), false);
-        assert_eq!(task.traffic(), Traffic::Draining);
-        task.note_open(at(2), Some(1), true);
-        assert_eq!(task.traffic(), Traffic::Drained);
     }
 }

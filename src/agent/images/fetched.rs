@@ -1,4 +1,4 @@
-//! Which images raptor has brought to this member. Only these are removed again.
+//! Which images raptor has fetched to this member. Only these are removed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,15 +16,15 @@ const UNNEEDED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 type LastNeeded = BTreeMap<String, Timestamp>;
 
 /// The record on disk.
-pub(super) struct BroughtImages {
+pub(super) struct FetchedImages {
     path: PathBuf,
     known: Mutex<LastNeeded>,
 }
 
-impl BroughtImages {
+impl FetchedImages {
     /// Reads the record in `folder`.
     pub(super) fn read(folder: &Path) -> Self {
-        let path = folder.join("brought.json");
+        let path = folder.join("fetched.json");
         let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { path, known: Mutex::new(known.unwrap_or_default()) }
     }
@@ -57,7 +57,7 @@ impl BroughtImages {
         if *known != before {
             let written = serde_json::to_vec(&*known).map(|text| write_atomic(&self.path, &text));
             if let Ok(Err(error)) = written {
-                tracing::warn!(%error, "the record of brought images cannot be written");
+                tracing::warn!(%error, "the record of fetched images cannot be written");
             }
         }
         result
@@ -83,10 +83,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brought_images_go_a_day_after_no_app_needs_them() {
+    fn fetched_images_go_a_day_after_no_app_needs_them() {
         let folder = tempfile::tempdir().unwrap();
         let at = |hours: u64| Timestamp::from_millis(hours * 60 * 60 * 1000);
-        let images = BroughtImages::read(folder.path());
+        let images = FetchedImages::read(folder.path());
         for name in ["a:1@sha256:0a", "b:sha256-0b", "c:1"] {
             images.note(name, at(0));
         }
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!(images.unneeded(&needed, at(23)), Vec::<String>::new());
         assert_eq!(images.unneeded(&needed, at(24)), ["a:1@sha256:0a"]);
         images.forget("a:1@sha256:0a");
-        let images = BroughtImages::read(folder.path());
+        let images = FetchedImages::read(folder.path());
         assert_eq!(images.unneeded(&BTreeSet::new(), at(47)), Vec::<String>::new());
         assert_eq!(images.unneeded(&BTreeSet::new(), at(48)), ["b:sha256-0b"]);
     }

@@ -1,0 +1,273 @@
+//! What the rest of the agent knows of apps and tasks, and may ask about them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::error::chain;
+use raptor_api::metrics::count;
+use raptor_api::{
+    AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
+    ReportedState, TaskAction,
+};
+use raptor_model::gateway::GatewayStatus;
+use raptor_model::{AppRecord, AppRecords, Attempt, ClusterId, LogQuery, Moment, NodeId};
+use raptor_planner::services::plan::{MemberViews, with_load};
+use raptor_planner::services::{AppView, Step, TaskState, dry_run};
+use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::controller::FleetObservation;
+use crate::net::ServicePorts;
+use crate::secrets::Vault;
+use crate::services::app::KnownApp;
+use crate::services::gateway::{Gateway, Table};
+use crate::services::known_task::OwnTasks;
+use crate::services::logs::PreviousLogs;
+use crate::services::member_link::Membership;
+
+/// How long the answer with a member's tasks waits for a change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Limits for the last lines of a task that made a deploy fail.
+const LAST_LINES_MAX: usize = 20;
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What the apps do, by name. `None` if another member is the coordinator, or before this one has planned.
+pub type AppReports = Option<Arc<BTreeMap<String, AppReport>>>;
+
+/// The apps and members as the planner saw them last.
+type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
+
+/// Connects the coordinator and the task manager with the event loop and the API.
+#[derive(Clone, Default)]
+pub struct AppsHandle {
+    /// The apps in the document. `None` until this machine has the document.
+    pub records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
+    /// Where the gateway accepts streams from other members.
+    pub service_ports: ServicePorts,
+    /// Notified by the event loop when the members change.
+    pub changed: Arc<Notify>,
+    /// Set by the event loop.
+    pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
+    pub reports: Arc<watch::Sender<AppReports>>,
+    pub(super) views: Arc<watch::Sender<AppViews>>,
+    pub(super) own: Arc<watch::Sender<OwnTasks>>,
+    /// Empty until the cluster has its first app. Most never do, and their members open no runtime.
+    pub(super) local: Arc<OnceLock<LocalTasks>>,
+    pub(super) clock: TimerClock,
+}
+
+/// The ways to the tasks of this member.
+pub(super) struct LocalTasks {
+    pub(super) cluster: ClusterId,
+    pub(super) orders: mpsc::Sender<Orders>,
+    pub(super) runtimes: Runtimes,
+    pub(super) gateway: Arc<dyn Gateway>,
+    pub(super) previous_logs: PreviousLogs,
+}
+
+/// Orders of the coordinator.
+pub(super) struct Orders {
+    pub(super) actions: Vec<TaskAction>,
+    pub(super) done: oneshot::Sender<()>,
+}
+
+/// Monotonic time as the timers see it, so that tests can pause both.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TimerClock(Instant);
+
+impl Default for TimerClock {
+    fn default() -> Self {
+        Self(Instant::now())
+    }
+}
+
+impl TimerClock {
+    pub(super) fn now(self) -> Moment {
+        Moment::at(self.0.elapsed())
+    }
+}
+
+impl AppsHandle {
+    /// The steps that would follow if the revision of `request` were deployed now. Only the coordinator knows
+    /// all tasks. `seen` are the members if it has not planned yet.
+    pub fn dry_run(
+        &self,
+        vault: &Vault,
+        app: &str,
+        record: Option<&AppRecord>,
+        request: &PlanRequest,
+        seen: &FleetObservation,
+    ) -> Result<Vec<Step>, AgentError> {
+        let mut record = record.cloned().unwrap_or_default();
+        record.desired = Attempt::new(&request.revision, 1);
+        record.failed.remove(&record.desired);
+        record.revisions.insert(request.revision.clone(), request.json.as_str().into());
+        let known = KnownApp::read(&record, vault, None);
+        if !known.specs.contains_key(&request.revision) {
+            return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
+        }
+        let views = self.views.borrow().clone();
+        let (views, members) = views.as_ref();
+        let mut view = known.view(app, &BTreeMap::new(), false);
+        view.tasks = views.get(app).map(|view| view.tasks.clone()).unwrap_or_default();
+        let possible = if members.is_empty() {
+            Membership::of(seen).possible_members()
+        } else {
+            with_load(members, views.values().filter(|other| other.name != app))
+        };
+        Ok(dry_run(view, &possible))
+    }
+
+    /// What this member runs. Waits for a while if that is version `after`. Version 0 says nothing yet.
+    pub async fn own_report(&self, after: u64) -> MemberReport {
+        let mut own = self.own.subscribe();
+        let _ =
+            timeout(CHANGE_TIMEOUT, own.wait_for(|own| own.version != after && own.version > 0))
+                .await;
+        own.borrow_and_update().report(self.clock.now())
+    }
+
+    /// Passes on the orders of the coordinator, and returns the first report that shows them.
+    pub async fn act(&self, actions: Vec<TaskAction>) -> Result<MemberReport, AgentError> {
+        let Some(local) = self.local.get() else {
+            return Err(AgentError::Unavailable(
+                "this member does not run services yet".to_owned(),
+            ));
+        };
+        let (done, is_done) = oneshot::channel();
+        local.orders.send(Orders { actions, done }).await.map_err(|_| AgentError::stopping())?;
+        is_done.await.map_err(|_| AgentError::stopping())?;
+        Ok(self.own.borrow().report(self.clock.now()))
+    }
+
+    /// The last lines that a task of this member wrote.
+    pub async fn last_lines(&self, task: &str) -> Vec<String> {
+        let (Ok(id), Some(local)) = (task.parse(), self.local.get()) else { return Vec::new() };
+        let Some(kind) = self.own.borrow().tasks.get(&id).map(|task| task.runtime) else {
+            return Vec::new();
+        };
+        let query = LogQuery { tail: Some(LAST_LINES_MAX), ..LogQuery::default() };
+        let mut lines = local.runtimes.get(kind).logs(&id, query);
+        let mut found = Vec::new();
+        let read = async {
+            while let Some(line) = lines.recv().await {
+                found.push(line.text);
+            }
+        };
+        // A log that is still being read has given its first lines.
+        let _ = timeout(LAST_LINES_TIMEOUT, read).await;
+        found
+    }
+
+    /// The command that runs a program in a task of this member. Of several, a ready one is chosen.
+    pub fn command(&self, app: &str, request: &CommandRequest) -> Result<Vec<String>, AgentError> {
+        let (own, now) = (self.own.borrow(), self.clock.now());
+        let task = own
+            .tasks
+            .values()
+            .filter(|task| task.id.app() == app)
+            .filter(|task| {
+                task.id.service() == request.target || task.id.to_string() == request.target
+            })
+            .min_by_key(|task| match task.state(now) {
+                TaskState::Ready { .. } => 0,
+                TaskState::Unready { .. } => 1,
+                _ => 2,
+            })
+            .filter(|task| !matches!(task.state(now), TaskState::Ended { .. }));
+        let (Some(task), Some(local)) = (task, self.local.get()) else {
+            return Err(AgentError::NotFound(format!(
+                "no task of {app}/{} is running",
+                request.target
+            )));
+        };
+        Ok(local.runtimes.get(task.runtime).exec_command(
+            &task.id,
+            &request.argv,
+            request.has_terminal,
+        ))
+    }
+
+    /// Ends all tasks and closes their ports: this machine has left the cluster. Their runners must be gone.
+    pub async fn retire(&self) {
+        let Some(LocalTasks { runtimes, gateway, .. }) = self.local.get() else { return };
+        if let Err(error) = gateway.put(&Table::default()).await {
+            tracing::debug!(error = %chain(&error), "no port is closed");
+        }
+        join_all(RuntimeKind::ALL.map(|kind| async move {
+            let runtime = runtimes.get(kind);
+            let tasks = runtime.list().await.unwrap_or_default();
+            join_all(tasks.iter().map(|task| async move {
+                // One that does not end is killed with its record.
+                let _ = runtime.stop(&task.id, STOP_GRACE).await;
+                if let Err(error) = runtime.remove(&task.id).await {
+                    tracing::warn!(error = %chain(&error), "a task stays");
+                }
+            }))
+            .await;
+        }))
+        .await;
+    }
+
+    /// The metrics of this member's tasks, and those of its cluster's routes in the computer's gateway.
+    pub async fn metrics(&self) -> Vec<MetricFamily> {
+        let own = self.own.borrow().report(self.clock.now());
+        if own.tasks.is_empty() && own.listeners.is_empty() {
+            return Vec::new();
+        }
+        let mut ready = MetricFamily::new(
+            "raptor_task_ready",
+            MetricKind::Gauge,
+            "1 if a task is ready, else 0.",
+        );
+        let mut restarts = MetricFamily::new(
+            "raptor_task_restarts_total",
+            MetricKind::Counter,
+            "How often a task's program was started again.",
+        );
+        for task in own.tasks.iter().map(|task| &task.report) {
+            let id = task.id.to_string();
+            let labels =
+                [("app", task.id.app()), ("service", task.id.service()), ("task", id.as_str())];
+            ready = ready.with(&labels, f64::from(u8::from(task.state == ReportedState::Ready)));
+            restarts = restarts.with(&labels, f64::from(task.restarts));
+        }
+        let mut families = vec![ready, restarts];
+        if let Some(LocalTasks { cluster, gateway, .. }) = self.local.get() {
+            let status = gateway.status().await.unwrap_or_default();
+            families.extend(route_metrics(&cluster.to_string(), &status));
+        }
+        families
+    }
+}
+
+fn route_metrics(cluster: &str, status: &GatewayStatus) -> Vec<MetricFamily> {
+    let family = |name: &str, help: &str| MetricFamily::new(name, MetricKind::Counter, help);
+    let mut requests = family(
+        "raptor_route_requests_total",
+        "HTTP requests, TCP connections or UDP sources of a published port.",
+    );
+    let mut errors = family(
+        "raptor_route_errors_total",
+        "Requests that the gateway could not pass on, and answers with status 500 to 599.",
+    );
+    let mut seconds =
+        family("raptor_route_seconds_total", "Sum of the times until the answers began.");
+    for route in status.routes.iter().filter(|route| route.cluster == cluster) {
+        let listener = route.listener.to_string();
+        let labels = [
+            ("service", route.service.as_str()),
+            ("listener", listener.as_str()),
+            ("host", route.host.as_deref().unwrap_or_default()),
+            ("path", route.path.as_str()),
+        ];
+        requests = requests.with(&labels, count(route.requests));
+        errors = errors.with(&labels, count(route.errors));
+        seconds = seconds.with(&labels, route.seconds);
+    }
+    vec![requests, errors, seconds]
+}

@@ -1,0 +1,486 @@
+//! The tasks of this member: gives each a runner, passes the coordinator's orders on, and merges what is
+//! known about them into the gateway's table and the member's report.
+//!
+//! The loop waits only for news. Whatever calls a runtime or the gateway is a future of its own in one of its
+//! `JoinSet`s, and ends with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::TaskAction;
+use raptor_model::{
+    AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, TaskId, TaskStatus,
+};
+use raptor_planner::services::{TaskState, Traffic};
+use raptor_runtime::RuntimeKind;
+use serde_json::json;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::{self, JoinError, JoinSet};
+use tokio::time::{Instant, sleep_until};
+
+use crate::services::app::{KnownApp, KnownApps};
+use crate::services::gateway::GatewayLink;
+use crate::services::handle::{AppsHandle, LocalTasks, Orders};
+use crate::services::hooks::AppHooks;
+use crate::services::known_task::{KnownTask, OwnTasks, Serials};
+use crate::services::publish::{Publisher, listeners};
+use crate::services::runner::{RunnerContext, TaskRunner};
+use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
+use crate::services::service_names::ServiceNames;
+use crate::services::task_spec::TaskPreparer;
+
+/// How often a runtime that does not answer is asked, if an app needs it.
+const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a new agent waits for the networks of its tasks and for the gateway. Its first table and its
+/// first report replace those of the agent before, and should lack nothing.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a manager works with.
+pub(super) struct ManagerParts {
+    pub(super) me: NodeId,
+    /// The socket of the agent's API. The gateway reaches other members through it.
+    pub(super) socket: PathBuf,
+    pub(super) apps: AppsHandle,
+    pub(super) hooks: AppHooks,
+    pub(super) preparer: TaskPreparer,
+    pub(super) names: ServiceNames,
+}
+
+pub(super) struct TaskManager {
+    me: NodeId,
+    socket: PathBuf,
+    apps: AppsHandle,
+    hooks: AppHooks,
+    names: ServiceNames,
+    context: Arc<RunnerContext>,
+    runtimes: BTreeMap<RuntimeKind, RuntimeState>,
+    known: KnownApps,
+    tasks: BTreeMap<TaskId, ManagedTask>,
+    serials: Serials,
+    runners: JoinSet<()>,
+    /// Apps that are not in the document, and whose last tasks are still here.
+    removed: BTreeSet<String>,
+    /// Set when all runtimes have given a first listing. See [`STARTUP_TIMEOUT`].
+    startup_deadline: Option<Instant>,
+}
+
+struct RuntimeState {
+    watch: RuntimeWatch,
+    /// The last listing that the tasks have got.
+    seen: Arc<Listing>,
+    /// Whether the runtime itself has listed its tasks since the agent started.
+    has_listed: bool,
+}
+
+impl RuntimeState {
+    fn has_failed(&self) -> bool {
+        matches!(*self.seen, Listing::Failed { .. })
+    }
+}
+
+struct ManagedTask {
+    /// Shared with its runner.
+    known: watch::Sender<KnownTask>,
+    runner: task::Id,
+    /// The first table in which it is ready, while it is.
+    ready_table: Option<u64>,
+}
+
+impl TaskManager {
+    pub(super) fn new(parts: ManagerParts, local: &LocalTasks) -> Self {
+        let ManagerParts { me, socket, apps, hooks, preparer, names } = parts;
+        let context = RunnerContext {
+            preparer,
+            previous_logs: local.previous_logs.clone(),
+            gateway: GatewayLink::new(Arc::clone(&local.gateway)),
+            wake: Arc::new(Notify::new()),
+        };
+        let mut runtimes = BTreeMap::new();
+        for kind in RuntimeKind::ALL {
+            let watch = RuntimeWatch::new(Arc::clone(local.runtimes.get(kind)));
+            runtimes.insert(kind, RuntimeState { seen: watch.listing(), watch, has_listed: false });
+        }
+        Self {
+            me,
+            socket,
+            apps,
+            hooks,
+            names,
+            context: Arc::new(context),
+            runtimes,
+            known: KnownApps::new(),
+            tasks: BTreeMap::new(),
+            serials: Serials::default(),
+            runners: JoinSet::new(),
+            removed: BTreeSet::new(),
+            startup_deadline: None,
+        }
+    }
+
+    /// Runs as long as the agent. Dropping it leaves the tasks as they are, for the next agent.
+    pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
+        let (mut records, mut deaths) =
+            (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
+        // Without the document, all tasks would seem to belong to removed apps.
+        if records.wait_for(Option::is_some).await.is_err() {
+            return;
+        }
+        let _watchers = self.spawn_watchers();
+        let wake = Arc::clone(&self.context.wake);
+        self.read_apps();
+        loop {
+            self.reconcile();
+            let has_reported = self.apps.own.borrow().version > 0;
+            let deadline = self.startup_deadline.filter(|_| self.is_starting_up());
+            tokio::select! {
+                () = wake.notified() => {}
+                Ok(()) = records.changed() => self.read_apps(),
+                Ok(()) = deaths.changed() => {}
+                Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
+                () = self.names.next_result() => {}
+                Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+            }
+        }
+    }
+
+    fn spawn_watchers(&self) -> JoinSet<()> {
+        let RunnerContext { preparer, gateway, wake, .. } = &*self.context;
+        let mut watchers = JoinSet::new();
+        for (kind, runtime) in &self.runtimes {
+            let file = preparer.folder.join(format!("listing-{kind:?}.json").to_lowercase());
+            watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)));
+        }
+        watchers.spawn(gateway.clone().run(Arc::clone(wake)));
+        watchers
+    }
+
+    fn is_starting_up(&self) -> bool {
+        self.apps.own.borrow().version == 0
+            && self.startup_deadline.is_none_or(|deadline| Instant::now() < deadline)
+    }
+
+    /// Takes in the latest listings, then updates the gateway's table and the report.
+    fn reconcile(&mut self) {
+        for kind in RuntimeKind::ALL {
+            self.observe(kind);
+        }
+        if self.runtimes.values().any(|runtime| matches!(*runtime.seen, Listing::Pending)) {
+            return;
+        }
+        self.startup_deadline.get_or_insert_with(|| Instant::now() + STARTUP_TIMEOUT);
+        self.end_removed_apps();
+        self.set_poll_intervals();
+        let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
+        self.names.find_networks(here.filter_map(|(_, app)| app.target_spec()));
+        if self.is_starting_up() && self.names.is_busy() {
+            return;
+        }
+        let table = self.publish();
+        self.note_table(table);
+        if !self.is_starting_up() || self.context.gateway.published().table >= table {
+            self.report();
+        }
+    }
+
+    fn read_apps(&mut self) {
+        let records: Arc<AppRecords> = self.apps.records.borrow().clone().unwrap_or_default();
+        self.known = KnownApp::read_all(&records, &self.context.preparer.vault, &self.known);
+        for task in self.tasks.values() {
+            task.known.send_modify(|task| describe(task, &self.known));
+        }
+        self.names.check_networks();
+        for (kind, runtime) in &self.runtimes {
+            // It may have been installed for this deploy.
+            if runtime.has_failed() && self.is_needed(*kind) {
+                runtime.watch.refresh();
+            }
+        }
+    }
+
+    fn is_needed(&self, kind: RuntimeKind) -> bool {
+        let specs = self.known.values().flat_map(|app| app.specs.values());
+        specs
+            .flat_map(|spec| spec.services.values())
+            .any(|service| RuntimeKind::of(service) == kind)
+            || self.tasks.values().any(|task| task.known.borrow().runtime == kind)
+    }
+
+    /// Gives the tasks their status from a new listing, and adopts unknown ones. A task that is missing there
+    /// is left to its runner, which knows whether the listing is recent enough.
+    fn observe(&mut self, kind: RuntimeKind) {
+        let Some(runtime) = self.runtimes.get_mut(&kind) else { return };
+        let listing = runtime.watch.listing();
+        if Arc::ptr_eq(&listing, &runtime.seen) {
+            return;
+        }
+        let before = std::mem::replace(&mut runtime.seen, Arc::clone(&listing));
+        runtime.has_listed |= matches!(*listing, Listing::Listed { .. });
+        let statuses = match &*listing {
+            Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
+            Listing::Failed { reason, .. } => {
+                if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
+                    tracing::warn!(error = %reason, "a runtime does not answer");
+                }
+                return;
+            }
+            Listing::Pending => return,
+        };
+        let now = self.apps.clock.now();
+        for status in statuses {
+            let Some(task) = self.tasks.get(&status.id) else {
+                self.adopt(kind, status);
+                continue;
+            };
+            task.known.send_modify(|task| {
+                task.observe(now, status.clone());
+                if task.begins_to_fail() {
+                    let (id, reason) = (&task.id, task.problem());
+                    let (app, service) = (id.app(), id.service());
+                    let details =
+                        json!({"app": app, "service": service, "task": id, "reason": reason});
+                    self.hooks.notify(HookEvent::TaskFailing, details);
+                }
+            });
+        }
+        self.names.check_idle_networks();
+    }
+
+    fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
+        let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
+        describe(&mut task, &self.known);
+        self.serials.remember(&task.id);
+        self.spawn_runner(task, TaskRunner::run_adopted);
+    }
+
+    fn spawn_runner<F>(&mut self, task: KnownTask, run: impl FnOnce(TaskRunner) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (id, watch) = (task.id.clone(), self.runtimes[&task.runtime].watch.clone());
+        let (known, context) = (watch::Sender::new(task), Arc::clone(&self.context));
+        let runner = TaskRunner { id: id.clone(), task: known.clone(), watch, context };
+        let runner = self.runners.spawn(run(runner)).id();
+        self.tasks.insert(id, ManagedTask { known, runner, ready_table: None });
+        self.names.check_networks();
+    }
+
+    /// The only place where a task leaves the report.
+    fn forget(&mut self, ended: Result<(task::Id, ()), JoinError>) {
+        let runner = match ended {
+            Ok((runner, ())) => runner,
+            Err(error) => {
+                tracing::error!(%error, "the runner of a task has failed; its task is adopted again");
+                for runtime in self.runtimes.values_mut() {
+                    runtime.seen = Arc::default();
+                }
+                error.id()
+            }
+        };
+        self.tasks.retain(|_, task| task.runner != runner);
+    }
+
+    /// The answer comes when the report shows the effect.
+    fn take_orders(&mut self, Orders { actions, done }: Orders) {
+        if done.is_closed() {
+            // The coordinator has given up, and may have started the task elsewhere.
+            return;
+        }
+        // A new value of a secret changes fingerprints, and no record.
+        self.read_apps();
+        for action in actions {
+            tracing::debug!(?action, "app: order");
+            match action {
+                TaskAction::Start { app, service, slot, last_serial, revision, fingerprint } => {
+                    let spec = self.startable(&app, &service, slot, &revision, &fingerprint);
+                    if let Some(spec) = spec
+                        && let Some(id) = self.serials.next_id(&app, &service, slot, last_serial)
+                    {
+                        self.start(id, spec, revision, fingerprint);
+                    }
+                }
+                TaskAction::Drain { task } => self.change(&task, KnownTask::drain),
+                TaskAction::Stop { task } => self.change(&task, KnownTask::stop),
+            }
+        }
+        self.reconcile();
+        // The coordinator may have given up just now.
+        let _ = done.send(());
+    }
+
+    fn change(&self, id: &TaskId, change: fn(&mut KnownTask)) {
+        if let Some(task) = self.tasks.get(id) {
+            task.known.send_modify(change);
+        }
+    }
+
+    /// The revision for a new task. None if the order is repeated, or if the document or a secret is still on
+    /// its way to this member; the coordinator will ask again.
+    fn startable(
+        &self,
+        app: &str,
+        service: &str,
+        slot: u32,
+        revision: &Revision,
+        fingerprint: &Fingerprint,
+    ) -> Option<Arc<AppSpec>> {
+        let known = self.known.get(app)?;
+        let is_repeated = self.tasks.iter().any(|(id, task)| {
+            let task = task.known.borrow();
+            (id.app(), id.service(), id.slot()) == (app, service, slot)
+                && task.fingerprint == *fingerprint
+                && task.traffic == Traffic::Open
+                && !task.is_stopping
+        });
+        if is_repeated || known.fingerprint(revision, service) != *fingerprint {
+            return None;
+        }
+        known.specs.get(revision).cloned()
+    }
+
+    fn start(
+        &mut self,
+        id: TaskId,
+        app: Arc<AppSpec>,
+        revision: Revision,
+        fingerprint: Fingerprint,
+    ) {
+        let Some(kind) = app.services.get(id.service()).map(RuntimeKind::of) else { return };
+        let mut task = KnownTask::new(self.apps.clock.now(), id, kind, revision, fingerprint);
+        task.set_app(&app);
+        if kind == RuntimeKind::Process {
+            // It is in no network, and so waits for neither Docker nor the gateway.
+            task.hosts = Some(BTreeMap::new());
+        }
+        if self.runtimes[&kind].has_listed {
+            self.spawn_runner(task, |runner| runner.run_new(app));
+        } else {
+            self.spawn_runner(task, TaskRunner::run_premature);
+        }
+    }
+
+    /// Each member ends the tasks of removed apps by itself: the coordinator has no plan for them.
+    fn end_removed_apps(&mut self) {
+        let now = self.apps.clock.now();
+        for (id, task) in self.tasks.iter().filter(|(id, _)| !self.known.contains_key(id.app())) {
+            self.removed.insert(id.app().to_owned());
+            task.known.send_modify(|task| match (task.state(now), task.traffic) {
+                (TaskState::Ready { .. }, Traffic::Open | Traffic::Draining) => task.drain(),
+                _ => task.stop(),
+            });
+        }
+        let has_docker = !self.runtimes[&RuntimeKind::Docker].has_failed();
+        self.removed.retain(|app| {
+            if self.known.contains_key(app) {
+                return false;
+            }
+            has_tasks(&self.tasks, app) || (has_docker && !self.names.remove_networks(app))
+        });
+    }
+
+    fn set_poll_intervals(&self) {
+        let now = self.apps.clock.now();
+        for (kind, runtime) in &self.runtimes {
+            let interval = if runtime.has_failed() {
+                self.is_needed(*kind).then_some(FAILED_POLL_INTERVAL)
+            } else {
+                let tasks = self.tasks.values().map(|task| task.known.borrow());
+                tasks
+                    .filter(|task| task.runtime == *kind)
+                    .filter_map(|task| task.poll_interval(now))
+                    .min()
+            };
+            runtime.watch.set_poll_interval(interval.unwrap_or(IDLE_POLL_INTERVAL));
+        }
+    }
+
+    /// Hands the table to the gateway's future, and returns its number.
+    fn publish(&mut self) -> u64 {
+        let now = self.apps.clock.now();
+        let mut by_app: BTreeMap<&str, Vec<KnownTask>> = BTreeMap::new();
+        for (id, task) in &self.tasks {
+            by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
+        }
+        let mut table = Vec::new();
+        for (name, known) in &self.known {
+            let Some(app) = known.target_spec() else { continue };
+            let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+            let (record, me, socket) = (&known.record, self.me, &self.socket);
+            let publisher = Publisher { app, tasks, now, record, me, socket };
+            table.extend(listeners(&publisher));
+            // Containers look for names only where they run.
+            if !tasks.is_empty() {
+                table.extend(self.names.listeners(&publisher));
+            }
+        }
+        self.context.gateway.publish(table, self.apps.dead_members.borrow().clone())
+    }
+
+    /// Lets the tasks go on that depend on the gateway's table.
+    fn note_table(&mut self, table: u64) {
+        let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        for (id, task) in &mut self.tasks {
+            let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
+            task.ready_table = is_ready.then(|| task.ready_table.unwrap_or(table));
+            task.known.send_if_modified(|task| {
+                if task.traffic == Traffic::Draining && task.drain_table.is_none() {
+                    task.drain_table = Some(table);
+                    return true;
+                }
+                // The gateway must answer under the names that a container gets.
+                let are_names_open = published.table >= table && !self.names.is_busy_with(id.app());
+                if task.is_starting && task.hosts.is_none() && are_names_open {
+                    task.hosts =
+                        task.app().map(|app| self.names.hosts(app, id.service(), &published));
+                    return true;
+                }
+                false
+            });
+        }
+    }
+
+    /// Shows the tasks to the coordinator and to this member's API.
+    fn report(&self) {
+        let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        self.apps.own.send_if_modified(|own| {
+            let mut tasks = BTreeMap::new();
+            for (id, task) in &self.tasks {
+                // A task counts as ready only when the gateway leads to it: its predecessor is drained then.
+                let is_unpublished = task.ready_table.is_some_and(|table| table > published.table);
+                let known = match own.tasks.get(id) {
+                    Some(last)
+                        if is_unpublished
+                            && !matches!(last.state(now), TaskState::Ready { .. }) =>
+                    {
+                        last.clone()
+                    }
+                    _ => task.known.borrow().clone(),
+                };
+                tasks.insert(id.clone(), known);
+            }
+            own.replace(OwnTasks {
+                version: 0,
+                has_docker: !self.runtimes[&RuntimeKind::Docker].has_failed(),
+                tasks,
+                listeners: published.reports.clone().unwrap_or_default(),
+            })
+        });
+    }
+}
+
+fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &str) -> bool {
+    tasks.keys().any(|id| id.app() == app)
+}
+
+/// Gives an adopted task its app, as soon as the document has it.
+fn describe(task: &mut KnownTask, known: &KnownApps) {
+    if task.service().is_none()
+        && let Some(app) = known.get(task.id.app())
+        && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))
+    {
+        task.set_app(spec);
+    }
+}

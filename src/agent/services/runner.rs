@@ -1,0 +1,287 @@
+//! The owner of one task: a future that prepares, starts, drains, stops and removes it.
+//!
+//! Nobody else calls the runtime to change the task, so these steps cannot overtake each other. The task is
+//! reported for as long as the future lives, and the future ends only when nothing of the task can run any
+//! more. The planner relies on this when it gives a volume to a successor.
+
+use std::future::pending;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_model::service::{LifecycleCommand, UpdateOrder};
+use raptor_model::{AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
+use raptor_planner::services::Traffic;
+use raptor_runtime::{STOP_GRACE, TaskError};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::exec::process;
+use crate::services::gateway::GatewayLink;
+use crate::services::known_task::KnownTask;
+use crate::services::logs::PreviousLogs;
+use crate::services::runtime_watch::{RuntimeWatch, explain};
+use crate::services::task_spec::TaskPreparer;
+
+/// A task that could not be started shows its error for this long. Then it makes room for another try.
+const START_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a start that an earlier agent began may take to finish by itself.
+const ADOPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longest time for the open requests of a task that is replaced.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The same if its successor waits for its end. New requests wait, too, and its program may finish the open
+/// ones after its signal.
+const STOP_FIRST_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long `post_start` and `pre_stop` wait for the program to run. Without it they are left out.
+const POST_START_WAIT: Duration = Duration::from_secs(10);
+const PRE_STOP_WAIT: Duration = Duration::from_secs(1);
+
+/// Limits for one of their commands: its time, and the bytes of its output that are logged.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const COMMAND_OUTPUT_MAX: usize = 4096;
+
+/// What all runners of a member share.
+pub(super) struct RunnerContext {
+    pub(super) preparer: TaskPreparer,
+    pub(super) previous_logs: PreviousLogs,
+    pub(super) gateway: GatewayLink,
+    /// Makes the manager publish and report again.
+    pub(super) wake: Arc<Notify>,
+}
+
+pub(super) struct TaskRunner {
+    pub(super) id: TaskId,
+    /// The manager writes its orders and the runtime's status here, and the runner how far it is.
+    pub(super) task: watch::Sender<KnownTask>,
+    pub(super) watch: RuntimeWatch,
+    pub(super) context: Arc<RunnerContext>,
+}
+
+/// Why a step did not reach its end.
+enum Interrupted {
+    Stopped,
+    Failed(String),
+}
+
+impl From<TaskError> for Interrupted {
+    fn from(error: TaskError) -> Self {
+        Self::Failed(explain(&error))
+    }
+}
+
+impl TaskRunner {
+    /// Runs a task that the coordinator has ordered.
+    pub(super) async fn run_new(self, app: Arc<AppSpec>) {
+        match self.prepare(app).await {
+            Ok(spec) => self.run_prepared(&spec).await,
+            Err(Interrupted::Stopped) => {}
+            // The runtime has nothing of it, and may be missing. So a stop does not ask it.
+            Err(Interrupted::Failed(reason)) => drop(self.show_failure(reason).await),
+        }
+        self.context.preparer.forget(&self.id);
+    }
+
+    /// Stands in for a task that was ordered before the runtime had listed its tasks even once. The
+    /// coordinator may not know one that has the same volume, so this one never starts. It ends when the
+    /// runtime has answered, and the coordinator plans again.
+    pub(super) async fn run_premature(self) {
+        self.update(|task| "waits for its runtime to answer".clone_into(&mut task.stage));
+        if let Ok(Err(reason)) = self.unless_stopped(self.watch.answers()).await {
+            drop(self.show_failure(reason).await);
+        }
+    }
+
+    /// Takes over a task that an earlier agent has started.
+    pub(super) async fn run_adopted(self) {
+        if self.task.borrow().is_starting {
+            drop(self.unless_stopped(self.await_adopted_start()).await);
+        }
+        if self.unless_stopped(self.supervise(&[])).await.is_err() {
+            self.remove().await;
+        }
+        self.context.preparer.forget(&self.id);
+    }
+
+    /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
+    async fn prepare(&self, app: Arc<AppSpec>) -> Result<TaskSpec, Interrupted> {
+        let preparer = self.context.preparer.clone();
+        self.unless_stopped(preparer.wait_for_files(&app, self.id.service())).await?;
+        // A thread cannot be cancelled. It would write secrets after they have been removed.
+        let task = self.task.borrow().clone();
+        let prepared = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
+        let prepared = prepared.unwrap_or_else(|error| Err(error.to_string()));
+        let mut spec = prepared.map_err(Interrupted::Failed)?;
+        let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
+        self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
+        spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
+        Ok(spec)
+    }
+
+    async fn run_prepared(&self, spec: &TaskSpec) {
+        let ended = match self.start(spec).await {
+            Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
+            Err(Interrupted::Failed(reason)) => self.show_failure(reason).await,
+            Err(Interrupted::Stopped) => Err(Interrupted::Stopped),
+        };
+        if ended.is_err() {
+            self.remove().await;
+        }
+    }
+
+    /// A stop waits for each of the two calls: the engine would finish a call that was dropped, after the
+    /// task has been removed.
+    async fn start(&self, spec: &TaskSpec) -> Result<(), Interrupted> {
+        self.watch.runtime.create(spec).await?;
+        if self.task.borrow().is_stopping {
+            return Err(Interrupted::Stopped);
+        }
+        Ok(self.watch.runtime.start(spec).await?)
+    }
+
+    /// Returns when it is time for another try. What the runtime has kept of the task, such as a container
+    /// whose program is missing, stays until the coordinator stops it.
+    async fn show_failure(&self, reason: String) -> Result<(), Interrupted> {
+        tracing::warn!(task = %self.id, error = %reason, "a task could not be started");
+        self.update(|task| (task.is_starting, task.start_error) = (false, Some(reason)));
+        self.watch.refresh();
+        self.unless_stopped(async {
+            sleep(START_RETRY_DELAY).await;
+            self.watch.unlisted(&self.id).await;
+        })
+        .await
+    }
+
+    /// An agent that died between `create` and `start` leaves a container that never starts, and whose files
+    /// may be incomplete. It is removed, so that the coordinator orders another.
+    async fn await_adopted_start(&self) {
+        let has_begun =
+            |task: &KnownTask| (task.phase() != Some(&TaskPhase::Starting)).then_some(());
+        if timeout(ADOPTED_START_TIMEOUT, self.wait_for(has_begun)).await.is_err() {
+            let status = self.watch.status(&self.id).await;
+            if status.is_some_and(|status| status.phase == TaskPhase::Starting) {
+                self.update(|task| task.is_stopping = true);
+            }
+        }
+    }
+
+    /// Accompanies a task that has started. Returns only if somebody else removes it from the runtime.
+    async fn supervise(&self, post_start: &[LifecycleCommand]) {
+        let begin = async {
+            // Until then the task may look unready for a time that only the engine has used.
+            self.watch.status(&self.id).await;
+            self.update(|task| task.is_starting = false);
+            self.run_commands("post_start", post_start, POST_START_WAIT).await;
+        };
+        let accompany = async {
+            tokio::join!(begin, self.drain());
+            pending::<()>().await;
+        };
+        tokio::select! {
+            () = self.watch.unlisted(&self.id) => {}
+            () = accompany => {}
+        }
+    }
+
+    /// Waits for the order to drain, and then for the end of the open requests.
+    async fn drain(&self) {
+        let table = self.wait_for(|task| task.drain_table).await;
+        let order = self.task.borrow().service().map(ServiceSpec::update_order);
+        let limit = if order == Some(UpdateOrder::StopFirst) {
+            STOP_FIRST_DRAIN_TIMEOUT
+        } else {
+            DRAIN_TIMEOUT
+        };
+        // Requests that take longer are cut off.
+        let _ = timeout(limit, self.context.gateway.drained(table, &self.id)).await;
+        self.update(|task| task.traffic = Traffic::Drained);
+    }
+
+    /// Stops and removes the task, however long the runtime takes to confirm it.
+    async fn remove(&self) {
+        let service = self.task.borrow().service().cloned().unwrap_or_default();
+        self.run_commands("pre_stop", &service.pre_stop, PRE_STOP_WAIT).await;
+        let grace = service.stop_grace_ms.map_or(STOP_GRACE, Duration::from_millis);
+        loop {
+            match self.try_remove(grace).await {
+                Ok(()) if self.watch.status(&self.id).await.is_none() => return,
+                // The engine is still at it.
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::warn!(task = %self.id, error = %explain(&error), "a task could not be stopped");
+                }
+            }
+            sleep(STOP_RETRY_DELAY).await;
+        }
+    }
+
+    async fn try_remove(&self, grace: Duration) -> Result<(), TaskError> {
+        let runtime = self.watch.runtime.as_ref();
+        runtime.stop(&self.id, grace).await?;
+        self.context.previous_logs.keep(runtime, &self.id).await;
+        runtime.remove(&self.id).await
+    }
+
+    /// Runs the commands in the task, one after the other, if its program runs within `wait`. One that fails
+    /// is logged and changes nothing else.
+    async fn run_commands(
+        &self,
+        moment: &'static str,
+        commands: &[LifecycleCommand],
+        wait: Duration,
+    ) {
+        let runs = |task: &KnownTask| (task.phase() == Some(&TaskPhase::Running)).then_some(());
+        if commands.is_empty() || timeout(wait, self.wait_for(runs)).await.is_err() {
+            return;
+        }
+        let id = &self.id;
+        for command in commands {
+            let mut argv = Vec::new();
+            if !command.environment.is_empty() {
+                argv.push("env".to_owned());
+                argv.extend(
+                    command.environment.iter().map(|(key, value)| format!("{key}={value}")),
+                );
+            }
+            argv.extend(command.command.iter().cloned());
+            let argv = self.watch.runtime.exec_command(id, &argv, false);
+            match process::output(&argv, Stdio::null(), COMMAND_TIMEOUT, COMMAND_OUTPUT_MAX).await {
+                Ok((0, _)) => {}
+                Ok((status, output)) => {
+                    tracing::warn!(task = %id, moment, status, output = output.trim(), "a command failed");
+                }
+                Err(error) => tracing::warn!(task = %id, moment, %error, "a command cannot run"),
+            }
+        }
+    }
+
+    /// Drops `work` when the task must stop.
+    async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, Interrupted> {
+        tokio::select! {
+            biased;
+            () = self.wait_for(|task| task.is_stopping.then_some(())) => Err(Interrupted::Stopped),
+            result = work => Ok(result),
+        }
+    }
+
+    async fn wait_for<T>(&self, find: impl Fn(&KnownTask) -> Option<T>) -> T {
+        let mut task = self.task.subscribe();
+        loop {
+            if let Some(found) = find(&task.borrow_and_update()) {
+                return found;
+            }
+            // `self` keeps the sender.
+            let _ = task.changed().await;
+        }
+    }
+
+    fn update(&self, change: impl FnOnce(&mut KnownTask)) {
+        self.task.send_modify(change);
+        self.context.wake.notify_one();
+    }
+}

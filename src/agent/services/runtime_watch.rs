@@ -1,0 +1,184 @@
+//! Lists the tasks of one runtime, in a future of its own: a runtime that hangs holds up nobody else.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_model::{TaskId, TaskStatus};
+use raptor_runtime::{TaskError, TaskRuntime};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// Events come in bursts. Those within this time cause one listing.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+
+/// How long a new agent waits for a runtime before it goes by what the agent before it saw.
+const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The time between two listings without an event, unless somebody sets a shorter one.
+pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The last word about a runtime's tasks.
+#[derive(Debug, Clone, Default)]
+pub(super) enum Listing {
+    #[default]
+    Pending,
+    /// The runtime has been silent since the agent started. These tasks were there before.
+    Remembered(Vec<TaskStatus>),
+    Listed {
+        tasks: Vec<TaskStatus>,
+        /// The last [`RuntimeWatch::refresh`] before the runtime was asked.
+        request: u64,
+    },
+    /// The runtime is missing or did not answer. That says nothing about its tasks.
+    Failed { reason: String, request: u64 },
+}
+
+/// A runtime with its latest listing. Clones share both.
+#[derive(Clone)]
+pub(super) struct RuntimeWatch {
+    pub(super) runtime: Arc<dyn TaskRuntime>,
+    listing: watch::Sender<Arc<Listing>>,
+    requests: watch::Sender<u64>,
+    poll_interval: watch::Sender<Duration>,
+}
+
+impl RuntimeWatch {
+    pub(super) fn new(runtime: Arc<dyn TaskRuntime>) -> Self {
+        Self {
+            runtime,
+            listing: watch::Sender::default(),
+            requests: watch::Sender::default(),
+            poll_interval: watch::Sender::new(IDLE_POLL_INTERVAL),
+        }
+    }
+
+    pub(super) fn listing(&self) -> Arc<Listing> {
+        Arc::clone(&self.listing.borrow())
+    }
+
+    /// Asks for a listing that begins after now, and returns the number of this request.
+    pub(super) fn refresh(&self) -> u64 {
+        self.requests.send_modify(|request| *request += 1);
+        *self.requests.borrow()
+    }
+
+    pub(super) fn set_poll_interval(&self, interval: Duration) {
+        self.poll_interval.send_if_modified(|known| std::mem::replace(known, interval) != interval);
+    }
+
+    /// Whether the runtime answers now. The error says why not.
+    pub(super) async fn answers(&self) -> Result<(), String> {
+        self.wait_for(|listing| match listing {
+            Listing::Listed { .. } => Some(Ok(())),
+            Listing::Failed { reason, .. } => Some(Err(reason.clone())),
+            Listing::Pending | Listing::Remembered(_) => None,
+        })
+        .await
+    }
+
+    /// The status of a task now; none if the runtime does not have it. Waits until the runtime answers.
+    pub(super) async fn status(&self, id: &TaskId) -> Option<TaskStatus> {
+        self.wait_for(|listing| match listing {
+            Listing::Listed { tasks, .. } => {
+                Some(tasks.iter().find(|task| task.id == *id).cloned())
+            }
+            _ => None,
+        })
+        .await
+    }
+
+    /// Waits until the runtime itself says that it does not have a task.
+    pub(super) async fn unlisted(&self, id: &TaskId) {
+        self.wait_for(|listing| match listing {
+            Listing::Listed { tasks, .. } => tasks.iter().all(|task| task.id != *id).then_some(()),
+            _ => None,
+        })
+        .await;
+    }
+
+    /// Waits for a listing in which `find` finds something. One that is already on its way does not count: it
+    /// may be older than what the caller has just done.
+    async fn wait_for<T>(&self, find: impl Fn(&Listing) -> Option<T>) -> T {
+        let (wanted, mut listings) = (self.refresh(), self.listing.subscribe());
+        loop {
+            let listing = Arc::clone(&listings.borrow_and_update());
+            if let Listing::Listed { request, .. } | Listing::Failed { request, .. } = *listing
+                && request >= wanted
+                && let Some(found) = find(&listing)
+            {
+                return found;
+            }
+            // `self` keeps the sender.
+            let _ = listings.changed().await;
+        }
+    }
+
+    /// Lists for ever, and notifies `wake` each time. `file` keeps the last listing for the next agent.
+    pub(super) async fn run(self, file: PathBuf, wake: Arc<Notify>) {
+        let mut events = self.runtime.changes();
+        let (mut requests, mut interval) =
+            (self.requests.subscribe(), self.poll_interval.subscribe());
+        let publish = |listing| {
+            self.listing.send_replace(Arc::new(listing));
+            wake.notify_one();
+        };
+        let mut remembered = read(&file);
+        loop {
+            events.mark_unchanged();
+            let request = *requests.borrow_and_update();
+            let mut list = pin!(self.runtime.list());
+            let answer = if let Ok(answer) = timeout(FIRST_LISTING_TIMEOUT, &mut list).await {
+                answer
+            } else {
+                if matches!(*self.listing(), Listing::Pending) {
+                    publish(Listing::Remembered(remembered.clone()));
+                }
+                list.await
+            };
+            match answer {
+                Ok(tasks) => {
+                    if tasks != remembered {
+                        write(&file, &tasks);
+                        remembered.clone_from(&tasks);
+                    }
+                    publish(Listing::Listed { tasks, request });
+                }
+                Err(error) => publish(Listing::Failed { reason: explain(&error), request }),
+            }
+            let listed_at = Instant::now();
+            loop {
+                let poll_at = listed_at + *interval.borrow_and_update();
+                tokio::select! {
+                    Ok(()) = events.changed() => break,
+                    Ok(()) = requests.changed() => break,
+                    () = sleep_until(poll_at) => break,
+                    Ok(()) = interval.changed() => {}
+                }
+            }
+            sleep(BATCH_DELAY).await;
+        }
+    }
+}
+
+fn read(file: &Path) -> Vec<TaskStatus> {
+    serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Does not wait for the disk: after a power failure nothing runs anyway.
+fn write(file: &Path, tasks: &[TaskStatus]) {
+    let staging = file.with_extension("new");
+    let written = fs::write(&staging, serde_json::to_vec(tasks).unwrap_or_default());
+    if let Err(error) = written.and_then(|()| fs::rename(&staging, file)) {
+        tracing::debug!(%error, "the next agent must wait for the runtime to know its tasks");
+    }
+}
+
+/// An error with its causes and its hint.
+pub(super) fn explain(error: &TaskError) -> String {
+    let (text, hint) = (chain(error), error.hint());
+    if hint.is_empty() { text } else { format!("{text}; {hint}") }
+}

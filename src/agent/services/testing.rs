@@ -1,0 +1,517 @@
+//! A cluster for tests with paused time: real coordinators, managers and runners over fake runtimes and
+//! gateways.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use raptor_api::{
+    AgentError, DocumentChange, MemberReport, ReportedState, TaskAction, WriteRequest,
+};
+use raptor_gateway::client::GatewayClientError;
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_model::gateway::{
+    BackendAddress, BackendCounts, BackendState, ContainerNetwork, GatewayStatus, ListenerReport,
+};
+use raptor_model::identity::testing::key;
+use raptor_model::{
+    AppRecord, AppSpec, ClusterId, Health, Labels, LogLine, LogQuery, LogStream, NodeId,
+    ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
+};
+use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
+use raptor_sys::docker::DockerError;
+use raptor_sys::sync::lock;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::secrets::Vault;
+use crate::services::coordinator::Coordinator;
+use crate::services::gateway::{Gateway, Table};
+use crate::services::handle::{AppsHandle, LocalTasks};
+use crate::services::hooks::AppHooks;
+use crate::services::logs::PreviousLogs;
+use crate::services::manager::{ManagerParts, TaskManager};
+use crate::services::member_link::{ClusterMember, MemberLink, Membership};
+use crate::services::service_names::ServiceNames;
+use crate::services::task_spec::TaskPreparer;
+
+pub(super) fn cluster() -> ClusterId {
+    "a".repeat(26).parse().unwrap()
+}
+
+pub(super) async fn pass(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Call {
+    Fetch,
+    Create,
+    Start,
+    Stop,
+    Remove,
+    List,
+    Logs,
+    Network,
+}
+
+impl Call {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Fetch,
+        Self::Create,
+        Self::Start,
+        Self::Stop,
+        Self::Remove,
+        Self::List,
+        Self::Logs,
+        Self::Network,
+    ];
+}
+
+/// Like an engine, it finishes a `create` or `start` whose caller has gone. Clones share everything.
+#[derive(Clone, Default)]
+pub(super) struct FakeRuntime {
+    state: watch::Sender<RuntimeState>,
+    hanging: watch::Sender<BTreeSet<Call>>,
+    changes: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct RuntimeState {
+    tasks: BTreeMap<TaskId, TaskStatus>,
+    calls: Vec<Call>,
+    /// The word of each task that was started, in order.
+    started: Vec<String>,
+    most_running: usize,
+    is_down: bool,
+}
+
+impl FakeRuntime {
+    /// These calls hang from now on, and all others go on.
+    pub(super) fn hang(&self, calls: &[Call]) {
+        self.hanging.send_replace(calls.iter().copied().collect());
+    }
+
+    /// While it is down, all calls fail and its tasks go on.
+    pub(super) fn set_down(&self, is_down: bool) {
+        self.change(|state| state.is_down = is_down);
+    }
+
+    pub(super) fn count(&self, call: Call) -> usize {
+        self.state.borrow().calls.iter().filter(|made| **made == call).count()
+    }
+
+    pub(super) fn started(&self) -> Vec<String> {
+        self.state.borrow().started.clone()
+    }
+
+    /// The most tasks that ever ran at the same time.
+    pub(super) fn most_running(&self) -> usize {
+        self.state.borrow().most_running
+    }
+
+    pub(super) fn tasks(&self) -> Vec<String> {
+        self.state.borrow().tasks.keys().map(ToString::to_string).collect()
+    }
+
+    pub(super) fn change_tasks(&self, change: impl FnOnce(&mut BTreeMap<TaskId, TaskStatus>)) {
+        self.change(|state| change(&mut state.tasks));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut RuntimeState)) {
+        self.state.send_modify(change);
+        self.changes.send_replace(());
+    }
+
+    async fn enter(&self, call: Call) -> Result<(), TaskError> {
+        self.state.send_modify(|state| state.calls.push(call));
+        drop(self.hanging.subscribe().wait_for(|calls| !calls.contains(&call)).await);
+        if self.state.borrow().is_down {
+            let cause = DockerError::EngineUnreachable { message: "it is down".to_owned() };
+            return Err(TaskError::new(None, "use the engine")(cause));
+        }
+        Ok(())
+    }
+
+    async fn detached(
+        &self,
+        call: Call,
+        change: impl FnOnce(&mut RuntimeState) + Send + 'static,
+    ) -> Result<(), TaskError> {
+        let engine = self.clone();
+        tokio::spawn(async move { engine.enter(call).await.map(|()| engine.change(change)) })
+            .await
+            .unwrap()
+    }
+}
+
+#[async_trait]
+impl TaskRuntime for FakeRuntime {
+    async fn fetch(&self, _spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
+        stage("pulling");
+        self.enter(Call::Fetch).await
+    }
+
+    async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
+        let status = TaskStatus {
+            id: spec.id.clone(),
+            revision: spec.revision.clone(),
+            fingerprint: spec.fingerprint.clone(),
+            phase: TaskPhase::Starting,
+            health: Health::Starting,
+            addresses: [(80, ([127, 0, 0, 1], 80).into())].into(),
+            restarts: 0,
+            started_at: None,
+        };
+        self.detached(Call::Create, |state| drop(state.tasks.insert(status.id.clone(), status)))
+            .await
+    }
+
+    /// The task's `WORD` says how it behaves: `crash` ends at once, and `deaf` is never ready.
+    async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
+        let (id, word) = (spec.id.clone(), spec.environment["WORD"].clone());
+        self.detached(Call::Start, move |state| {
+            let Some(task) = state.tasks.get_mut(&id) else { return };
+            if task.phase != TaskPhase::Starting {
+                return;
+            }
+            (task.phase, task.health) = match word.as_str() {
+                "crash" => (exited(3), Health::Starting),
+                "deaf" => (TaskPhase::Running, Health::Starting),
+                _ => (TaskPhase::Running, Health::Healthy),
+            };
+            state.started.push(word);
+            let running = state.tasks.values().filter(|task| task.phase == TaskPhase::Running);
+            state.most_running = state.most_running.max(running.count());
+        })
+        .await
+    }
+
+    async fn stop(&self, id: &TaskId, _grace: Duration) -> Result<(), TaskError> {
+        self.enter(Call::Stop).await?;
+        self.change_tasks(|tasks| {
+            if let Some(task) = tasks.get_mut(id) {
+                task.phase = exited(0);
+            }
+        });
+        Ok(())
+    }
+
+    async fn remove(&self, id: &TaskId) -> Result<(), TaskError> {
+        self.enter(Call::Remove).await?;
+        self.change_tasks(|tasks| drop(tasks.remove(id)));
+        Ok(())
+    }
+
+    async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
+        // A slow answer is an old one.
+        let tasks = self.state.borrow().tasks.values().cloned().collect();
+        self.enter(Call::List).await?;
+        Ok(tasks)
+    }
+
+    fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    fn logs(&self, _id: &TaskId, _query: LogQuery) -> mpsc::Receiver<LogLine> {
+        let ((sender, lines), engine) = (mpsc::channel(1), self.clone());
+        tokio::spawn(async move {
+            if engine.enter(Call::Logs).await.is_ok() {
+                let (at, stream, text) =
+                    (Timestamp::default(), LogStream::Stdout, "last words".to_owned());
+                let _ = sender.send(LogLine { at, stream, text }).await;
+            }
+        });
+        lines
+    }
+
+    fn exec_command(&self, _id: &TaskId, argv: &[String], _has_terminal: bool) -> Vec<String> {
+        argv.to_vec()
+    }
+
+    async fn shared_network(
+        &self,
+        _cluster: ClusterId,
+        _app: &AppSpec,
+        _key: &str,
+    ) -> Result<Option<ContainerNetwork>, TaskError> {
+        self.enter(Call::Network).await.map(|()| None)
+    }
+
+    async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
+        self.enter(Call::Network).await
+    }
+}
+
+fn exited(code: i32) -> TaskPhase {
+    TaskPhase::Exited { exit: TaskExit { code: Some(code), ..TaskExit::default() } }
+}
+
+#[derive(Default)]
+pub(super) struct FakeGateway {
+    pub(super) table: watch::Sender<Table>,
+    pub(super) hangs: watch::Sender<bool>,
+    /// The requests that are open to each task.
+    pub(super) open: AtomicU64,
+}
+
+impl FakeGateway {
+    /// The tasks of this member that get requests.
+    pub(super) fn ready(&self) -> BTreeSet<String> {
+        let table = self.table.borrow();
+        let backends = table
+            .listeners
+            .iter()
+            .flat_map(|listener| &listener.routes)
+            .flat_map(|route| &route.backends);
+        backends
+            .filter(|backend| {
+                backend.state == BackendState::Ready
+                    && matches!(backend.address, BackendAddress::Task(_))
+            })
+            .map(|backend| backend.task.clone())
+            .collect()
+    }
+}
+
+#[async_trait]
+impl Gateway for FakeGateway {
+    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError> {
+        drop(self.hangs.subscribe().wait_for(|hangs| !hangs).await);
+        self.table.send_replace(table.clone());
+        let names = table.listeners.iter().map(|listener| listener.name.clone());
+        Ok(names.map(|name| ListenerReport { name, address: None, error: None }).collect())
+    }
+
+    async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
+        let (mut status, requests) = (GatewayStatus::default(), self.open.load(Ordering::Relaxed));
+        for route in self.table.borrow().listeners.iter().flat_map(|listener| &listener.routes) {
+            for backend in &route.backends {
+                let (task, address) = (backend.task.clone(), backend.address.clone());
+                status.backends.push(BackendCounts { task, address, requests, connections: 0 });
+            }
+        }
+        Ok(status)
+    }
+
+    async fn ended(&self) {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// A machine. Only its agent can be restarted.
+pub(super) struct Member {
+    pub(super) id: NodeId,
+    pub(super) docker: FakeRuntime,
+    pub(super) process: FakeRuntime,
+    pub(super) gateway: Arc<FakeGateway>,
+    /// While it is set, the member takes no orders.
+    pub(super) ignores_orders: AtomicBool,
+    folder: TempDir,
+    agent: Mutex<Option<(AppsHandle, JoinSet<()>)>>,
+}
+
+impl Member {
+    pub(super) fn apps(&self) -> AppsHandle {
+        lock(&self.agent).as_ref().unwrap().0.clone()
+    }
+
+    /// Its report, as `TASK STATE`.
+    pub(super) fn states(&self) -> Vec<String> {
+        let apps = self.apps();
+        let report = apps.own.borrow().report(apps.clock.now());
+        let state = |id, state: ReportedState| format!("{id} {}", state.name());
+        report.tasks.into_iter().map(|task| state(task.report.id, task.report.state)).collect()
+    }
+
+    fn link(&self) -> Result<AppsHandle, AgentError> {
+        lock(&self.agent).as_ref().map(|(apps, _)| apps.clone()).ok_or_else(AgentError::stopping)
+    }
+}
+
+/// The first member whose agent runs is the coordinator.
+pub(super) struct Cluster {
+    pub(super) members: Vec<Member>,
+    document: Mutex<Value>,
+    /// Has a receiver for each prefetch that is under way. They never end.
+    pub(super) prefetches: watch::Sender<()>,
+}
+
+impl Cluster {
+    pub(super) async fn start(members: u64) -> Arc<Self> {
+        let member = |number| Member {
+            id: key(number).node_id(),
+            docker: FakeRuntime::default(),
+            process: FakeRuntime::default(),
+            gateway: Arc::default(),
+            ignores_orders: AtomicBool::new(false),
+            folder: tempfile::tempdir().unwrap(),
+            agent: Mutex::default(),
+        };
+        let (members, document) =
+            ((1..=members).map(member).collect(), Mutex::new(json!({"apps": {}})));
+        let cluster = Arc::new(Self { members, document, prefetches: watch::Sender::default() });
+        for index in 0..cluster.members.len() {
+            cluster.start_agent(index);
+        }
+        pass(1).await;
+        cluster
+    }
+
+    /// Kills the agent before it, if there is one.
+    pub(super) fn start_agent(self: &Arc<Self>, index: usize) {
+        let (member, apps) = (&self.members[index], AppsHandle::default());
+        let (me, folder, vault) =
+            (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
+        let (hooks, _) = AppHooks::new(me);
+        let runtimes = Runtimes {
+            process: Arc::new(member.process.clone()),
+            docker: Arc::new(member.docker.clone()),
+        };
+        let parts = ManagerParts {
+            me,
+            socket: folder.join("agent.sock"),
+            apps: apps.clone(),
+            hooks: hooks.clone(),
+            preparer: TaskPreparer {
+                cluster: cluster(),
+                folder: folder.to_owned(),
+                artefacts: ArtefactStore::new(&Home::new(folder)),
+                vault: Arc::clone(&vault),
+            },
+            names: ServiceNames::new(folder, Arc::clone(&runtimes.docker), cluster()),
+        };
+        let (orders, queue) = mpsc::channel(1);
+        let (gateway, previous_logs) =
+            (member.gateway.clone(), PreviousLogs::new(folder.join("logs")));
+        let local = apps.local.get_or_init(|| LocalTasks {
+            cluster: cluster(),
+            orders,
+            runtimes,
+            gateway,
+            previous_logs,
+        });
+        let mut futures = JoinSet::new();
+        futures.spawn(TaskManager::new(parts, local).run(queue));
+        futures
+            .spawn(Coordinator { me, link: self.clone(), apps: apps.clone(), hooks, vault }.run());
+        *lock(&member.agent) = Some((apps, futures));
+        self.edit(|_| {});
+    }
+
+    pub(super) fn kill_agent(&self, index: usize) {
+        *lock(&self.members[index].agent) = None;
+        self.edit(|_| {});
+    }
+
+    /// Changes `apps` in the document of all members.
+    pub(super) fn edit(&self, change: impl FnOnce(&mut Value)) {
+        let mut document = lock(&self.document);
+        change(&mut document["apps"]);
+        for apps in self.members.iter().filter_map(|member| member.link().ok()) {
+            apps.records.send_replace(Some(Arc::new(
+                serde_json::from_value(document["apps"].clone()).unwrap(),
+            )));
+        }
+    }
+
+    /// Deploys an app whose only service is `main`.
+    pub(super) fn deploy(&self, app: &str, service: ServiceSpec) {
+        let services = [("main".to_owned(), service)].into();
+        let spec = AppSpec { name: app.to_owned(), services, ..AppSpec::default() };
+        self.edit(|apps| {
+            apps[app]["revisions"][spec.revision().as_str()] = json!(spec.to_canonical_json());
+            apps[app]["desired"] = json!(spec.revision());
+        });
+    }
+
+    pub(super) fn remove(&self, app: &str) {
+        self.edit(|apps| drop(apps.as_object_mut().unwrap().remove(app)));
+    }
+
+    pub(super) fn record(&self, app: &str) -> AppRecord {
+        serde_json::from_value(lock(&self.document)["apps"][app].clone()).unwrap()
+    }
+
+    pub(super) fn is_deployed(&self, app: &str) -> bool {
+        let record = self.record(app);
+        record.last_good.as_ref() == Some(record.desired.revision())
+    }
+
+    fn member(&self, node: NodeId) -> &Member {
+        self.members.iter().find(|member| member.id == node).unwrap()
+    }
+}
+
+#[async_trait]
+impl MemberLink for Cluster {
+    async fn membership(&self) -> Result<Membership, AgentError> {
+        let mut seen = Membership::default();
+        for (index, member) in self.members.iter().enumerate() {
+            let is_alive = member.link().is_ok();
+            seen.coordinator = seen.coordinator.or(is_alive.then_some(member.id));
+            let state = ClusterMember {
+                name: format!("m{index}").parse().unwrap(),
+                labels: Labels::new(),
+                status: if is_alive { Status::Alive } else { Status::Failed },
+                status_for: Duration::ZERO,
+                is_drained: false,
+            };
+            seen.members.insert(member.id, state);
+        }
+        Ok(seen)
+    }
+
+    async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {
+        self.edit(|apps| {
+            for change in request.changes {
+                let (path, value) = match change {
+                    DocumentChange::Set { path, value } => (path, Some(value)),
+                    DocumentChange::Unset { path } => (path, None),
+                    DocumentChange::SetExact { .. } => unreachable!(),
+                };
+                let mut keys: Vec<&str> = path.split('.').skip(1).collect();
+                let last = keys.pop().unwrap();
+                let parent = keys.into_iter().fold(&mut *apps, |parent, key| &mut parent[key]);
+                match value {
+                    Some(value) => parent[last] = value,
+                    None => drop(parent.as_object_mut().unwrap().remove(last)),
+                }
+            }
+        });
+        // As a disk does. Without it, a coordinator that writes in each round would stop the time.
+        sleep(Duration::from_millis(1)).await;
+        Ok(())
+    }
+
+    async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError> {
+        Ok(self.member(node).link()?.own_report(after).await)
+    }
+
+    async fn order(
+        &self,
+        node: NodeId,
+        actions: Vec<TaskAction>,
+    ) -> Result<MemberReport, AgentError> {
+        let member = self.member(node);
+        if member.ignores_orders.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+        member.link()?.act(actions).await
+    }
+
+    async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {
+        Ok(self.member(node).link()?.last_lines(task).await)
+    }
+
+    async fn prefetch(&self, _node: NodeId, _image: &str) -> Result<(), AgentError> {
+        let _under_way = self.prefetches.subscribe();
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,358 @@
+//! The coordinator, the manager and the runners together, in paused time.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raptor_api::{LogsRequest, TaskAction};
+use raptor_model::ServiceSpec;
+use raptor_model::identity::testing::key;
+use raptor_model::service::{
+    Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort, Runtime,
+};
+use tokio::sync::oneshot;
+
+use crate::services::LogEvent;
+use crate::services::handle::Orders;
+use crate::services::testing::{Call, Cluster, pass};
+
+const NONE: [&str; 0] = [];
+
+/// A container with a published port. `word` tells its revisions apart.
+fn web(word: &str) -> ServiceSpec {
+    let port = PublishedPort {
+        host_ip: None,
+        published: Some(80),
+        target: 80,
+        protocol: PortProtocol::Tcp,
+        http: None,
+    };
+    let environment = [("WORD".to_owned(), word.to_owned())].into();
+    ServiceSpec { ports: vec![port], environment, ..ServiceSpec::default() }
+}
+
+/// One that writes to a volume.
+fn db(word: &str) -> ServiceSpec {
+    let source = MountSource::Volume { name: "data".to_owned(), subpath: None };
+    let mount = Mount { target: "/data".to_owned(), source, read_only: false, options: Vec::new() };
+    ServiceSpec { mounts: vec![mount], ..web(word) }
+}
+
+fn process(word: &str) -> ServiceSpec {
+    let command = Some(vec!["serve".to_owned(), PORT_VARIABLE.to_owned()]);
+    ServiceSpec { runtime: Runtime::Process, command, ..web(word) }
+}
+
+/// One member, on which the app `shop` is ready.
+async fn running(service: ServiceSpec) -> Arc<Cluster> {
+    let cluster = Cluster::start(1).await;
+    cluster.deploy("shop", service);
+    pass(1).await;
+    assert_eq!(cluster.members[0].states(), ["shop.main.1.1 ready"]);
+    assert!(cluster.is_deployed("shop"));
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor() {
+    for (slow, started) in [
+        (Call::Fetch, &["one", "three"][..]),
+        (Call::Create, &["one", "three"]),
+        // The engine was told before the task was taken back.
+        (Call::Start, &["one", "slow", "three"]),
+    ] {
+        let cluster = running(db("one")).await;
+        let member = &cluster.members[0];
+        member.docker.hang(&[slow]);
+        cluster.deploy("shop", db("slow"));
+        pass(8).await;
+        assert_eq!(member.states(), ["shop.main.1.2 starting"], "{slow:?}");
+        cluster.deploy("shop", db("three"));
+        pass(20).await;
+        // A pull is cancelled. What the engine has begun is reported until it is undone.
+        let expected =
+            if slow == Call::Fetch { "shop.main.1.3 starting" } else { "shop.main.1.2 stopping" };
+        assert_eq!(member.states(), [expected], "{slow:?}");
+        member.docker.hang(&[]);
+        pass(5).await;
+        assert_eq!(member.docker.started(), started, "{slow:?}");
+        assert_eq!((member.docker.most_running(), member.docker.tasks().len()), (1, 1), "{slow:?}");
+        assert!(cluster.is_deployed("shop"), "{slow:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_rollback_and_removal_during_a_start_leave_nothing() {
+    type TakeBack = fn(&Cluster);
+    let ways: [(TakeBack, &[&str]); 3] = [
+        (|cluster| cluster.edit(|apps| apps["shop"]["stopped"]["main"] = true.into()), &[]),
+        (|cluster| cluster.deploy("shop", web("one")), &["shop.main.1.1"]),
+        (|cluster| cluster.remove("shop"), &[]),
+    ];
+    for (take_back, left) in ways {
+        for slow in [Call::Fetch, Call::Create] {
+            let cluster = running(web("one")).await;
+            let member = &cluster.members[0];
+            member.docker.hang(&[slow]);
+            cluster.deploy("shop", web("slow"));
+            pass(5).await;
+            take_back(&cluster);
+            pass(5).await;
+            member.docker.hang(&[]);
+            pass(5).await;
+            assert_eq!(member.docker.started(), ["one"], "{slow:?}");
+            assert_eq!(member.docker.tasks(), left, "{slow:?}");
+            assert_eq!(member.states().len(), left.len(), "{slow:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
+    let cluster = Cluster::start(1).await;
+    let member = &cluster.members[0];
+    member.ignores_orders.store(true, Ordering::Relaxed);
+    cluster.deploy("shop", web("one"));
+    pass(6).await;
+    let (apps, revision) = (member.apps(), cluster.record("shop").desired.revision().clone());
+    let fingerprint =
+        apps.views.borrow().0["shop"].revisions[&revision]["main"].fingerprint.clone();
+    let (app, service) = ("shop".to_owned(), "main".to_owned());
+    let actions =
+        vec![TaskAction::Start { app, service, slot: 1, last_serial: 0, revision, fingerprint }];
+    let late = Orders { actions: actions.clone(), done: oneshot::channel().0 };
+    assert!(apps.local.get().unwrap().orders.send(late).await.is_ok());
+    pass(1).await;
+    assert_eq!(member.states(), NONE);
+    // One that is repeated starts one task.
+    for _ in 0..2 {
+        assert_eq!(apps.act(actions.clone()).await.unwrap().tasks.len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    member.docker.hang(&Call::ALL);
+    // Each of these waits for the engine: a listing, a stop and a start.
+    cluster.deploy("shop", db("two"));
+    cluster.deploy("blog", web("one"));
+    pass(2).await;
+    for word in ["one", "two"] {
+        cluster.deploy("tool", process(word));
+        pass(3).await;
+        assert!(cluster.is_deployed("tool"), "{word}");
+    }
+    assert_eq!(member.gateway.ready(), ["tool.main.1.2".to_owned()].into());
+    let mut log = member.apps().logs("tool", &LogsRequest::default());
+    member.apps().dead_members.send_replace([key(9).node_id()].into());
+    pass(1).await;
+    assert!(matches!(log.try_recv(), Ok(LogEvent::Line(_))));
+    assert_eq!(log.try_recv(), Ok(LogEvent::Past));
+    assert_eq!(member.gateway.table.borrow().dead.len(), 1);
+
+    pass(70).await;
+    assert_eq!(
+        member.states(),
+        ["blog.main.1.1 starting", "shop.main.1.1 stopping", "tool.main.1.2 ready"]
+    );
+    member.docker.hang(&[]);
+    pass(5).await;
+    assert!(cluster.is_deployed("shop") && cluster.is_deployed("blog"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_of_a_runtime_that_fails_are_not_gone() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    member.docker.set_down(true);
+    pass(65).await;
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+    assert!(!member.apps().own.borrow().has_docker);
+    cluster.remove("shop");
+    pass(65).await;
+    assert_eq!(member.states(), ["shop.main.1.1 stopping"]);
+    member.docker.set_down(false);
+    pass(5).await;
+    assert_eq!((member.states().len(), member.docker.tasks().len()), (0, 0));
+    assert_eq!(member.docker.count(Call::Network), 1, "its networks are removed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_agent_adopts_tasks_also_while_the_engine_hangs() {
+    for hanging in [&[][..], &Call::ALL] {
+        let cluster = running(db("one")).await;
+        let member = &cluster.members[0];
+        member.docker.hang(hanging);
+        cluster.start_agent(0);
+        cluster.deploy("tool", process("one"));
+        pass(8).await;
+        assert_eq!(member.states(), ["shop.main.1.1 ready", "tool.main.1.1 ready"]);
+        assert!(member.gateway.ready().contains("shop.main.1.1"));
+        member.docker.hang(&[]);
+        pass(30).await;
+        assert_eq!(member.docker.started(), ["one"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_container_starts_before_the_engine_has_said_which_it_has() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    // As after a reboot. The engine comes late, and starts its containers by itself.
+    member.docker.set_down(true);
+    member.docker.hang(&[Call::Fetch]);
+    cluster.start_agent(0);
+    pass(3).await;
+    member.docker.set_down(false);
+    member.docker.hang(&[]);
+    pass(30).await;
+    assert_eq!(member.docker.started(), ["one"]);
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_that_a_dead_agent_did_not_start_is_replaced() {
+    let cluster = Cluster::start(1).await;
+    let member = &cluster.members[0];
+    member.docker.hang(&[Call::Create]);
+    cluster.deploy("shop", db("one"));
+    pass(1).await;
+    cluster.kill_agent(0);
+    pass(1).await;
+    member.docker.hang(&[]);
+    pass(1).await;
+    cluster.start_agent(0);
+    pass(10).await;
+    assert_eq!(member.states(), ["shop.main.1.2 ready"]);
+    assert_eq!(member.docker.tasks(), ["shop.main.1.2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn listing_from_before_a_start_does_not_make_the_task_gone() {
+    let cluster = Cluster::start(1).await;
+    let member = &cluster.members[0];
+    member.docker.hang(&[Call::List]);
+    member.docker.change_tasks(|_| {});
+    pass(1).await;
+    cluster.deploy("shop", db("one"));
+    // Longer than a task may take to become ready.
+    pass(95).await;
+    member.docker.hang(&[]);
+    pass(5).await;
+    assert_eq!(member.docker.started(), ["one"]);
+    assert!(cluster.is_deployed("shop"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_time_of_the_task_itself_counts_against_it() {
+    let cluster = running(web("one")).await;
+    let member = &cluster.members[0];
+    member.docker.hang(&[Call::Start]);
+    cluster.deploy("shop", web("deaf"));
+    pass(95).await;
+    member.docker.hang(&[]);
+    pass(85).await;
+    assert_eq!(cluster.record("shop").failed.len(), 0);
+    pass(10).await;
+    let reasons: Vec<String> = cluster.record("shop").failed.into_values().collect();
+    assert_eq!(reasons, ["main: its health check or port 80 does not answer, after 90 s"]);
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn runtime_is_listed_for_events_and_not_all_the_time() {
+    let cluster = running(web("one")).await;
+    let member = &cluster.members[0];
+    pass(60).await;
+    member.docker.hang(&[Call::Fetch]);
+    cluster.deploy("shop", web("two"));
+    let before = member.docker.count(Call::List);
+    pass(65).await;
+    assert!(member.docker.count(Call::List) - before <= 2);
+    member.docker.hang(&[]);
+    pass(60).await;
+    // Somebody removes the container by hand.
+    member.docker.change_tasks(std::collections::BTreeMap::clear);
+    pass(1).await;
+    assert_eq!(member.states(), ["shop.main.1.3 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_connections_do_not_hold_up_a_successor_that_waits() {
+    for (service, is_awaited) in [(web as fn(&str) -> ServiceSpec, false), (db, true)] {
+        let cluster = running(service("one")).await;
+        let member = &cluster.members[0];
+        member.gateway.open.store(1, Ordering::Relaxed);
+        cluster.deploy("shop", service("two"));
+        pass(10).await;
+        assert_eq!(
+            member.states()[0],
+            if is_awaited { "shop.main.1.2 ready" } else { "shop.main.1.1 draining" }
+        );
+        assert_eq!(member.gateway.ready(), ["shop.main.1.2".to_owned()].into());
+        pass(25).await;
+        assert_eq!(member.docker.tasks(), ["shop.main.1.2"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_is_ready_only_when_the_gateway_leads_to_it() {
+    let cluster = running(process("one")).await;
+    let member = &cluster.members[0];
+    member.gateway.hangs.send_replace(true);
+    cluster.deploy("shop", process("two"));
+    pass(10).await;
+    assert_eq!(member.process.started(), ["one", "two"]);
+    assert_eq!(member.states(), ["shop.main.1.1 ready", "shop.main.1.2 starting"]);
+    member.gateway.hangs.send_replace(false);
+    pass(1).await;
+    assert_eq!(member.states(), ["shop.main.1.2 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_update_is_rolled_back_with_its_last_lines() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    cluster.deploy("shop", db("crash"));
+    pass(2).await;
+    assert_eq!(cluster.record("shop").failed.into_values().collect::<Vec<_>>(), ["main: exited 3"]);
+    assert_eq!(member.apps().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);
+    assert_eq!(member.docker.started(), ["one", "crash", "one"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn coordinator_does_not_wait_for_the_log_of_a_failed_task() {
+    let cluster = Cluster::start(1).await;
+    cluster.members[0].docker.hang(&[Call::Logs]);
+    cluster.deploy("shop", web("crash"));
+    pass(1).await;
+    cluster.deploy("tool", process("one"));
+    pass(1).await;
+    assert!(cluster.is_deployed("tool"));
+    pass(2).await;
+    assert_eq!(cluster.record("shop").failed.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_coordinator_moves_what_has_no_data_and_the_last_one_leaves_no_work_behind() {
+    let cluster = Cluster::start(2).await;
+    let [first, second] = &cluster.members[..] else { panic!() };
+    // Only the first member can run containers.
+    second.docker.set_down(true);
+    pass(1).await;
+    cluster.deploy("blog", web("one"));
+    cluster.deploy("shop", db("one"));
+    pass(1).await;
+    assert_eq!(first.states(), ["blog.main.1.1 ready", "shop.main.1.1 ready"]);
+    second.docker.set_down(false);
+    pass(1).await;
+    cluster.deploy("blog", web("two"));
+    pass(5).await;
+    assert_eq!(cluster.prefetches.receiver_count(), 1);
+    cluster.kill_agent(0);
+    pass(2).await;
+    assert_eq!(second.states(), ["blog.main.1.1 ready"]);
+    assert_eq!(cluster.prefetches.receiver_count(), 0);
+    assert_eq!(first.docker.tasks().len(), 2, "tasks outlive their agent");
+}
