@@ -5,6 +5,7 @@
 
 pub mod apps;
 pub mod client;
+pub mod deploy;
 pub mod error;
 pub mod images;
 mod json_lines;

@@ -143,12 +143,12 @@ pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<String> {
             Some(format!("{name} failed: no member can reach it"))
         }
         Status::Failed => Some(format!(
-            "{name} failed: no member can reach it; `raptor start` on that machine starts its agent, \
-             `raptor prune` removes it; if UDP is blocked there, see `raptor help relay`"
+            "{name} failed: no member can reach it; `raptor agent start` on that machine starts its agent, \
+             `raptor prune` removes it; if UDP is blocked there, see `raptor help net relay`"
         )),
         Status::Suspect => Some(format!("{name} does not answer; checking through other members")),
         Status::Left => Some(format!(
-            "{name} left: its agent was stopped; `raptor start` on that machine starts it, `raptor \
+            "{name} left: its agent was stopped; `raptor agent start` on that machine starts it, `raptor \
              prune` removes it from the cluster"
         )),
         Status::Booting => Some(format!("{name} has joined but has not been seen yet")),

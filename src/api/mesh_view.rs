@@ -7,7 +7,7 @@ use raptor_mesh::{CostReport, LinkReport, MeshReport, RouteReport};
 use raptor_model::{LinkMode, Moment, Name, NatKind, NodeId, Status, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// `GET /v1/mesh`. The keys are stable (`raptor mesh -o json`). Unknown values are null.
+/// `GET /v1/mesh`. The keys are stable (`raptor net links -o json`). Unknown values are null.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MeshView {
     /// The member's name.

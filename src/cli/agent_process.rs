@@ -20,8 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::cli::configuration;
 use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 
 /// Time limit for open requests when the agent stops.
@@ -34,9 +33,6 @@ const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 const HOLDER_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the agent of this home until it is told to stop.
-///
-/// # Errors
-/// It cannot start, or the cluster has evicted the machine.
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
@@ -77,9 +73,6 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
 }
 
 /// Blocks traffic to the members' addresses on this machine until its agent runs.
-///
-/// # Errors
-/// The home is unusable, or the kernel refuses.
 pub fn protect(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
@@ -123,15 +116,12 @@ fn refuse(failure: &AgentFailure) -> Result<ExitStatus, CliError> {
 }
 
 /// Runs the agent of this home, and restarts it whenever it ends.
-///
-/// # Errors
-/// The supervisor itself cannot run.
 pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let home = Home::new(&globals.home);
     if !home.agent_folder().exists() {
         let error = format!("{} is not the home of an agent", home.root().display());
         return Err(CliError::user(error)
-            .with_local_hint("`raptor start` starts this machine's members")
+            .with_local_hint("`raptor agent start` starts this machine's members")
             .with_exit_status(ExitStatus::NO_RESTART));
     }
     supervisor::detach();

@@ -8,8 +8,6 @@ use raptor_model::Name;
 
 use crate::cli::commands;
 use crate::cli::commands::agent::AgentCommand;
-use crate::cli::commands::compute::ComputeCommand;
-use crate::cli::commands::service::ServiceCommand;
 use crate::cli::connect::Endpoint;
 use crate::cli::output::OutputFormat;
 
@@ -32,10 +30,8 @@ use crate::cli::output::OutputFormat;
   raptor destroy --all                 remove everything"
 )]
 pub struct Arguments {
-    /// Options that every command takes.
     #[command(flatten)]
     pub global: GlobalArguments,
-    /// The command.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -97,198 +93,85 @@ impl GlobalArguments {
     }
 }
 
-/// The command.
+// No doc comments here: they would hide those of the arguments. `help.rs` has the order of `--help`.
 #[derive(Debug, Subcommand)]
-#[allow(missing_docs)] // A comment here would hide the help text of the arguments.
 pub enum Command {
     Spawn(commands::spawn::SpawnArguments),
     #[command(visible_alias = "add")]
     Slave(commands::slave::SlaveArguments),
     Join(commands::join::JoinArguments),
-    #[command(subcommand)]
-    Ticket(commands::ticket::TicketCommand),
     Members(commands::members::MembersArguments),
-    Status(commands::status::StatusArguments),
-    Start(commands::start::StartArguments),
-    Mesh(commands::mesh::MeshArguments),
-    Ping(commands::ping::PingArguments),
-    Trace(commands::trace::TraceArguments),
     Ssh(commands::ssh::SshArguments),
     Exec(commands::exec::ExecArguments),
-    Forward(commands::forward::ForwardArguments),
-    Proxy(commands::proxy::ProxyArguments),
-    Relay(commands::relay::RelayArguments),
-    Evict(commands::evict::EvictArguments),
-    Destroy(commands::destroy::DestroyArguments),
-    Prune(commands::prune::PruneArguments),
+    Scale(commands::rule::ScaleArguments),
+    Drain(commands::drain::DrainArguments),
+    Evict(commands::remove::EvictArguments),
+    Destroy(commands::remove::DestroyArguments),
+    Prune(commands::remove::PruneArguments),
     Clean(commands::clean::CleanArguments),
-    Plan(commands::plan::PlanArguments),
-    Scale(commands::scale::ScaleArguments),
-    Hook(commands::hook::HookArguments),
-    #[command(subcommand)]
-    Rule(commands::rule::RuleCommand),
-    #[command(subcommand)]
-    Secret(commands::secret::SecretCommand),
+
     Deploy(commands::deploy::DeployArguments),
-    Run(commands::run::RunArguments),
+    Run(commands::deploy::RunArguments),
     Services(commands::services::ServicesArguments),
+    Logs(commands::services::LogsArguments),
     #[command(subcommand)]
     Service(commands::service::ServiceCommand),
-    Logs(commands::logs::LogsArguments),
-    Drain(commands::drain::DrainArguments),
-    #[command(subcommand)]
-    Image(commands::image::ImageCommand),
     #[command(subcommand)]
     Volume(commands::volume::VolumeCommand),
-    Backup(commands::backup::BackupArguments),
-    Restore(commands::restore::RestoreArguments),
     #[command(subcommand)]
-    Compute(commands::compute::ComputeCommand),
-    Install(commands::install::InstallArguments),
-    #[command(subcommand)]
-    Artefact(commands::artefact::ArtefactCommand),
+    Image(commands::image::ImageCommand),
+
+    Status(commands::status::StatusArguments),
+    Plan(commands::status::PlanArguments),
     #[command(subcommand)]
     Config(commands::config::ConfigCommand),
     #[command(subcommand)]
+    Secret(commands::secret::SecretCommand),
+    Backup(commands::backup::BackupArguments),
+    Restore(commands::restore::RestoreArguments),
+
+    #[command(subcommand)]
+    Net(commands::net::NetCommand),
+
+    #[command(subcommand)]
+    Rule(commands::rule::RuleCommand),
+    #[command(subcommand)]
+    Ticket(commands::ticket::TicketCommand),
+    #[command(subcommand)]
     Context(commands::context::ContextCommand),
     #[command(subcommand)]
+    Module(commands::module::ModuleCommand),
+    #[command(subcommand)]
+    Compute(commands::compute::ComputeCommand),
+    #[command(subcommand)]
+    Artefact(commands::artefact::ArtefactCommand),
+    #[command(subcommand)]
     Agent(AgentCommand),
-    Completion(commands::completion::CompletionArguments),
-    Version(commands::version::VersionArguments),
+    Completion(commands::about::CompletionArguments),
+    Version(commands::about::VersionArguments),
+
+    // Short forms of `net`, `module` and `agent start`.
     #[command(hide = true)]
-    ConnectStream(commands::connect_stream::ConnectStreamArguments),
-}
+    Mesh(commands::net::LinksArguments),
+    #[command(hide = true)]
+    Ping(commands::net::PingArguments),
+    #[command(hide = true)]
+    Trace(commands::net::TraceArguments),
+    #[command(hide = true)]
+    Forward(commands::ports::ForwardArguments),
+    #[command(hide = true)]
+    Proxy(commands::ports::ProxyArguments),
+    #[command(hide = true)]
+    Relay(commands::relay::RelayArguments),
+    #[command(hide = true)]
+    Install(commands::module::InstallShortArguments),
+    #[command(hide = true)]
+    Hook(commands::module::HookArguments),
+    #[command(hide = true)]
+    Start(commands::start::StartArguments),
 
-impl Command {
-    /// True for commands that run as long as the machine does.
-    pub fn is_service(&self) -> bool {
-        matches!(
-            self,
-            Self::Agent(AgentCommand::Run | AgentCommand::Supervise | AgentCommand::Gateway(_))
-        )
-    }
-
-    /// True if the command is about this computer and asks no other agent, so that `--connect` is an error.
-    pub fn is_local(&self) -> bool {
-        match self {
-            Self::Agent(command) => !matches!(
-                command,
-                AgentCommand::Status | AgentCommand::Metrics | AgentCommand::Stop(_)
-            ),
-            Self::Join(_) | Self::Clean(_) => true,
-            _ => false,
-        }
-    }
-
-    /// True if the command handles Ctrl-C itself: it rolls back, or says what is half done.
-    pub fn handles_interrupt(&self) -> bool {
-        match self {
-            Self::Spawn(_)
-            | Self::Slave(_)
-            | Self::Join(_)
-            | Self::Destroy(_)
-            | Self::Prune(_)
-            | Self::Compute(ComputeCommand::Image(_))
-            | Self::Restore(_)
-            | Self::Deploy(_)
-            | Self::Run(_)
-            | Self::Service(
-                ServiceCommand::Restart(_)
-                | ServiceCommand::Stop(_)
-                | ServiceCommand::Start(_)
-                | ServiceCommand::Scale(_)
-                | ServiceCommand::Move(_)
-                | ServiceCommand::Rollback(_)
-                | ServiceCommand::Rm { .. },
-            )
-            | Self::Drain(_)
-            | Self::Ping(_)
-            | Self::Agent(_) => true,
-            Self::Ticket(_)
-            | Self::Members(_)
-            | Self::Status(_)
-            | Self::Start(_)
-            | Self::Mesh(_)
-            | Self::Trace(_)
-            | Self::Ssh(_)
-            | Self::Exec(_)
-            | Self::Forward(_)
-            | Self::Proxy(_)
-            | Self::Relay(_)
-            | Self::Evict(_)
-            | Self::Clean(_)
-            | Self::Compute(_)
-            | Self::Plan(_)
-            | Self::Scale(_)
-            | Self::Hook(_)
-            | Self::Rule(_)
-            | Self::Install(_)
-            | Self::Artefact(_)
-            | Self::Secret(_)
-            | Self::Backup(_)
-            | Self::Services(_)
-            | Self::Service(_)
-            | Self::Logs(_)
-            | Self::Image(_)
-            | Self::Volume(_)
-            | Self::Config(_)
-            | Self::Context(_)
-            | Self::Completion(_)
-            | Self::Version(_)
-            | Self::ConnectStream(_) => false,
-        }
-    }
-
-    /// True if the command needs the merged, valid configuration. The others must work while it is
-    /// broken: they repair it, or do not use it.
-    pub fn needs_configuration(&self) -> bool {
-        match self {
-            Self::Compute(ComputeCommand::Conformance(_))
-            | Self::Clean(_)
-            | Self::Install(_)
-            | Self::Config(_)
-            | Self::Context(_)
-            | Self::Start(_)
-            | Self::Agent(_)
-            | Self::Completion(_)
-            | Self::Version(_)
-            | Self::ConnectStream(_) => false,
-            Self::Spawn(_)
-            | Self::Slave(_)
-            | Self::Join(_)
-            | Self::Ticket(_)
-            | Self::Members(_)
-            | Self::Status(_)
-            | Self::Mesh(_)
-            | Self::Ping(_)
-            | Self::Trace(_)
-            | Self::Ssh(_)
-            | Self::Exec(_)
-            | Self::Forward(_)
-            | Self::Proxy(_)
-            | Self::Relay(_)
-            | Self::Evict(_)
-            | Self::Destroy(_)
-            | Self::Prune(_)
-            | Self::Compute(_)
-            | Self::Plan(_)
-            | Self::Scale(_)
-            | Self::Hook(_)
-            | Self::Rule(_)
-            | Self::Artefact(_)
-            | Self::Secret(_)
-            | Self::Backup(_)
-            | Self::Deploy(_)
-            | Self::Run(_)
-            | Self::Services(_)
-            | Self::Service(_)
-            | Self::Logs(_)
-            | Self::Drain(_)
-            | Self::Image(_)
-            | Self::Volume(_)
-            | Self::Restore(_) => true,
-        }
-    }
+    #[command(hide = true)]
+    ConnectStream(commands::ssh::ConnectStreamArguments),
 }
 
 #[cfg(test)]

@@ -13,9 +13,6 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 /// Makes sure that threads can be started. If they cannot, the process gets a filter that answers
 /// `clone3` with "no such call". Programs that it starts then cannot gain privileges (`sudo`). Call this
 /// before any other thread runs.
-///
-/// # Errors
-/// No thread can be started, for another reason.
 pub fn enable() -> io::Result<()> {
     match start_one() {
         Err(error) if error.raw_os_error() == Some(Errno::PERM.raw_os_error()) => {

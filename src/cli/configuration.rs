@@ -52,9 +52,6 @@ impl ShownLayer {
 
 /// The merged, validated configuration as a typed value. `document` is the whole replicated document, if
 /// a cluster was reached.
-///
-/// # Errors
-/// A layer cannot be read or is invalid.
 pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
     let home = Home::new(&globals.home);
     let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
@@ -63,9 +60,6 @@ pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<Loade
 
 /// The merged, validated configuration as JSON, with defaults and with the values that raptor itself
 /// does not use.
-///
-/// # Errors
-/// Like [`loaded`].
 pub fn load(globals: &GlobalOptions, document: Option<&Value>) -> Result<Value, CliError> {
     let loaded = loaded(globals, document)?;
     let mut effective = serde_json::to_value(&loaded.config)
@@ -75,9 +69,6 @@ pub fn load(globals: &GlobalOptions, document: Option<&Value>) -> Result<Value, 
 }
 
 /// One layer without changes.
-///
-/// # Errors
-/// It cannot be read.
 pub fn layer(
     globals: &GlobalOptions,
     layer: ShownLayer,
@@ -93,9 +84,6 @@ pub fn layer(
 }
 
 /// The text of the user's own file; empty if there is none.
-///
-/// # Errors
-/// Like [`loaded`].
 pub fn file_text(globals: &GlobalOptions) -> Result<String, CliError> {
     let layers = loaded(globals, None)?.layers.0;
     let file = layers.into_iter().find(|layer| layer.name == LayerName::File);
@@ -104,9 +92,6 @@ pub fn file_text(globals: &GlobalOptions) -> Result<String, CliError> {
 
 /// Checks whether `after` may replace the document `before`, which already has the problems `known`.
 /// Only new problems are errors, so that a broken document can be repaired step by step.
-///
-/// # Errors
-/// The new problems.
 pub fn check_document(
     globals: &GlobalOptions,
     before: &Value,
@@ -140,18 +125,12 @@ pub fn check_document(
 }
 
 /// The problems of the configuration in the document.
-///
-/// # Errors
-/// A file is invalid.
 pub fn problems(globals: &GlobalOptions, document: &Value) -> Result<Vec<Problem>, CliError> {
     Ok(loaded(globals, Some(document))?.warnings)
 }
 
 /// The configuration in the document without its invalid values, so that any cluster accepts it. Also
 /// returns the problems that were removed.
-///
-/// # Errors
-/// A file is invalid.
 pub fn sound_layer(
     globals: &GlobalOptions,
     document: &Value,
@@ -176,9 +155,6 @@ pub fn sound_layer(
 }
 
 /// Reads one file of configuration and validates it on top of the modules.
-///
-/// # Errors
-/// Names the file, the line and the problem.
 pub fn check_file(globals: &GlobalOptions, path: &Path) -> Result<Value, CliError> {
     let home = Home::new(&globals.home);
     let loaded = load::check_file(&home, path).map_err(|error| folded(&error))?;
@@ -186,22 +162,15 @@ pub fn check_file(globals: &GlobalOptions, path: &Path) -> Result<Value, CliErro
 }
 
 /// Reads a file to merge into the configuration. It is validated later, as a part of the result.
-///
-/// # Errors
-/// Names the file, the line and the problem.
 pub fn read_patch(path: &Path) -> Result<Value, CliError> {
     load::read_patch(path).map_err(|error| folded(&error))
 }
 
-/// The JSON Schema of the configuration.
 pub fn schema() -> Value {
     schema::schema()
 }
 
 /// Opens the driver of a compute type, to list or start its machines. Calls nothing.
-///
-/// # Errors
-/// The compute type does not exist, or its settings are invalid.
 pub fn open_driver(
     globals: &GlobalOptions,
     config: &Config,

@@ -1,8 +1,10 @@
-//! Turns the errors of all layers into one type, with a kind, a hint and an exit status.
+//! Turns the errors of all layers into one type, with a kind, a hint and an exit status. Scripts can rely on
+//! the exit statuses.
 
 use std::error::Error;
 use std::fmt::Write as _;
 use std::io;
+use std::process::ExitCode;
 
 use raptor_api::{AgentError, ClientError};
 use raptor_machines::config::error::nearest;
@@ -10,7 +12,6 @@ use raptor_machines::executor::failure;
 use raptor_machines::provision::ProvisionError;
 use serde_json::json;
 
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::file_ownership::chown_hint;
 
 /// The hint if an agent's answer cannot be read.
@@ -137,7 +138,6 @@ impl CliError {
         }
     }
 
-    /// Adds what to do next.
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -168,7 +168,6 @@ impl CliError {
         self
     }
 
-    /// Sets another exit status.
     pub fn with_exit_status(mut self, exit_status: ExitStatus) -> Self {
         self.exit_status = exit_status;
         self
@@ -180,12 +179,10 @@ impl CliError {
         self
     }
 
-    /// Who can act on the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// Exit status of the program.
     pub fn exit_status(&self) -> ExitStatus {
         if self.kind == ErrorKind::ClosedPipe { ExitStatus::DONE } else { self.exit_status }
     }
@@ -235,7 +232,10 @@ impl From<ClientError> for CliError {
         match &error {
             ClientError::Refused(refusal) => {
                 let kind = match refusal {
-                    AgentError::NotFound(_) | AgentError::Conflict(_) | AgentError::Forbidden(_) | AgentError::Refused(_) => ErrorKind::User,
+                    AgentError::NotFound(_)
+                    | AgentError::Conflict(_)
+                    | AgentError::Forbidden(_)
+                    | AgentError::Refused(_) => ErrorKind::User,
                     AgentError::Invalid(_) => ErrorKind::Config,
                     AgentError::Unavailable(_) | AgentError::Stopping => ErrorKind::Remote,
                     AgentError::Bug(_) => ErrorKind::Bug,
@@ -249,7 +249,7 @@ impl From<ClientError> for CliError {
             ClientError::TooLarge { .. } => Self::caused(ErrorKind::User, &error)
                 .with_hint("make several smaller changes; `raptor artefact add` stores large files"),
             ClientError::Unreachable { .. } => Self::caused(ErrorKind::Remote, &error)
-                .with_local_hint("`raptor start` starts agents that are not running"),
+                .with_local_hint("`raptor agent start` starts agents that are not running"),
             ClientError::TimedOut { .. } | ClientError::BrokenOff { .. } => {
                 Self::caused(ErrorKind::Remote, &error).with_hint(
                     "it is safe to run the command again; the agent's log is `agent/agent.log` in its home",
@@ -294,9 +294,53 @@ impl From<io::Error> for CliError {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExitStatus(u8);
+
+impl ExitStatus {
+    pub const DONE: Self = Self(0);
+    pub const FAILED: Self = Self(1);
+    /// The command line is invalid.
+    pub const USAGE: Self = Self(2);
+    /// Some targets failed, the others succeeded.
+    pub const PARTIAL: Self = Self(3);
+    /// A restart would not help (`EX_CONFIG` of sysexits.h); for the agent's supervisor.
+    pub const NO_RESTART: Self = Self(78);
+    /// Ctrl-C.
+    pub const INTERRUPTED: Self = Self(130);
+
+    /// The exit status of a remote program. If it does not fit into a byte, it counts as a failure.
+    pub fn of_program(status: i32) -> Self {
+        u8::try_from(status).map_or(Self::FAILED, Self)
+    }
+
+    /// The exit status if `failed` of `total` targets failed.
+    pub fn of_failures(failed: usize, total: usize) -> Self {
+        match failed {
+            0 => Self::DONE,
+            all if all == total => Self::FAILED,
+            _ => Self::PARTIAL,
+        }
+    }
+
+    pub fn code(self) -> u8 {
+        self.0
+    }
+}
+
+impl From<ExitStatus> for ExitCode {
+    fn from(status: ExitStatus) -> Self {
+        Self::from(status.0)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
+
+    use raptor_agent::supervisor::EXIT_NO_RESTART;
+    use raptor_machines::provision::service::{InitSystem, service};
+    use raptor_machines::ssh::InstallPaths;
 
     use super::*;
 
@@ -347,5 +391,13 @@ mod tests {
         let error = ClientError::Unreachable { socket: PathBuf::from("/x"), why: "gone".into() };
         let error = CliError::from(error);
         assert!(error.render(false).starts_with("error: no agent answers at /x: gone\n"));
+    }
+
+    #[test]
+    fn systemd_does_not_restart_an_agent_that_cannot_run() {
+        assert_eq!(i32::from(ExitStatus::NO_RESTART.code()), EXIT_NO_RESTART);
+        let unit = &service(InitSystem::Systemd, &InstallPaths::default()).files[0].text;
+        let line = format!("RestartPreventExitStatus={EXIT_NO_RESTART}\n");
+        assert!(unit.contains(&line), "{unit}");
     }
 }

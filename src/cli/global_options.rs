@@ -6,19 +6,17 @@ use std::sync::Arc;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::SudoPassword;
 use raptor_model::Name;
-use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::arguments::GlobalArguments;
 use crate::cli::connect::Endpoint;
 use crate::cli::error::CliError;
-use crate::cli::output::{OutputFormat, print, print_json, print_message};
-use crate::cli::terminal::password;
+use crate::cli::output::{OutputFormat, Style, print_message};
+use crate::cli::terminal::input;
 
 /// The global options with their defaults applied.
 #[derive(Debug, Clone)]
 pub struct GlobalOptions {
-    /// Folder for raptor's state.
     pub home: PathBuf,
     /// The cluster that the user named. If none, the contexts decide.
     pub cluster: Option<Name>,
@@ -29,11 +27,8 @@ pub struct GlobalOptions {
     pub format: OutputFormat,
     /// How often `-v` was given.
     pub verbosity: u8,
-    /// Print only results and errors.
     pub quiet: bool,
-    /// Answer yes to all questions.
     pub yes: bool,
-    /// Print plans without executing them.
     pub dry_run: bool,
     /// Password for `sudo` on other machines.
     pub sudo_password: Option<SudoPassword>,
@@ -43,9 +38,6 @@ pub struct GlobalOptions {
 
 impl GlobalOptions {
     /// Applies defaults from the environment.
-    ///
-    /// # Errors
-    /// No home folder was given, and the environment has no default.
     pub fn new(global: GlobalArguments) -> Result<Self, CliError> {
         let format = global.format();
         let home = match global.home {
@@ -79,16 +71,12 @@ impl GlobalOptions {
     }
 
     /// Asks the user for the password for `sudo` on other machines.
-    ///
-    /// # Errors
-    /// Nothing was entered, or it cannot be a password.
     pub fn ask_sudo_password(&mut self) -> Result<(), CliError> {
-        let password = SudoPassword::new(password::ask("sudo password: ")?);
+        let password = SudoPassword::new(input::ask("sudo password: ")?);
         self.sudo_password = Some(password.map_err(CliError::usage)?);
         Ok(())
     }
 
-    /// Path of the socket of this home's agent.
     pub fn agent_socket(&self) -> PathBuf {
         Home::new(&self.home).socket_file()
     }
@@ -110,12 +98,15 @@ impl GlobalOptions {
         }
     }
 
-    /// Prints what `--dry-run` shows: `text` for people, `value` for programs.
-    ///
-    /// # Errors
-    /// Standard output is closed.
-    pub fn print_plan(&self, text: &str, value: &impl Serialize) -> Result<(), CliError> {
-        if self.format.is_json() { print_json(value) } else { print(text) }
+    pub fn style(&self) -> Style {
+        Style { format: self.format, quiet: self.quiet }
+    }
+
+    /// Like [`Self::note`], for what programs learn from the JSON.
+    pub fn note_for_people(&self, text: &str) {
+        if !self.format.is_json() {
+            self.note(text);
+        }
     }
 
     /// Prints a message, unless `-q` was given.

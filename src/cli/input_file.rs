@@ -1,14 +1,14 @@
-//! Files that the user names. `-` is standard input.
+//! Files that the user names, where `-` is standard input, and the private folders that hold copies.
 
-use std::fs::File;
-use std::io::Read as _;
+use std::fs::{File, Permissions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use raptor_machines::config::ARTEFACT_BYTES_MAX;
-use tempfile::TempDir;
+use tempfile::{Builder, TempDir};
 
 use crate::cli::error::CliError;
-use crate::cli::private_folder;
 
 /// What means standard input.
 const STANDARD_INPUT: &str = "-";
@@ -23,15 +23,12 @@ pub struct InputFile {
 
 impl InputFile {
     /// The file at `path`, or a private copy of standard input, which is read completely.
-    ///
-    /// # Errors
-    /// Standard input cannot be copied.
     pub fn open(path: &Path) -> Result<Self, CliError> {
         if !is_standard_input(path) {
             return Ok(Self { path: path.to_owned(), _folder: None });
         }
         let parent = std::env::temp_dir();
-        let folder = private_folder::create(&parent)
+        let folder = private_folder(&parent)
             .map_err(|error| CliError::file("create a folder in", &parent, &error))?;
         let path = folder.path().join("standard-input");
         // One byte more, so that the reader notices that it is too long.
@@ -42,7 +39,6 @@ impl InputFile {
         Ok(Self { path, _folder: Some(folder) })
     }
 
-    /// Where to read it.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -51,4 +47,9 @@ impl InputFile {
 /// True if `path` means standard input.
 pub fn is_standard_input(path: &Path) -> bool {
     path == Path::new(STANDARD_INPUT)
+}
+
+/// Creates a temporary folder in `parent`. Dropping the value removes it.
+pub fn private_folder(parent: &Path) -> io::Result<TempDir> {
+    Builder::new().prefix("raptor-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
 }

@@ -6,18 +6,15 @@ use tokio::sync::watch;
 #[derive(Debug, Clone)]
 pub struct Interrupt(watch::Receiver<bool>);
 
-/// Sets an [`Interrupt`].
 #[derive(Debug)]
 pub struct InterruptSender(watch::Sender<bool>);
 
-/// A pair that is not set.
 pub fn interrupt() -> (InterruptSender, Interrupt) {
     let (sender, receiver) = watch::channel(false);
     (InterruptSender(sender), Interrupt(receiver))
 }
 
 impl InterruptSender {
-    /// Sets the signal for all listeners.
     pub fn raise(&self) {
         self.0.send_replace(true);
     }
@@ -34,7 +31,6 @@ impl Interrupt {
         *self.0.borrow()
     }
 
-    /// Waits for Ctrl-C.
     pub async fn raised(&mut self) {
         // The sender exists as long as the command. Without it, the signal can never be set.
         if self.0.wait_for(|raised| *raised).await.is_err() {

@@ -1,5 +1,5 @@
-//! The command line, the top layer. One file per command, with its arguments beside its function. Only
-//! this layer prints.
+//! The command line. `commands` has the arguments of each command beside its function, which returns an
+//! `Outcome`: a result, or a plan with the work that performs it. Longer work is in `operations`.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -11,11 +11,10 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use raptor_machines::ssh::quote::quote;
 
 use crate::cli::arguments::Arguments;
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ExitStatus};
 
-// The doc comments of arguments are help texts, and a terminal would show backticks as they are.
 pub(crate) mod agent_process;
+// The doc comments of arguments are help texts, and a terminal would show backticks as they are.
 #[allow(clippy::doc_markdown)]
 pub mod arguments;
 mod clone3_fallback;
@@ -24,17 +23,15 @@ pub(crate) mod commands;
 pub(crate) mod configuration;
 pub(crate) mod connect;
 pub(crate) mod error;
-pub(crate) mod exit_status;
 mod file_ownership;
 pub(crate) mod global_options;
+mod help;
 pub(crate) mod input_file;
 pub(crate) mod interrupt;
 pub(crate) mod operations;
+pub(crate) mod outcome;
 pub(crate) mod output;
-mod private_folder;
-pub(crate) mod quote;
 pub(crate) mod secret_decryption;
-mod suggestion;
 pub(crate) mod terminal;
 pub(crate) mod tunnel;
 
@@ -55,7 +52,7 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitStatus::USAGE.into();
         }
         Err(mut error) => {
-            suggestion::improve(&mut error, &Arguments::command(), &words);
+            help::improve(&mut error, &Arguments::command(), &words);
             if error.use_stderr() && wants_json(&words) {
                 return report(&usage_error(&error), true).into();
             }
@@ -80,7 +77,7 @@ fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
             command = command.mut_arg(argument, |it| it.env(Resettable::<OsStr>::Reset));
         }
     }
-    command
+    help::lay_out(command)
 }
 
 /// Refuses empty names and ids, which a script gets from a variable that is not set.
@@ -120,7 +117,7 @@ fn usage_error(error: &clap::Error) -> CliError {
 
 /// The help of the command that `words` start with.
 fn help(words: &[OsString]) -> String {
-    let mut command = Arguments::command();
+    let mut command = help::lay_out(Arguments::command());
     command.build();
     for word in words.iter().skip(1).filter_map(|word| word.to_str()) {
         if let Some(inner) = command.find_subcommand(word).cloned() {
@@ -214,9 +211,9 @@ mod tests {
             let matches = command(|_| true).get_matches_from(words.split(' '));
             assert_eq!(repeated_options(&matches), expected, "{words}");
         }
-        let error = CliError::user("x").with_local_hint("`raptor start` starts it");
+        let error = CliError::user("x").with_local_hint("`raptor agent start` starts it");
         let text = error.with_options("--home /a ").render(false);
-        assert!(text.contains("`raptor --home /a start`"), "{text}");
+        assert!(text.contains("`raptor --home /a agent start`"), "{text}");
         let error = CliError::user("x").with_local_hint("`raptor -c lab spawn` creates it");
         let text = error.with_options("-c lab ").render(false);
         assert!(text.contains("`raptor -c lab spawn`"), "{text}");

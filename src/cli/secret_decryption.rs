@@ -15,9 +15,6 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 
 /// Opens the secrets of `document` with the keys of this home.
-///
-/// # Errors
-/// A key file cannot be read.
 pub fn open(
     globals: &GlobalOptions,
     document: &Value,

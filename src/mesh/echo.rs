@@ -1,5 +1,6 @@
 //! Echo requests, as ICMP has them. The destination answers, or the member on the path where the request's
-//! time to live ends. `raptor ping` and `raptor trace` use them to measure a path and to name its hops.
+//! time to live ends. `raptor net ping` and `raptor net trace` use them to measure a path and to name its
+//! hops.
 //!
 //! Each answer carries a mac under a key that only the asker and the answerer can compute. `docs/mesh.md`
 //! describes the message.

@@ -1,31 +1,34 @@
-//! `raptor agent`: the program that runs on every machine.
-
-pub mod task;
+//! `raptor agent`: the program that runs on every machine, and the processes that it starts beside tasks.
 
 use std::io::Read;
-use std::time::{Duration, SystemTime};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
 use raptor_agent::net::offline_firewall;
 use raptor_api::request::{GetMetrics, StopAgent};
-use raptor_api::{AgentStatus, ApiClient, ClientError, metrics};
+use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
 use raptor_machines::compute::SupervisorRecord;
 use raptor_machines::compute::local::supervisor;
 use raptor_machines::config::Home;
 use raptor_machines::initialise::{self, HomeError};
+use raptor_runtime::process;
+use raptor_sys::clock::wall_clock;
 use raptor_sys::files::SocketPath;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
-use crate::cli::agent_process;
-use crate::cli::commands::connect_stream::join_stdio;
+use crate::cli::commands::ssh::join_stdio;
+use crate::cli::commands::start::StartArguments;
 use crate::cli::commands::status;
 use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{print, print_json};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{AlwaysJson, Report, Text};
+use crate::cli::{agent_process, clone3_fallback};
 
 /// Longest JSON that `init` and `adopt` read, in bytes.
 const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
@@ -39,10 +42,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between two checks whether a stopping agent has ended.
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Run, stop and inspect the agent of this machine
+/// Start, stop and inspect the agent of this machine
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor agent status
+  raptor agent start
   raptor agent supervise
   raptor agent stop --leave")]
 pub enum AgentCommand {
@@ -69,6 +73,7 @@ pub enum AgentCommand {
     #[command(after_long_help = "Examples:
   raptor agent metrics")]
     Metrics,
+    Start(StartArguments),
     /// Stop the agent of this home, or that of --connect
     #[command(after_long_help = "Examples:
   raptor agent stop
@@ -86,10 +91,19 @@ pub enum AgentCommand {
     Gateway(GatewayArguments),
     /// Run a process task of a service
     #[command(hide = true, subcommand)]
-    Task(task::TaskCommand),
+    Task(TaskCommand),
 }
 
-/// Options of `agent gateway`.
+impl AgentCommand {
+    pub fn is_daemon(&self) -> bool {
+        matches!(self, Self::Run | Self::Supervise | Self::Gateway(_))
+    }
+
+    pub fn is_local(&self) -> bool {
+        !matches!(self, Self::Status | Self::Metrics | Self::Stop(_))
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct GatewayArguments {
     /// Take over from the running one, whichever version it has
@@ -97,7 +111,6 @@ pub struct GatewayArguments {
     pub replace: bool,
 }
 
-/// Options of `agent adopt`.
 #[derive(Debug, Args)]
 pub struct AgentAdoptArguments {
     /// Forget another cluster that this machine belongs to
@@ -105,7 +118,6 @@ pub struct AgentAdoptArguments {
     pub force: bool,
 }
 
-/// Options of `agent protect`.
 #[derive(Debug, Args)]
 pub struct AgentProtectArguments {
     /// Remove the block, unless connections to members are open
@@ -113,7 +125,6 @@ pub struct AgentProtectArguments {
     pub end: bool,
 }
 
-/// Options of `agent stop`.
 #[derive(Debug, Args)]
 pub struct AgentStopArguments {
     /// Tell the other members first that this one leaves
@@ -121,69 +132,100 @@ pub struct AgentStopArguments {
     pub leave: bool,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// The agent refuses, or does not answer.
-pub async fn run(globals: &GlobalOptions, command: AgentCommand) -> Result<ExitStatus, CliError> {
-    if let Some(plan) = change(&command).filter(|_| globals.dry_run) {
-        let place = place(globals);
-        let value = serde_json::json!({"plan": plan, "home": globals.home, "agent": place});
-        globals.print_plan(&format!("{plan} of {place}\n"), &value)?;
-        return Ok(ExitStatus::DONE);
+#[derive(Debug, Serialize)]
+struct AgentPlan {
+    agent: String,
+    home: PathBuf,
+    plan: &'static str,
+}
+
+impl Report for AgentPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} of {}", self.plan, self.agent));
     }
+}
+
+#[derive(Debug, Serialize)]
+struct Stopped {
+    stopped: String,
+}
+
+impl Report for Stopped {
+    fn text(&self, _: &mut Text) {}
+}
+
+impl Report for AgentStatus {
+    fn text(&self, text: &mut Text) {
+        text.push(status::agent_text(self, wall_clock(), true));
+    }
+}
+
+impl Report for Vec<MetricFamily> {
+    fn text(&self, text: &mut Text) {
+        text.push(metrics::render(self));
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, command: AgentCommand) -> CommandResult<'_> {
+    let Some(plan) = change(&command) else { return perform(globals, command).await };
+    let plan = AgentPlan { agent: place(globals), home: globals.home.clone(), plan };
+    Ok(Outcome::change(plan, perform(globals, command)))
+}
+
+async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResult<'_> {
+    let home = Home::new(&globals.home);
     match command {
         AgentCommand::Init => {
-            let reply = initialise::initialise(&Home::new(&globals.home), &read_input()?);
-            print_json(&reply.map_err(|error| refused(&error))?)?;
+            let reply = initialise::initialise(&home, &read_input()?);
+            Ok(AlwaysJson(reply.map_err(|error| refused(&error))?).into())
         }
         AgentCommand::Adopt(arguments) => {
-            let home = Home::new(&globals.home);
             let bootstrap = read_input()?;
-            let reply = initialise::adopt(&home, &bootstrap, arguments.force);
-            let reply = reply.map_err(|error| refused(&error))?;
+            let reply = initialise::adopt(&home, &bootstrap, arguments.force)
+                .map_err(|error| refused(&error))?;
             // A running agent has read its file already.
             match client(globals)?.call(&bootstrap).await {
-                Ok(()) | Err(ClientError::Unreachable { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-            print_json(&reply)?;
-        }
-        AgentCommand::Run => return Box::pin(agent_process::run(globals)).await,
-        AgentCommand::Supervise => return agent_process::supervise(globals).await,
-        AgentCommand::Status => {
-            let answer = status_of(globals).await?;
-            if globals.format.is_json() {
-                print_json(&answer)?;
-            } else {
-                print(&status::text(&answer, SystemTime::now().into(), true))?;
+                Ok(()) | Err(ClientError::Unreachable { .. }) => Ok(AlwaysJson(reply).into()),
+                Err(error) => Err(error.into()),
             }
         }
+        AgentCommand::Run => Box::pin(agent_process::run(globals)).await.map(Outcome::Ended),
+        AgentCommand::Supervise => agent_process::supervise(globals).await.map(Outcome::Ended),
+        AgentCommand::Status => Ok(status_of(globals).await?.into()),
         AgentCommand::Metrics => {
-            let families = agent::open(globals).await?.client.call(&GetMetrics).await?;
-            if globals.format.is_json() {
-                print_json(&families)?;
-            } else {
-                print(&metrics::render(&families))?;
-            }
+            Ok(agent::open(globals).await?.client.call(&GetMetrics).await?.into())
         }
-        AgentCommand::Stop(arguments) => stop_meant(globals, arguments.leave).await?,
-        AgentCommand::Task(command) => return task::run(&command),
-        AgentCommand::Protect(AgentProtectArguments { end: true }) => release(globals)?,
-        AgentCommand::Protect(_) => agent_process::protect(globals)?,
+        AgentCommand::Stop(AgentStopArguments { leave }) => {
+            match globals.connect {
+                Some(_) => stop_named(globals, leave).await?,
+                None => stop(&home, leave).await?,
+            }
+            Ok(Stopped { stopped: place(globals) }.into())
+        }
+        AgentCommand::Protect(AgentProtectArguments { end }) => {
+            if end {
+                release(globals)?;
+            } else {
+                agent_process::protect(globals)?;
+            }
+            Ok(Outcome::ENDED)
+        }
         AgentCommand::Connect => {
             let path = globals.agent_socket();
             let failed = |error| CliError::file("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;
             join_stdio(UnixStream::connect(short.as_path()).await.map_err(failed)?).await?;
+            Ok(Outcome::ENDED)
         }
         AgentCommand::Gateway(GatewayArguments { replace }) => {
-            let folder = Home::new(&globals.home).gateway_folder();
-            let ended = Box::pin(raptor_gateway::run(&folder, replace)).await;
+            let ended = Box::pin(raptor_gateway::run(&home.gateway_folder(), replace)).await;
             ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+            Ok(Outcome::ENDED)
+        }
+        AgentCommand::Start(_) | AgentCommand::Task(_) => {
+            Err(CliError::bug("this command has its own entry in the table of commands"))
         }
     }
-    Ok(ExitStatus::DONE)
 }
 
 /// The agent that the command is about: the one that the user named, or that of this home.
@@ -198,7 +240,7 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentStatus, CliError> {
     }
     client(globals)?.status().await.map_err(|error| {
         let hint = failing_start(&Home::new(&globals.home));
-        let hint = hint.unwrap_or_else(|| "`raptor start` starts it".to_owned());
+        let hint = hint.unwrap_or_else(|| "`raptor agent start` starts it".to_owned());
         CliError::from(error).with_hint(hint)
     })
 }
@@ -240,15 +282,13 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
         AgentCommand::Gateway(_) => Some("run the gateway"),
         AgentCommand::Status
         | AgentCommand::Metrics
+        | AgentCommand::Start(_)
         | AgentCommand::Connect
         | AgentCommand::Task(_) => None,
     }
 }
 
 /// Removes the block on the members' addresses, or says why it stays. A home without a machine has none.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
     match offline_firewall::release(&home) {
@@ -278,19 +318,6 @@ fn read_input<T: DeserializeOwned>() -> Result<T, CliError> {
         .map_err(|error| CliError::usage(format!("standard input is not valid: {error}")))
 }
 
-/// Stops the agent that the user named, or that of this home.
-async fn stop_meant(globals: &GlobalOptions, leave: bool) -> Result<(), CliError> {
-    if globals.connect.is_some() {
-        stop_named(globals, leave).await?;
-    } else {
-        stop(&Home::new(&globals.home), leave).await?;
-    }
-    if globals.format.is_json() {
-        print_json(&serde_json::json!({ "stopped": place(globals) }))?;
-    }
-    Ok(())
-}
-
 /// Stops the agent that the user named with `--connect`, and waits until it does not answer.
 async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CliError> {
     let client = agent::open(globals).await?.client;
@@ -314,9 +341,6 @@ fn still_runs() -> CliError {
 /// Stops the agent of a home, and waits until it and its supervisor have ended. This also works while
 /// the agent is starting, or its supervisor is about to restart it. If none runs, there is nothing to
 /// do.
-///
-/// # Errors
-/// The agent refuses, or has not stopped after [`STOP_TIMEOUT`].
 pub async fn stop(home: &Home, leave: bool) -> Result<(), CliError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
@@ -335,4 +359,48 @@ pub async fn stop(home: &Home, leave: bool) -> Result<(), CliError> {
         }
     };
     tokio::time::timeout(STOP_TIMEOUT, gone).await.map_err(|_| still_runs())
+}
+
+/// A shell's exit status for a program that cannot be started.
+const CANNOT_START: i32 = 127;
+
+/// Run a process task of a service
+#[derive(Debug, Subcommand)]
+pub enum TaskCommand {
+    /// Supervise the task in this folder until it has ended
+    Supervise(SuperviseArguments),
+    /// Run a program with the environment of the task in this folder
+    Exec(ExecArguments),
+}
+
+#[derive(Debug, Args)]
+pub struct SuperviseArguments {
+    /// The task's folder
+    pub folder: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct ExecArguments {
+    /// The task's folder
+    pub folder: PathBuf,
+    /// The program and its arguments
+    #[arg(last = true, required = true)]
+    pub argv: Vec<String>,
+}
+
+/// Runs one of the commands. They need neither home nor configuration.
+pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
+    match command {
+        TaskCommand::Supervise(SuperviseArguments { folder }) => {
+            clone3_fallback::enable()
+                .and_then(|()| process::supervise(folder))
+                .map_err(|error| CliError::file("supervise the task in", folder, &error))?;
+            Ok(ExitStatus::DONE)
+        }
+        TaskCommand::Exec(ExecArguments { folder, argv }) => {
+            let error = process::exec(folder, argv);
+            Err(CliError::user(format!("cannot start {}: {error}", argv[0]))
+                .with_exit_status(ExitStatus::of_program(CANNOT_START)))
+        }
+    }
 }

@@ -12,18 +12,18 @@ use raptor_machines::provision::elf;
 use raptor_model::{FieldChange, FieldPath, Name, SecretRecord};
 use raptor_store::secrets::{AgeIdentity, age};
 use raptor_sys::{clock, files};
+use serde::Serialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::commands::secret;
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::{InputFile, is_standard_input};
-use crate::cli::output::mesh::bytes as readable;
-use crate::cli::output::{Table, print, print_json};
+use crate::cli::operations::secrets;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text, bytes as readable};
 use crate::cli::{configuration, secret_decryption};
 
 /// Store files on all members
@@ -67,7 +67,6 @@ pub enum ArtefactCommand {
     },
 }
 
-/// Options of `artefact add`.
 #[derive(Debug, Args)]
 pub struct ArtefactAddArguments {
     /// File to add; `-` for standard input
@@ -87,27 +86,77 @@ pub struct ArtefactAddArguments {
     pub seal: Option<Name>,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, a file cannot be read or written, or an argument is wrong.
-pub async fn run(
-    globals: &GlobalOptions,
-    command: ArtefactCommand,
-) -> Result<ExitStatus, CliError> {
+#[derive(Debug, Serialize)]
+struct ArtefactRow {
+    bytes: u64,
+    name: String,
+    sealed_with: Option<String>,
+    sha256: String,
+    target: Option<String>,
+}
+
+impl Report for Vec<ArtefactRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Artefact", "Size", "Target", "Sealed", "Sha256"]);
+        for row in self {
+            table.push([
+                row.name.clone(),
+                readable(row.bytes),
+                row.target.clone().unwrap_or_default(),
+                row.sealed_with.clone().unwrap_or_default(),
+                format!("{:.12}", row.sha256),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct AddPlan {
+    artefact: Name,
+    file: PathBuf,
+}
+
+impl Report for AddPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("copy {} to all members as {}", self.file.display(), self.artefact));
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Fetched {
+    artefact: Name,
+    bytes: usize,
+    file: PathBuf,
+}
+
+impl Report for Fetched {
+    fn text(&self, _: &mut Text) {}
+}
+
+pub async fn run(globals: &GlobalOptions, command: ArtefactCommand) -> CommandResult<'_> {
     let sources = ConfigSource::open(globals).await?;
     match command {
-        ArtefactCommand::Add(arguments) => add(globals, sources, arguments).await?,
-        ArtefactCommand::Ls => list(globals, &artefacts(globals, &sources)?)?,
-        ArtefactCommand::Get { name, file } => get(globals, &sources, &name, &file).await?,
+        ArtefactCommand::Add(arguments) => add(globals, sources, arguments),
+        ArtefactCommand::Ls => {
+            let mut rows = Vec::new();
+            for (name, Artefact { sha256, bytes, target, sealed_with }) in
+                artefacts(globals, &sources)?
+            {
+                rows.push(ArtefactRow { bytes, name, sealed_with, sha256, target });
+            }
+            Ok(rows.into())
+        }
+        ArtefactCommand::Get { name, file } => {
+            let bytes = get(globals, &sources, &name, &file).await?;
+            Ok(Fetched { artefact: name, bytes, file }.into())
+        }
         ArtefactCommand::Rm { name } => {
             known(&artefacts(globals, &sources)?, &name)?;
-            let note = format!("remove artefact {name}");
             let change = FieldChange::Unset { path: path_of(&name) };
-            write::with(globals, sources, vec![change], Some(note)).await?;
+            write::with(globals, sources, vec![change], Some(format!("remove artefact {name}")))
         }
     }
-    Ok(ExitStatus::DONE)
 }
 
 fn path_of(name: &Name) -> FieldPath {
@@ -135,11 +184,11 @@ fn known<'a>(
     })
 }
 
-async fn add(
+fn add(
     globals: &GlobalOptions,
     sources: ConfigSource,
     arguments: ArtefactAddArguments,
-) -> Result<(), CliError> {
+) -> CommandResult<'_> {
     let ArtefactAddArguments { file, name, target, seal } = arguments;
     if is_standard_input(&file) && name.is_none() && target.is_none() {
         return Err(CliError::usage("standard input has no name: add --name NAME"));
@@ -153,36 +202,34 @@ async fn add(
         Some(target) => Name::from_hostname(&format!("raptor-{target}")),
         None => Name::from_hostname(&file.file_name().unwrap_or_default().to_string_lossy()),
     });
-    if globals.dry_run {
-        let text = format!("copy {} to all members as {name}\n", file.display());
-        return globals.print_plan(&text, &json!({ "artefact": name, "file": file }));
-    }
-    let bytes = match &seal {
-        Some(secret) => sealed(globals, &sources, secret, &bytes).await?,
-        None => bytes,
-    };
-    let artefact = Artefact {
-        sha256: digest_of(&bytes),
-        bytes: bytes.len() as u64,
-        target,
-        sealed_with: seal.map(|secret| secret.to_string()),
-    };
-    match &sources.connection {
-        Some(connection) => {
-            connection
-                .client
-                .upload(&PutArtefact { digest: artefact.sha256.clone() }, bytes)
-                .await?
+    Ok(Outcome::change(AddPlan { artefact: name.clone(), file }, async move {
+        let bytes = match &seal {
+            Some(secret) => sealed(globals, &sources, secret, &bytes).await?,
+            None => bytes,
+        };
+        let artefact = Artefact {
+            sha256: digest_of(&bytes),
+            bytes: bytes.len() as u64,
+            target,
+            sealed_with: seal.map(|secret| secret.to_string()),
+        };
+        match &sources.connection {
+            Some(connection) => {
+                connection
+                    .client
+                    .upload(&PutArtefact { digest: artefact.sha256.clone() }, bytes)
+                    .await?
+            }
+            // Members get the file when it is added again, after the cluster is created.
+            None => ArtefactStore::new(&Home::new(&globals.home))
+                .keep(&bytes)
+                .map(drop)
+                .map_err(|error| CliError::caused(ErrorKind::User, &error))?,
         }
-        // Members get the file when it is added again, after the cluster is created.
-        None => ArtefactStore::new(&Home::new(&globals.home))
-            .keep(&bytes)
-            .map(drop)
-            .map_err(|error| CliError::caused(ErrorKind::User, &error))?,
-    }
-    let note = format!("add artefact {name}");
-    let change = FieldChange::Set { path: path_of(&name), value: json!(artefact) };
-    write::with(globals, sources, vec![change], Some(note)).await
+        let note = format!("add artefact {name}");
+        let change = FieldChange::Set { path: path_of(&name), value: json!(artefact) };
+        write::with(globals, sources, vec![change], Some(note))
+    }))
 }
 
 /// Refuses a program that cannot run on the architecture `target`, as `uname -m` prints it.
@@ -221,7 +268,7 @@ async fn sealed(
         let record =
             SecretRecord { note: "encrypts artefacts".to_owned(), ..SecretRecord::default() };
         let text = || Ok(identity.to_text());
-        let change = secret::sealed(globals, connection, document, name, record, text).await?;
+        let change = secrets::sealed(globals, connection, document, name, record, text).await?;
         let note = format!("set secret {name}");
         connection.client.write(&WriteRequest { note, changes: vec![change] }).await?;
         identity
@@ -244,12 +291,13 @@ fn key(
     })
 }
 
+/// Writes an artefact to `file`. Returns its size.
 async fn get(
     globals: &GlobalOptions,
     sources: &ConfigSource,
     name: &Name,
     file: &Path,
-) -> Result<(), CliError> {
+) -> Result<usize, CliError> {
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let all = artefacts(globals, sources)?;
     let artefact = known(&all, name)?;
@@ -270,31 +318,5 @@ async fn get(
         }
     };
     files::write_atomic(file, &open).map_err(|error| failed(&error))?;
-    if globals.format.is_json() {
-        print_json(&json!({"artefact": name, "file": file, "bytes": open.len()}))?;
-    }
-    Ok(())
-}
-
-fn list(globals: &GlobalOptions, artefacts: &BTreeMap<String, Artefact>) -> Result<(), CliError> {
-    if globals.format.is_json() {
-        let row = |(name, artefact): (&String, &Artefact)| {
-            json!({
-                "name": name, "bytes": artefact.bytes, "sha256": artefact.sha256,
-                "target": artefact.target, "sealed_with": artefact.sealed_with,
-            })
-        };
-        return print_json(&artefacts.iter().map(row).collect::<Vec<_>>());
-    }
-    let mut table = Table::new(["Artefact", "Size", "Target", "Sealed", "Sha256"]);
-    for (name, artefact) in artefacts {
-        table.push([
-            name.clone(),
-            readable(artefact.bytes),
-            artefact.target.clone().unwrap_or_default(),
-            artefact.sealed_with.clone().unwrap_or_default(),
-            artefact.sha256.chars().take(12).collect(),
-        ]);
-    }
-    print(&table.render())
+    Ok(open.len())
 }

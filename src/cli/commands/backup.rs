@@ -6,6 +6,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::StreamExt;
 use raptor_agent::backups;
+use raptor_api::AgentStatus;
 use raptor_api::error::chain;
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, identity_file};
@@ -13,13 +14,13 @@ use raptor_machines::recovery_key;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::Value;
 
 use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{print, print_json, print_message, unless_closed};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text};
 use crate::cli::{configuration, secret_decryption};
 
 /// Targets written in parallel.
@@ -57,7 +58,6 @@ pub struct BackupArguments {
     pub credentials_file: Option<PathBuf>,
 }
 
-/// Result for one target.
 #[derive(Debug, Serialize)]
 struct BackupOutcome {
     target: String,
@@ -69,29 +69,44 @@ struct BackupOutcome {
     error: Option<String>,
 }
 
-/// Backs up to every target.
-///
-/// # Errors
-/// No agent answers, or no target can be opened.
-pub async fn run(
-    globals: &GlobalOptions,
-    arguments: BackupArguments,
-) -> Result<ExitStatus, CliError> {
+#[derive(Debug, Serialize)]
+struct BackupPlan {
+    write_backup_to: Vec<String>,
+}
+
+impl Report for BackupPlan {
+    fn text(&self, text: &mut Text) {
+        for target in &self.write_backup_to {
+            text.line(format!("write a backup to {target}"));
+        }
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let document = connection.client.document().await?;
     let config = configuration::loaded(globals, Some(&document))?.config;
     let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id)?;
     let targets = targets(globals, &arguments, &config, &secrets)?;
-    if globals.dry_run {
-        let titles: Vec<&str> = targets.iter().map(|target| target.title.as_str()).collect();
-        let line = |title: &&str| format!("write a backup to {title}\n");
-        let text: String = titles.iter().map(line).collect();
-        globals.print_plan(&text, &json!({ "write_backup_to": titles }))?;
-        return Ok(ExitStatus::DONE);
-    }
+    let plan =
+        BackupPlan { write_backup_to: targets.iter().map(|target| target.title.clone()).collect() };
+    let keep = arguments.keep.unwrap_or(config.backup.keep);
+    Ok(Outcome::change(plan, async move {
+        Ok(write(globals, &connection.status, &document, &secrets, &targets, keep).await?.into())
+    }))
+}
+
+async fn write(
+    globals: &GlobalOptions,
+    status: &AgentStatus,
+    document: &Value,
+    secrets: &SecretLookup,
+    targets: &[BackupLocation],
+    keep: u32,
+) -> Result<Vec<BackupOutcome>, CliError> {
     let home = Home::new(&globals.home);
     let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
-    let recovery = recovery_key::load(&home.recovery_file(connection.status.cluster_id));
+    let recovery = recovery_key::load(&home.recovery_file(status.cluster_id));
     let proof = match recovery.map_err(|error| user(&error))? {
         Some(key) => Some(BackupMacKey::of(&key)),
         None => secrets(PROOF_SECRET).ok().and_then(|text| BackupMacKey::from_text(&text)),
@@ -102,12 +117,11 @@ pub async fn run(
              --allow-unverified",
         );
     }
-    let made = backups::create(&document, &connection.status, &home, proof.as_ref());
+    let made = backups::create(document, status, &home, proof.as_ref());
     let (head, archive) = made.map_err(|error| {
         CliError::caused(ErrorKind::User, &error)
             .with_hint("`raptor secret recovery --new` creates one")
     })?;
-    let keep = arguments.keep.unwrap_or(config.backup.keep);
     let writing = targets.iter().map(|target| async {
         let written = catalog::write(target, &head, &archive, keep).await;
         let target = target.title.clone();
@@ -130,32 +144,35 @@ pub async fn run(
             },
         }
     });
-    let outcomes: Vec<BackupOutcome> =
-        futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await;
-    report(globals, &outcomes)
+    Ok(futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await)
 }
 
-fn report(globals: &GlobalOptions, outcomes: &[BackupOutcome]) -> Result<ExitStatus, CliError> {
-    if globals.format.is_json() {
-        unless_closed(print_json(&outcomes))?;
-    }
-    for outcome in outcomes {
-        match (&outcome.error, &outcome.name, outcome.bytes) {
-            (Some(error), _, _) => print_message(&format!("error: {error}")),
-            (None, Some(name), Some(bytes)) if !globals.format.is_json() => {
-                print(&format!("{}: {name}, {bytes} bytes, verified\n", outcome.target))?;
+impl Report for Vec<BackupOutcome> {
+    fn text(&self, text: &mut Text) {
+        for BackupOutcome { target, name, bytes, .. } in self {
+            if let (Some(name), Some(bytes)) = (name, bytes) {
+                text.line(format!("{target}: {name}, {bytes} bytes, verified"));
             }
-            _ => {}
-        }
-        if let Some(why) = &outcome.left {
-            print_message(&format!(
-                "{}: the backup is written, but old ones are left: {why}",
-                outcome.target
-            ));
         }
     }
-    let failed = outcomes.iter().filter(|outcome| outcome.error.is_some()).count();
-    Ok(ExitStatus::of_failures(failed, outcomes.len()))
+
+    fn remarks(&self, text: &mut Text) {
+        for BackupOutcome { target, left, error, .. } in self {
+            if let Some(error) = error {
+                text.message(format!("error: {error}"));
+            }
+            if let Some(why) = left {
+                text.message(format!(
+                    "{target}: the backup is written, but old ones are left: {why}"
+                ));
+            }
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        let failed = self.iter().filter(|outcome| outcome.error.is_some()).count();
+        ExitStatus::of_failures(failed, self.len())
+    }
 }
 
 fn targets(
@@ -173,7 +190,8 @@ fn targets(
         return Err(CliError::usage("no TARGET given, and backup.targets is empty"));
     }
     let from_file = credentials(arguments.credentials_file.as_ref())?;
-    let open = |(url, secret): (&String, Option<&String>)| {
+    let mut targets = Vec::new();
+    for (url, secret) in wanted {
         let credentials = match secret {
             Some(name) => {
                 let text = secrets(name).map_err(|why| {
@@ -185,9 +203,11 @@ fn targets(
             None => from_file.clone(),
         };
         let access = access(globals, config, credentials);
-        store::open(url, access).map_err(|error| CliError::caused(ErrorKind::User, &error))
-    };
-    wanted.into_iter().map(open).collect()
+        targets.push(
+            store::open(url, access).map_err(|error| CliError::caused(ErrorKind::User, &error))?,
+        );
+    }
+    Ok(targets)
 }
 
 /// What is needed to open a target.

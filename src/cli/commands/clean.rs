@@ -12,15 +12,15 @@ use raptor_machines::config::Home;
 use raptor_machines::provision::uninstall;
 use raptor_machines::ssh::{InstallPaths, control_path};
 use raptor_model::Name;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::cli::commands::agent;
 use crate::cli::connect::{Contexts, Endpoint};
 use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::output::print_message;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text, print_message};
 
 /// Everything that raptor keeps in its home, except the recovery keys.
 const OWNED: [&str; 14] = [
@@ -51,7 +51,7 @@ const VAGRANT_HOME: &str = ".vagrant-home";
 /// What modules installed stays, and so do files that are not raptor's. Recovery keys stay, too: without
 /// its key, nobody can open a cluster's backups. Other members keep running, and see that
 /// this one left.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Copy, Args)]
 #[command(after_long_help = "Examples:
   raptor clean --dry-run
   raptor clean --yes
@@ -72,24 +72,42 @@ struct CleanupPlan {
     installed: Vec<PathBuf>,
 }
 
-/// Cleans up, after a confirmation.
-///
-/// # Errors
-/// Declined, an agent does not stop, or files cannot be removed.
-pub async fn run(
-    globals: &GlobalOptions,
-    arguments: CleanArguments,
-) -> Result<ExitStatus, CliError> {
-    run_below(globals, &arguments, &InstallPaths::default()).await
+#[derive(Debug, Clone, Serialize)]
+struct Cleanup {
+    remove: Vec<PathBuf>,
+    /// The sockets of the agents.
+    stop: Vec<PathBuf>,
+    /// People have seen the plan then, and need not see it again.
+    #[serde(skip)]
+    is_done: bool,
 }
 
-async fn run_below(
+impl Cleanup {
+    fn lines(&self) -> String {
+        let stop = self.stop.iter().map(|path| format!("stop the agent at {}\n", path.display()));
+        stop.chain(self.remove.iter().map(|path| format!("remove {}\n", path.display()))).collect()
+    }
+}
+
+impl Report for Cleanup {
+    fn text(&self, text: &mut Text) {
+        if !self.is_done {
+            text.push(self.lines());
+        }
+    }
+}
+
+pub fn run(globals: &GlobalOptions, arguments: CleanArguments) -> CommandResult<'_> {
+    run_below(globals, arguments, InstallPaths::default())
+}
+
+fn run_below(
     globals: &GlobalOptions,
-    arguments: &CleanArguments,
-    layout: &InstallPaths,
-) -> Result<ExitStatus, CliError> {
+    arguments: CleanArguments,
+    layout: InstallPaths,
+) -> CommandResult<'_> {
     let home = &globals.home;
-    let mut work = work(home, layout).map_err(|error| CliError::file("read", home, &error))?;
+    let mut work = work(home, &layout).map_err(|error| CliError::file("read", home, &error))?;
     let keys = Home::new(home).recovery_folder();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !arguments.delete_recovery_keys => globals.note(&format!(
@@ -109,12 +127,15 @@ async fn run_below(
              clean` removes it"
         ));
     }
-    if work.remove.is_empty() && work.installed.is_empty() {
+    let plan = Cleanup {
+        remove: [work.remove.as_slice(), &work.installed].concat(),
+        stop: work.stop.iter().map(Home::socket_file).collect(),
+        is_done: false,
+    };
+    let done = Cleanup { is_done: true, ..plan.clone() };
+    if plan.remove.is_empty() {
         globals.note(&format!("there is nothing of raptor in {}", home.display()));
-        if globals.format.is_json() {
-            show(globals, &work)?;
-        }
-        return Ok(ExitStatus::DONE);
+        return Ok(done.into());
     }
     for cluster in clusters_elsewhere(home) {
         globals.note(&format!(
@@ -122,18 +143,22 @@ async fn run_below(
              destroy them first: `raptor -c {cluster} destroy --all`"
         ));
     }
-    if globals.dry_run {
-        show(globals, &work)?;
-        return Ok(ExitStatus::DONE);
-    }
-    let text = text(&work);
-    if globals.yes {
-        globals.note(text.trim_end());
-    } else {
-        print_message(text.trim_end());
-    }
-    let count = work.remove.len() + work.installed.len();
-    confirm(globals, &format!("remove these {count} entries")).await?;
+    Ok(Outcome::change(plan, async move {
+        if !(globals.yes && globals.quiet) {
+            print_message(done.lines().trim_end());
+        }
+        confirm(globals, &format!("remove these {} entries", done.remove.len())).await?;
+        perform(globals, &work, &layout).await?;
+        Ok(done.into())
+    }))
+}
+
+async fn perform(
+    globals: &GlobalOptions,
+    work: &CleanupPlan,
+    layout: &InstallPaths,
+) -> Result<(), CliError> {
+    let home = &globals.home;
     leave(&work.stop).await?;
     end_containers(home).await?;
     agent::release(globals)?;
@@ -153,10 +178,7 @@ async fn run_below(
     // not raptor's.
     let _ = fs::remove_dir(Home::new(home).temporary_machines_folder());
     let _ = fs::remove_dir(home);
-    if globals.format.is_json() {
-        show(globals, &work)?;
-    }
-    Ok(ExitStatus::DONE)
+    Ok(())
 }
 
 /// Stops agents. All at once, or the last ones would replace the first. The other members are told that
@@ -215,22 +237,6 @@ async fn uninstall(layout: &InstallPaths) -> Result<Vec<String>, CliError> {
     })
 }
 
-fn text(work: &CleanupPlan) -> String {
-    let stop = work
-        .stop
-        .iter()
-        .map(Home::socket_file)
-        .map(|path| format!("stop the agent at {}\n", path.display()));
-    let paths = work.remove.iter().chain(&work.installed);
-    stop.chain(paths.map(|path| format!("remove {}\n", path.display()))).collect()
-}
-
-fn show(globals: &GlobalOptions, work: &CleanupPlan) -> Result<(), CliError> {
-    let remove: Vec<_> = work.remove.iter().chain(&work.installed).collect();
-    let stop: Vec<_> = work.stop.iter().map(Home::socket_file).collect();
-    globals.print_plan(&text(work), &json!({ "stop": stop, "remove": remove }))
-}
-
 /// This home, and those of the local machines (`machines/CLUSTER/NAME`).
 fn homes(home: &Path) -> io::Result<Vec<PathBuf>> {
     let mut homes = vec![home.to_owned()];
@@ -285,6 +291,18 @@ mod tests {
 
     const KEEP: CleanArguments = CleanArguments { delete_recovery_keys: false };
 
+    async fn run(globals: &GlobalOptions, arguments: CleanArguments) -> Result<(), CliError> {
+        run_below(globals, arguments, &InstallPaths::default()).await
+    }
+
+    async fn run_below(
+        globals: &GlobalOptions,
+        arguments: CleanArguments,
+        layout: &InstallPaths,
+    ) -> Result<(), CliError> {
+        super::run_below(globals, arguments, layout.clone())?.finish(globals).await.map(drop)
+    }
+
     fn globals(home: &Path, option: &str) -> GlobalOptions {
         let home = home.display().to_string();
         let words = ["raptor", "--quiet", "--home", &home, option, "clean"];
@@ -306,11 +324,11 @@ mod tests {
         std::os::unix::fs::symlink(layout.program(), layout.command()).unwrap();
 
         let other = tempfile::tempdir().unwrap();
-        run_below(&globals(other.path(), "--yes"), &KEEP, &layout).await.unwrap();
+        run_below(&globals(other.path(), "--yes"), KEEP, &layout).await.unwrap();
         assert!(program.exists(), "the command removed another home's program");
-        run_below(&globals(&home, "--dry-run"), &KEEP, &layout).await.unwrap();
+        run_below(&globals(&home, "--dry-run"), KEEP, &layout).await.unwrap();
         assert!(program.exists());
-        run_below(&globals(&home, "--yes"), &KEEP, &layout).await.unwrap();
+        run_below(&globals(&home, "--yes"), KEEP, &layout).await.unwrap();
         assert!(!home.exists() && !log.exists() && !program.exists());
         assert!(Path::new(&layout.command()).symlink_metadata().is_err());
     }

@@ -1,22 +1,27 @@
-//! `raptor compute`
-
-use clap::{Args, Subcommand};
-use raptor_machines::compute::catalog::Catalog;
-use raptor_machines::compute::{CatalogEntry, MachineSize};
-use serde_json::json;
-
-use crate::cli::commands::compute::conformance::ConformanceArguments;
-use crate::cli::commands::compute::image::ImageArguments;
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
-use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations;
-use crate::cli::output::{Table, print, print_json};
+//! `raptor compute`: compute types, their driver plug-ins and their images.
 
 mod conformance;
-mod image;
-mod plugins;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use futures_util::future::join_all;
+use raptor_machines::compute::catalog::Catalog;
+use raptor_machines::compute::plugin::PluginDriver;
+use raptor_machines::compute::plugin::find::{self, FoundPlugin};
+use raptor_machines::compute::plugin::settings::PluginSettings;
+use raptor_machines::compute::{CatalogEntry, MachineSize};
+use raptor_machines::config::Home;
+use serde::Serialize;
+
+use crate::cli::commands::compute::conformance::ConformanceArguments;
+use crate::cli::error::{CliError, with_causes};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::compute_types::{self, ComputeTypeSummary, ImageBuild};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::progress::progress;
+use crate::cli::output::{Report, Table, Text};
 
 /// List, check and test what creates machines: compute types and their drivers
 #[derive(Debug, Subcommand)]
@@ -70,86 +75,85 @@ pub struct ComputeTypeArguments {
     pub compute_type: Option<String>,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// The compute type does not exist, does not answer or cannot do it.
 pub async fn run(
     globals: &GlobalOptions,
     command: ComputeCommand,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
+) -> CommandResult<'_> {
     match command {
-        ComputeCommand::Ls => list(globals).await,
+        ComputeCommand::Ls => {
+            let compute_types = compute_types::configured(globals).await?;
+            Ok(ComputeTypes { compute_types, plugins: installed_plugins(globals).await }.into())
+        }
         ComputeCommand::Check(arguments) => check(globals, arguments.compute_type).await,
-        ComputeCommand::Catalog(arguments) => catalog(globals, arguments.compute_type).await,
-        ComputeCommand::Conformance(arguments) => conformance::run(globals, arguments).await,
-        ComputeCommand::Image(arguments) => image::run(globals, arguments, interrupt).await,
+        ComputeCommand::Catalog(arguments) => {
+            let (compute_type, catalog) =
+                compute_types::catalog(globals, arguments.compute_type).await?;
+            Ok(Offers { compute_type, catalog }.into())
+        }
+        ComputeCommand::Conformance(arguments) => conformance::run(globals, &arguments),
+        ComputeCommand::Image(arguments) => create_image(globals, arguments, interrupt).await,
     }
 }
 
-async fn list(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let compute_types = operations::compute_type_summary::configured(globals).await?;
-    let plugins = plugins::installed(globals).await;
-    if globals.format.is_json() {
-        let compute_types: Vec<_> = compute_types
-            .iter()
-            .map(|it| {
-                json!({
-                    "name": it.name,
-                    "driver": it.driver,
-                    "is_default": it.is_default,
-                    "description": it.description,
-                })
-            })
-            .collect();
-        print_json(&json!({"compute_types": compute_types, "plugins": plugins}))?;
-        return Ok(ExitStatus::DONE);
-    }
-    let mut table = Table::new(["NAME", "DRIVER", "DEFAULT", "DESCRIPTION"]);
-    for it in compute_types {
-        let mark = if it.is_default { "yes" } else { "" };
-        table.push([it.name, it.driver, mark.to_owned(), it.description]);
-    }
-    print(&table.render())?;
-    if !plugins.is_empty() {
-        print(&format!("\n{}", plugins::render(plugins)))?;
-    }
-    Ok(ExitStatus::DONE)
+#[derive(Debug, Serialize)]
+struct ComputeTypes {
+    compute_types: Vec<ComputeTypeSummary>,
+    plugins: Vec<PluginStatus>,
 }
 
-/// Prints whether a driver can create machines.
-///
-/// # Errors
-/// The reason why it cannot.
-pub async fn check(
-    globals: &GlobalOptions,
-    compute_type: Option<String>,
-) -> Result<ExitStatus, CliError> {
-    let (name, summary) =
-        operations::compute_type_summary::check_available(globals, compute_type).await?;
-    if globals.format.is_json() {
-        print_json(&json!({"compute_type": name, "available": true, "summary": summary}))?;
-    } else {
-        print(&format!("{name}: {summary}\n"))?;
+impl Report for ComputeTypes {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["NAME", "DRIVER", "DEFAULT", "DESCRIPTION"]);
+        for ComputeTypeSummary { name, driver, description, is_default } in &self.compute_types {
+            table.push([name.as_str(), driver, if *is_default { "yes" } else { "" }, description]);
+        }
+        text.push(table.render());
+        if !self.plugins.is_empty() {
+            text.push(format!("\n{}", plugin_table(&self.plugins)));
+        }
     }
-    Ok(ExitStatus::DONE)
 }
 
-async fn catalog(
-    globals: &GlobalOptions,
-    compute_type: Option<String>,
-) -> Result<ExitStatus, CliError> {
-    let (name, catalog) = operations::compute_type_summary::catalog(globals, compute_type).await?;
-    if globals.format.is_json() {
-        print_json(&json!({"compute_type": name, "catalog": catalog}))?;
-        return Ok(ExitStatus::DONE);
+#[derive(Debug, Serialize)]
+struct Availability {
+    available: bool,
+    compute_type: String,
+    summary: String,
+}
+
+impl Report for Availability {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{}: {}", self.compute_type, self.summary));
     }
-    match catalog {
-        Some(catalog) => print(&render(&catalog))?,
-        None => print(&format!("{name} has no sizes, regions or images to choose from\n"))?,
+}
+
+/// Fails with the reason if the compute type cannot create machines.
+pub async fn check(globals: &GlobalOptions, compute_type: Option<String>) -> CommandResult<'_> {
+    let (compute_type, summary) = compute_types::check_available(globals, compute_type).await?;
+    Ok(Availability { available: true, compute_type, summary }.into())
+}
+
+#[derive(Debug, Serialize)]
+struct Offers {
+    compute_type: String,
+    catalog: Option<Catalog>,
+}
+
+impl Report for Offers {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        match &self.catalog {
+            Some(catalog) => text.push(render(catalog)),
+            None => text.line(format!(
+                "{} has no sizes, regions or images to choose from",
+                self.compute_type
+            )),
+        }
     }
-    Ok(ExitStatus::DONE)
 }
 
 fn render(catalog: &Catalog) -> String {
@@ -171,6 +175,120 @@ fn render(catalog: &Catalog) -> String {
     };
     let (regions, images) = (offers("REGION", &catalog.regions), offers("IMAGE", &catalog.images));
     format!("{regions}\n{images}\n{}", sizes.render())
+}
+
+/// Time limit for a plug-in to describe itself.
+const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
+
+/// An installed plug-in, as `-o json` prints it.
+#[derive(Debug, Serialize)]
+struct PluginStatus {
+    /// `NAME` of `raptor-driver-NAME`.
+    name: String,
+    /// Its own version; empty if it does not work.
+    version: String,
+    path: PathBuf,
+    /// None if the program cannot be read.
+    sha256: Option<String>,
+    /// Its own description; empty if it does not work.
+    description: String,
+    /// Why it does not work.
+    problem: Option<String>,
+}
+
+/// Asks all installed plug-ins what they are.
+async fn installed_plugins(globals: &GlobalOptions) -> Vec<PluginStatus> {
+    let folders = find::folders(None, &Home::new(&globals.home).drivers_folder());
+    join_all(find::all(&folders).into_iter().map(describe_plugin)).await
+}
+
+async fn describe_plugin(found: FoundPlugin) -> PluginStatus {
+    let settings = PluginSettings { timeout_ms: DESCRIBE_TIMEOUT_MS, ..PluginSettings::default() };
+    let plugin = PluginDriver::at(&found.name, settings, &found.path);
+    let (version, description, problem) = match plugin.describe().await {
+        Ok(it) => (it.version.clone(), it.description.clone(), None),
+        Err(error) => (String::new(), String::new(), Some(with_causes(&error))),
+    };
+    let sha256 = find::digest(&found.path).ok();
+    PluginStatus { name: found.name, version, path: found.path, sha256, description, problem }
+}
+
+fn plugin_table(plugins: &[PluginStatus]) -> String {
+    let mut table = Table::new(["PLUG-IN", "VERSION", "PATH", "DESCRIPTION"]);
+    for plugin in plugins {
+        let description = match &plugin.problem {
+            Some(problem) => format!("does not work: {problem}"),
+            None => plugin.description.clone(),
+        };
+        table.push([
+            &plugin.name,
+            &plugin.version,
+            &plugin.path.display().to_string(),
+            &description,
+        ]);
+    }
+    table.render()
+}
+
+#[derive(Debug, Args)]
+pub struct ImageArguments {
+    /// Compute type [default: default_compute_type]
+    #[arg(long, value_name = "TYPE")]
+    compute_type: Option<String>,
+
+    /// Server type [default: default_server_type]
+    #[arg(long, value_name = "TYPE")]
+    server_type: Option<String>,
+
+    /// Name of the image [default: raptor-SERVER_TYPE]
+    #[arg(long, value_name = "NAME")]
+    image: Option<String>,
+}
+
+pub async fn create_image(
+    globals: &GlobalOptions,
+    arguments: ImageArguments,
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let is_valid = |image: &String| {
+        image.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && image.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte))
+    };
+    if let Some(image) = arguments.image.as_ref().filter(|image| !is_valid(image)) {
+        return Err(CliError::usage(format!("{image:?} is not a valid image name")));
+    }
+    let ImageArguments { compute_type, server_type, image } = arguments;
+    let build = ImageBuild::prepare(globals, compute_type, server_type, image).await?;
+    let plan = MachineImage {
+        compute_type: build.compute_type.clone(),
+        image: build.image.clone(),
+        is_created: false,
+    };
+    Ok(Outcome::change(plan.clone(), async move {
+        build.perform(globals, progress(globals), interrupt).await?;
+        Ok(MachineImage { is_created: true, ..plan }.into())
+    }))
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct MachineImage {
+    compute_type: String,
+    image: String,
+    #[serde(skip)]
+    is_created: bool,
+}
+
+impl Report for MachineImage {
+    fn text(&self, text: &mut Text) {
+        let Self { compute_type, image, is_created } = self;
+        if !is_created {
+            return text.line(format!("create the image {image} from a {compute_type} machine"));
+        }
+        text.line(image);
+        text.note(format!(
+            "to use the image: raptor config set compute_types.{compute_type}.image '\"{image}\"'"
+        ));
+    }
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! `raptor context`
 
 use clap::Subcommand;
-use raptor_model::Name;
-use serde_json::{Value, json};
+use raptor_model::{ClusterId, Genesis, Name};
+use serde::Serialize;
 
 use crate::cli::connect::agent::read_contexts;
-use crate::cli::connect::{Contexts, local_clusters};
+use crate::cli::connect::{Contexts, Endpoint, local_clusters};
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{Table, print, print_json};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text};
 
 /// Endpoints per cluster that `context ls` shows; `context show` prints all.
 const SHOWN: usize = 2;
@@ -51,24 +51,22 @@ pub enum ContextCommand {
     },
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// The cluster is unknown, or the file cannot be read or written.
-pub fn run(globals: &GlobalOptions, command: ContextCommand) -> Result<ExitStatus, CliError> {
+pub fn run(globals: &GlobalOptions, command: ContextCommand) -> CommandResult<'_> {
     let mut contexts = read_contexts(globals)?;
     if contexts.forget_gone() && !globals.dry_run {
         contexts.save(&globals.home)?;
     }
-    match command {
-        ContextCommand::Ls => list(globals, &contexts)?,
+    let (plan, done) = match command {
+        ContextCommand::Ls => return Ok(contexts.into()),
         ContextCommand::Show { name } => {
-            let name = name.or_else(|| globals.cluster.clone()).or(contexts.current.clone());
-            let Some(name) = name else {
+            let Some(name) = name.or_else(|| globals.cluster.clone()).or(contexts.current) else {
                 return Err(CliError::user("there is no cluster yet")
                     .with_hint("`raptor spawn` creates one"));
             };
-            show(globals, &contexts, &name)?;
+            let context = contexts.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
+            let (genesis, connections) = (context.genesis, context.connections);
+            let cluster_id = genesis.as_ref().map(Genesis::cluster_id);
+            return Ok(ShownContext { name, cluster_id, genesis, connections }.into());
         }
         ContextCommand::Use { name } => {
             if let Some(endpoint) = &globals.connect {
@@ -78,12 +76,9 @@ pub fn run(globals: &GlobalOptions, command: ContextCommand) -> Result<ExitStatu
                 return Err(unknown(&name));
             }
             contexts.current = Some(name.clone());
-            if globals.dry_run {
-                let plan = json!({ "use": name });
-                globals.print_plan(&format!("use cluster {name}\n"), &plan)?;
-            } else {
-                save(globals, &contexts, &json!({ "current": name }))?;
-            }
+            let done =
+                ContextChanged { current: Some(name.clone()), removed: None, is_switched: false };
+            (ContextPlan::Use { r#use: name }, done)
         }
         ContextCommand::Rm { name } => {
             check_machines(globals, &contexts, &name)?;
@@ -91,25 +86,16 @@ pub fn run(globals: &GlobalOptions, command: ContextCommand) -> Result<ExitStatu
             if !contexts.remove(&name) {
                 return Err(unknown(&name));
             }
-            let next = contexts.current.as_ref();
-            let switch = match next {
-                _ if before.as_ref() == next => None,
-                Some(next) => Some(format!("the current cluster is {next} then")),
-                None => Some("there is no current cluster then".to_owned()),
-            };
-            if globals.dry_run {
-                let lines = [Some(format!("forget cluster {name}")), switch];
-                let text: String = lines.into_iter().flatten().map(|line| line + "\n").collect();
-                globals.print_plan(&text, &json!({ "remove": name, "current": next }))?;
-            } else {
-                save(globals, &contexts, &json!({ "removed": name, "current": next }))?;
-                if let Some(switch) = switch {
-                    globals.note(switch.trim_end_matches(" then"));
-                }
-            }
+            let (current, is_switched) = (contexts.current.clone(), contexts.current != before);
+            let plan =
+                ContextPlan::Remove { current: current.clone(), remove: name.clone(), is_switched };
+            (plan, ContextChanged { current, removed: Some(name), is_switched })
         }
-    }
-    Ok(ExitStatus::DONE)
+    };
+    Ok(Outcome::change(plan, async move {
+        contexts.save(&globals.home)?;
+        Ok(done.into())
+    }))
 }
 
 /// Refuses to forget machines that run on this computer: nothing else leads to them.
@@ -135,45 +121,94 @@ fn unknown(name: &Name) -> CliError {
         .with_hint("`raptor context ls` lists the known ones")
 }
 
-fn save(globals: &GlobalOptions, contexts: &Contexts, done: &Value) -> Result<(), CliError> {
-    contexts.save(&globals.home)?;
-    if globals.format.is_json() { print_json(done) } else { Ok(()) }
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum ContextPlan {
+    Use {
+        r#use: Name,
+    },
+    Remove {
+        current: Option<Name>,
+        remove: Name,
+        #[serde(skip)]
+        is_switched: bool,
+    },
 }
 
-fn list(globals: &GlobalOptions, contexts: &Contexts) -> Result<(), CliError> {
-    if globals.format.is_json() {
-        return print_json(contexts);
+impl Report for ContextPlan {
+    fn text(&self, text: &mut Text) {
+        match self {
+            Self::Use { r#use: name } => text.line(format!("use cluster {name}")),
+            Self::Remove { current, remove, is_switched } => {
+                text.line(format!("forget cluster {remove}"));
+                if *is_switched {
+                    text.line(format!("{} then", current_text(current.as_ref())));
+                }
+            }
+        }
     }
-    let mut table = Table::new(["Current", "Cluster", "Connections"]);
-    for (name, context) in &contexts.contexts {
-        let mark = if contexts.current.as_ref() == Some(name) { "*" } else { "" };
-        let ways: Vec<String> = context.connections.iter().map(ToString::to_string).collect();
-        let more = match ways.len().saturating_sub(SHOWN) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let shown = ways.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-        table.push([mark.to_owned(), name.to_string(), format!("{shown}{more}")]);
-    }
-    print(&table.render())
 }
 
-fn show(globals: &GlobalOptions, contexts: &Contexts, name: &Name) -> Result<(), CliError> {
-    let context = contexts.contexts.get(name).ok_or_else(|| unknown(name))?;
-    let id = context.genesis.as_ref().map(raptor_model::Genesis::cluster_id);
-    if globals.format.is_json() {
-        return print_json(&json!({
-            "name": name,
-            "cluster_id": id,
-            "genesis": context.genesis,
-            "connections": context.connections,
-        }));
+#[derive(Debug, Serialize)]
+struct ContextChanged {
+    current: Option<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removed: Option<Name>,
+    /// The current cluster was removed.
+    #[serde(skip)]
+    is_switched: bool,
+}
+
+impl Report for ContextChanged {
+    fn text(&self, _: &mut Text) {}
+
+    fn remarks(&self, text: &mut Text) {
+        if self.is_switched {
+            text.note(current_text(self.current.as_ref()));
+        }
     }
-    let id = id.map_or_else(|| "id unknown".to_owned(), |id| id.to_string());
-    let ways: String = context
-        .connections
-        .iter()
-        .flat_map(|way| ["  ".to_owned(), way.to_string(), "\n".to_owned()])
-        .collect();
-    print(&format!("{name} ({id})\n{ways}"))
+}
+
+fn current_text(current: Option<&Name>) -> String {
+    match current {
+        Some(name) => format!("the current cluster is {name}"),
+        None => "there is no current cluster".to_owned(),
+    }
+}
+
+impl Report for Contexts {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Current", "Cluster", "Connections"]);
+        for (name, context) in &self.contexts {
+            let mark = if self.current.as_ref() == Some(name) { "*" } else { "" };
+            let shown: Vec<String> =
+                context.connections.iter().take(SHOWN).map(ToString::to_string).collect();
+            let more = match context.connections.len() - shown.len() {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            table.push([mark.to_owned(), name.to_string(), shown.join(", ") + &more]);
+        }
+        text.push(table.render());
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct ShownContext {
+    name: Name,
+    cluster_id: Option<ClusterId>,
+    genesis: Option<Genesis>,
+    connections: Vec<Endpoint>,
+}
+
+impl Report for ShownContext {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        let id = self.cluster_id.map_or_else(|| "id unknown".to_owned(), |id| id.to_string());
+        text.line(format!("{} ({id})", self.name));
+        for endpoint in &self.connections {
+            text.line(format!("  {endpoint}"));
+        }
+    }
 }

@@ -1,39 +1,30 @@
-//! `raptor deploy`: runs the services of a Compose file.
-
-mod existing_volumes;
-mod file_secrets;
-mod plan_text;
+//! `raptor deploy` runs the services of a Compose file; `raptor run` makes such a file of its arguments.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::rc::Rc;
 
 use clap::Args;
-use raptor_api::request::PutArtefact;
-use raptor_api::{AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
-use raptor_compose::{Content, Reading, Request, read};
-use raptor_model::{AppRecord, AppSpec, NodeId};
-use raptor_planner::services::{ServiceChange, Step, changes};
-use serde_json::json;
+use raptor_api::deploy::DeployResult;
+use raptor_compose::{LocalPath, ProjectFiles, Reading, Request, read};
+use raptor_model::AppSpec;
+use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
-use crate::cli::commands::deploy::existing_volumes::existing_volumes;
-use crate::cli::commands::deploy::file_secrets::file_secrets;
-use crate::cli::commands::deploy::plan_text::{describe, summary};
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::connect::agent;
+use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::InputFile;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{
-    DeployOutcome, DeployResult, Project, build_images, deploy_changes, follow, pin_images,
-    push_image, records,
-};
+use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
+use crate::cli::operations::apps::{Project, build_images};
 use crate::cli::operations::confirm::confirm_unless_no;
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
-use crate::cli::output::{print, print_json, print_message, unless_closed};
+use crate::cli::output::{Report, Text};
 
 /// Run the services of a Compose file
 ///
@@ -82,31 +73,26 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
 }
 
 /// Deploys the app and waits until it is ready.
-///
-/// # Errors
-/// The file cannot be read, no agent answers, or the services do not get ready.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: DeployArguments,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
+) -> CommandResult<'_> {
     let reading = read_files(&arguments)?;
     run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
 
 /// Deploys what was read from files or arguments.
-pub(super) async fn run_reading(
-    globals: &GlobalOptions,
+pub(super) async fn run_reading<'a>(
+    globals: &'a GlobalOptions,
     mut reading: Reading,
     only: &[String],
     detach: bool,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
-    for warning in &reading.warnings {
-        globals.note(&format!("warning: {warning}"));
-    }
+) -> CommandResult<'a> {
+    warn(globals, &reading.warnings);
     if !reading.refusals.is_empty() {
-        return refuse(globals, &reading);
+        return Ok(Refusal::of(&reading).into());
     }
     check_features(&reading.app)?;
     let connection = agent::open(globals).await?;
@@ -116,7 +102,31 @@ pub(super) async fn run_reading(
     if !globals.dry_run {
         build_images(globals, &mut reading.app, &reading.builds).await?;
     }
-    Deploy { globals, connection, detach }.run(reading, only, interrupt).await
+    let deployment = Rc::new(Deployment::prepare(globals, connection, reading, only).await?);
+    warn(globals, &deployment.warnings);
+    if let Some(deployed) = deployment.already_deployed().await? {
+        return Ok(deployed.into());
+    }
+    let planned = Rc::clone(&deployment);
+    Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
+        globals.note_for_people(summary(&deployment.summary()).trim_end());
+        let (volumes, warnings) = deployment.place_volumes().await?;
+        warn(globals, &warnings);
+        if std::io::stdin().is_terminal() {
+            confirm_unless_no(globals, "deploy").await?;
+        }
+        let progress = progress(globals);
+        Ok(deployment
+            .perform(globals, volumes, detach, progress.as_ref(), &interrupt)
+            .await?
+            .into())
+    }))
+}
+
+fn warn(globals: &GlobalOptions, warnings: &[impl std::fmt::Display]) {
+    for warning in warnings {
+        globals.note(&format!("warning: {warning}"));
+    }
 }
 
 /// Says what a file may ask for and raptor does not do.
@@ -163,279 +173,277 @@ fn read_files(arguments: &DeployArguments) -> Result<Reading, CliError> {
     Ok(read(&request, &Project))
 }
 
-/// Says everything that is wrong with the files at once.
-fn refuse(globals: &GlobalOptions, reading: &Reading) -> Result<ExitStatus, CliError> {
-    let count = reading.refusals.len();
-    let message = format!(
-        "{} cannot be deployed: {count} {}",
-        reading.app.name,
-        if count == 1 { "reason" } else { "reasons" }
-    );
-    let details: Vec<String> = reading.refusals.iter().map(ToString::to_string).collect();
-    if globals.format.is_json() {
-        let error = json!({"kind": "format_error", "message": message, "details": details});
-        unless_closed(print_json(
-            &json!({"app": reading.app.name, "result": null, "error": error}),
-        ))?;
-        return Ok(ExitStatus::USAGE);
-    }
-    let error = CliError::usage(message);
-    Err(details.into_iter().fold(error, CliError::with_detail))
+/// Everything that is wrong with the files.
+#[derive(Debug, Serialize)]
+struct Refusal {
+    app: String,
+    error: FormatError,
+    /// Null, in the place of a [`DeployResult`].
+    result: (),
 }
 
-/// One run of the command.
-struct Deploy<'a> {
-    globals: &'a GlobalOptions,
-    connection: Connection,
-    detach: bool,
+#[derive(Debug, Serialize)]
+struct FormatError {
+    details: Vec<String>,
+    kind: &'static str,
+    message: String,
 }
 
-impl Deploy<'_> {
-    async fn run(
-        &self,
-        mut reading: Reading,
-        only: &[String],
-        interrupt: Interrupt,
-    ) -> Result<ExitStatus, CliError> {
-        let started = Instant::now();
-        let client = &self.connection.client;
-        let document = client.document().await?;
-        let known = records(&document);
-        let record = known.get(&reading.app.name);
-        let old = record.and_then(running_spec);
-        let mut writes =
-            file_secrets(self.globals, &self.connection, &document, record, &mut reading).await?;
-        let mut spec = choose_services(old.as_ref(), &reading.app, only)?;
-        let images = pin_images(self.globals, client, &mut spec, old.as_ref()).await?;
-        let (app, revision) = (spec.name.clone(), spec.revision());
-        let node = self.node(record).await?;
-        let (attempt, own) = deploy_changes(record, &spec, node);
-        // A number that was set by hand ends with a file that names one.
-        let is_same = writes.is_empty() && is_only_attempt(&own);
-        writes.extend(own);
-        let status = client.apps().await?.into_iter().find(|status| status.app == app);
-        if let Some(status) = status.filter(|status| is_same && is_running(status, &revision)) {
-            let result = DeployResult::AlreadyDeployed;
-            let outcome = DeployOutcome { result, status: Some(status), error: None };
-            return self.finish(&app, &revision, started, &outcome, false);
-        }
-        let changes = changes(old.as_ref(), &spec);
-        let plan = PlanRequest {
-            app: app.clone(),
-            revision: revision.clone(),
-            json: spec.to_canonical_json(),
+impl Refusal {
+    fn of(reading: &Reading) -> Self {
+        let (app, count) = (reading.app.name.clone(), reading.refusals.len());
+        let reasons = if count == 1 { "reason" } else { "reasons" };
+        let error = FormatError {
+            details: reading.refusals.iter().map(ToString::to_string).collect(),
+            kind: "format_error",
+            message: format!("{app} cannot be deployed: {count} {reasons}"),
         };
-        if self.globals.dry_run {
-            let steps = client.call(&plan).await?;
-            return self.print_plan(&app, &revision, &changes, &steps);
-        }
-        if !self.globals.format.is_json() {
-            self.globals.note(summary(&app, &revision, &changes).trim_end());
-        }
-        writes.extend(existing_volumes(self.globals, client, record, &spec).await?);
-        if std::io::stdin().is_terminal() {
-            confirm_unless_no(self.globals, "deploy").await?;
-        }
-        self.upload(&reading).await?;
-        for image in &images {
-            push_image(self.globals, client, image).await?;
-        }
-        let request = WriteRequest { note: format!("deploy {app} {revision}"), changes: writes };
-        client.write(&request).await?;
-        if self.detach {
-            let outcome =
-                DeployOutcome { result: DeployResult::Started, status: None, error: None };
-            return self.finish(&app, &revision, started, &outcome, false);
-        }
-        let progress = progress(self.globals);
-        let outcome = follow(client, &app, &attempt, &progress, &interrupt).await?;
-        // A plan assumes that every task works, so it fails only if no member can run one.
-        let has_no_member =
-            matches!(outcome.result, DeployResult::NotReady | DeployResult::RolledBack)
-                && client.call(&plan).await.is_ok_and(|steps| {
-                    steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
-                });
-        self.finish(&app, &revision, started, &outcome, has_no_member)
+        Self { app, error, result: () }
+    }
+}
+
+impl Report for Refusal {
+    fn text(&self, text: &mut Text) {
+        let error = CliError::usage(&self.error.message);
+        text.fail(self.error.details.iter().fold(error, CliError::with_detail));
     }
 
-    /// The member that this command talks to, or did when the app was deployed first: folders of the machine
-    /// are there.
-    async fn node(&self, record: Option<&AppRecord>) -> Result<NodeId, CliError> {
-        let members = self.connection.client.members().await?;
-        let known = record.and_then(|record| record.node);
-        let known = known.filter(|node| members.iter().any(|member| member.id == *node));
-        Ok(known.unwrap_or(self.connection.status.node))
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::USAGE
     }
+}
 
-    /// Copies the files that travel with the revision to the cluster.
-    async fn upload(&self, reading: &Reading) -> Result<(), CliError> {
-        for (sha256, content) in &reading.contents {
-            let bytes = match content {
-                Content::Inline(bytes) => bytes.clone(),
-                Content::File(path) => {
-                    let path = PathBuf::from(path);
-                    std::fs::read(&path).map_err(|error| CliError::file("read", &path, &error))?
-                }
-            };
-            self.connection.client.upload(&PutArtefact { digest: sha256.clone() }, bytes).await?;
+impl Report for DeployPlan {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        text.push(summary(self));
+        for step in &self.steps {
+            text.line(describe(step));
         }
-        Ok(())
     }
+}
 
-    fn print_plan(
-        &self,
-        app: &str,
-        revision: &str,
-        changes: &[ServiceChange],
-        steps: &[Step],
-    ) -> Result<ExitStatus, CliError> {
-        let mut text = summary(app, revision, changes);
-        for step in steps {
-            let _ = writeln!(text, "{}", describe(step));
-        }
-        let value = json!({"app": app, "revision": revision, "changes": changes, "steps": steps});
-        self.globals.print_plan(&text, &value)?;
-        Ok(ExitStatus::DONE)
+/// The services of a deploy, one in a line.
+fn summary(DeployPlan { app, revision, changes, .. }: &DeployPlan) -> String {
+    let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
+    let count = changes.len();
+    let what = if count == 1 { "service changes" } else { "services change" };
+    let mut text = format!("{app} {revision}: {differing} of {count} {what}\n");
+    let width = changes.iter().map(|change| change.service.len()).max().unwrap_or_default();
+    for ServiceChange { service, change, details, replicas } in changes {
+        let details = details.join(", ");
+        let _ = writeln!(text, "  {} {service:width$}  {replicas}  {details}", change.mark());
     }
+    text
+}
 
-    fn finish(
-        &self,
-        app: &str,
-        revision: &str,
-        started: Instant,
-        outcome: &DeployOutcome,
-        has_no_member: bool,
-    ) -> Result<ExitStatus, CliError> {
-        let closed = outcome.status.as_ref().and_then(closed_port);
-        let mut outcome = match closed.filter(|_| outcome.error.is_none()) {
-            Some(why) => DeployOutcome {
-                result: DeployResult::PortTaken,
-                error: Some(why),
-                ..outcome.clone()
-            },
-            None => outcome.clone(),
-        };
-        outcome.status.iter_mut().for_each(|status| self.connection.name_places(status));
-        let is_done = matches!(
-            outcome.result,
-            DeployResult::Deployed | DeployResult::AlreadyDeployed | DeployResult::Started
-        );
-        let exit_status = if is_done { ExitStatus::DONE } else { ExitStatus::FAILED };
-        let seconds = started.elapsed().as_secs_f64();
-        let services = outcome.status.as_ref().map(|status| status.services.as_slice());
-        let services = services.unwrap_or_default();
-        let places: Vec<&String> = services.iter().flat_map(|service| &service.published).collect();
-        let log = outcome.status.as_ref().map(|status| status.log.clone()).unwrap_or_default();
-        if self.globals.format.is_json() {
-            let error = outcome.error.as_ref().map(|message| {
-                let kind = match outcome.result {
-                    DeployResult::Superseded => "superseded",
-                    DeployResult::PortTaken => "port_taken",
-                    _ if has_no_member => "no_nodes",
-                    _ => "not_ready",
-                };
-                json!({"kind": kind, "message": message, "log": log})
-            });
-            unless_closed(print_json(&json!({
-                "app": app, "revision": revision, "result": outcome.result, "seconds": seconds,
-                "published": places, "services": services, "error": error,
-            })))?;
-            return Ok(exit_status);
+fn describe(step: &Step) -> String {
+    match step {
+        Step::Start { service, slot, .. } if desired::is_job(service) => {
+            format!("run {service}.{slot}")
         }
-        if let Some(error) = &outcome.error {
-            for line in &log {
-                print_message(&format!("  | {line}"));
+        Step::Start { service, slot, .. } => {
+            format!("start {service}.{slot}, and wait until it is ready")
+        }
+        Step::Drain { task, .. } => format!("send no new requests to {task}"),
+        Step::Stop { task, .. } => format!("stop {task}"),
+        Step::Accept { revision } => format!("{revision} is ready"),
+        Step::Fail { attempt, reason, .. } => format!("{attempt} fails: {reason}"),
+    }
+}
+
+impl Report for Deployed {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        let Self { app, revision, .. } = self;
+        if let Some(failure) = &self.error {
+            for line in &failure.log {
+                text.message(format!("  | {line}"));
             }
-            let error = CliError::user(format!("{app} {revision}: {error}"));
-            return Err(with_remedy(error, app, &outcome, has_no_member));
+            let error = CliError::user(format!("{app} {revision}: {}", failure.message));
+            return text
+                .fail(remedy(self, failure.kind).into_iter().fold(error, CliError::with_hint));
         }
-        let word = match outcome.result {
+        for service in &self.services {
+            let note = Some(&service.note).filter(|note| !note.is_empty());
+            for warning in service.unpublished.iter().chain(note) {
+                text.note(format!("warning: {}: {warning}", service.service));
+            }
+        }
+        for place in &self.published {
+            text.line(place);
+        }
+        let result = match self.result {
             DeployResult::AlreadyDeployed => "already deployed".to_owned(),
             DeployResult::Started => "started; `raptor services` shows how far it is".to_owned(),
-            _ => format!("deployed in {seconds:.1} s"),
+            _ => format!("deployed in {:.1} s", self.seconds),
         };
-        for service in services {
-            for note in
-                service.unpublished.iter().chain(Some(&service.note).filter(|it| !it.is_empty()))
-            {
-                self.globals.note(&format!("warning: {}: {note}", service.service));
-            }
-        }
-        let lines = places.into_iter().cloned().chain([format!("{app} {revision}: {word}\n")]);
-        print(&lines.collect::<Vec<String>>().join("\n"))?;
-        Ok(exit_status)
+        text.line(format!("{app} {revision}: {result}"));
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.result.is_success() { ExitStatus::DONE } else { ExitStatus::FAILED }
     }
 }
 
-/// Adds what runs after a failed deploy, and what the person can do.
-fn with_remedy(
-    error: CliError,
-    app: &str,
-    outcome: &DeployOutcome,
-    has_no_member: bool,
-) -> CliError {
-    let look = if has_no_member {
-        "`raptor members` lists the members".to_owned()
-    } else {
-        format!("`raptor logs {app}` shows more")
+/// What runs after a failed deploy, and what the person can do.
+fn remedy(Deployed { app, result, running, .. }: &Deployed, kind: FailureKind) -> Option<String> {
+    let more = match kind {
+        FailureKind::NoNodes => "`raptor members` lists the members".to_owned(),
+        _ => format!("`raptor logs {app}` shows more"),
     };
-    match outcome.result {
-        DeployResult::RolledBack => {
-            let running = outcome.status.as_ref().map_or("", |status| &status.revision);
-            error.with_hint(format!("{running} runs as before; {look}"))
+    match result {
+        DeployResult::RolledBack => Some(format!("{running} runs as before; {more}")),
+        DeployResult::NotReady => {
+            Some(format!("raptor keeps trying: {more}, `raptor service rm {app}` removes it"))
         }
-        DeployResult::NotReady => error.with_hint(format!(
-            "raptor keeps trying: {look}, `raptor service rm {app}` removes it"
-        )),
-        DeployResult::PortTaken => error.with_hint(
-            "the tasks are ready, but nobody reaches them there: free the port, or change `ports`",
+        DeployResult::PortTaken => Some(
+            "the tasks are ready, but nobody reaches them there: free the port, or change `ports`"
+                .to_owned(),
         ),
-        _ => error,
+        _ => None,
     }
 }
 
-/// Why a port is open on no member.
-fn closed_port(status: &AppStatus) -> Option<String> {
-    let is_closed =
-        |service: &&ServiceReport| service.published.is_empty() && !service.unpublished.is_empty();
-    let closed = status.services.iter().find(is_closed)?;
-    Some(format!("{}: {}", closed.service, closed.unpublished.join("; ")))
+/// The file that is made of the arguments. There is none on disk.
+const FILE_NAME: &str = "raptor-run.json";
+
+/// Run an image as a service
+///
+/// The service is an app of its own. raptor restarts it when it fails. The same command with another image
+/// or other options replaces it without dropping a request.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor run nginx -p 8080:80
+  raptor run --name cache -v data:/data redis:7
+  raptor run -e TZ=UTC alpine -- sh -c 'while true; do date; sleep 10; done'
+  raptor service rm nginx")]
+pub struct RunArguments {
+    /// Image
+    pub image: String,
+
+    /// Command for the container [default: the image's]
+    #[arg(last = true, value_name = "CMD")]
+    pub command: Vec<String>,
+
+    /// Name of the app [default: the image's]
+    #[arg(long)]
+    pub name: Option<String>,
+
+    /// Publish a port, such as 8080:80; may be repeated
+    #[arg(short, long = "publish", value_name = "PORT")]
+    pub ports: Vec<String>,
+
+    /// Set an environment variable; may be repeated
+    #[arg(short, long = "env", value_name = "NAME=VALUE")]
+    pub environment: Vec<String>,
+
+    /// Mount a volume or folder, such as data:/data; may be repeated
+    #[arg(short = 'V', long = "volume", value_name = "NAME:PATH")]
+    pub volumes: Vec<String>,
+
+    /// Do not wait until the service is ready
+    #[arg(long)]
+    pub detach: bool,
 }
 
-/// The revision that runs now.
-fn running_spec(record: &AppRecord) -> Option<AppSpec> {
-    let good = record.last_good.as_ref().unwrap_or(record.desired.revision());
-    record.spec(good).cloned()
+/// Deploys the image and waits until it is ready.
+pub async fn run_image(
+    globals: &GlobalOptions,
+    arguments: RunArguments,
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let folder = std::env::current_dir();
+    let folder = folder.map_err(|error| CliError::file("find", ".".as_ref(), &error))?;
+    let folder = folder.to_string_lossy().into_owned();
+    let path = format!("{}/{FILE_NAME}", folder.trim_end_matches('/'));
+    let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };
+    let reading = read(&Request { files: vec![path], folder, ..Request::default() }, &files);
+    run_reading(globals, reading, &[], arguments.detach, interrupt).await
 }
 
-/// True if a deploy changes nothing but who wanted it.
-fn is_only_attempt(changes: &[DocumentChange]) -> bool {
-    changes.iter().all(|change| matches!(change, DocumentChange::Set { .. }))
-}
-
-fn is_running(status: &AppStatus, revision: &str) -> bool {
-    status.state == AppState::Ready && status.revision.as_str() == revision
-}
-
-/// With `--service`, the other services stay as they are.
-fn choose_services(
-    old: Option<&AppSpec>,
-    new: &AppSpec,
-    only: &[String],
-) -> Result<AppSpec, CliError> {
-    if only.is_empty() {
-        return Ok(new.clone());
+/// The arguments as a Compose file.
+fn compose_file(arguments: &RunArguments) -> Value {
+    let name = arguments.name.clone().unwrap_or_else(|| name_of(&arguments.image));
+    let escape = |texts: &[String]| -> Vec<String> {
+        // A file may contain variables; arguments do not.
+        texts.iter().map(|text| text.replace('$', "$$")).collect()
+    };
+    let mut service = json!({
+        "image": arguments.image,
+        "restart": "always",
+        "ports": escape(&arguments.ports),
+        "environment": escape(&arguments.environment),
+        "volumes": escape(&arguments.volumes),
+    });
+    if !arguments.command.is_empty() {
+        service["command"] = json!(escape(&arguments.command));
     }
-    let mut spec =
-        old.cloned().unwrap_or_else(|| AppSpec { name: new.name.clone(), ..AppSpec::default() });
-    for name in only {
-        let service = new.services.get(name).ok_or_else(|| {
-            let known = new.services.keys().map(String::as_str);
-            CliError::unknown("service", name, known, "the file lists them")
-        })?;
-        spec.services.insert(name.clone(), service.clone());
+    let sources = arguments.volumes.iter().filter_map(|volume| volume.split_once(':'));
+    let named =
+        sources.map(|(source, _)| source).filter(|source| !source.starts_with(['/', '.', '~']));
+    let volumes: Map<String, Value> = named.map(|name| (name.to_owned(), Value::Null)).collect();
+    json!({"name": name, "services": {&name: service}, "volumes": volumes})
+}
+
+/// `ghcr.io/a/web:1` is called `web`.
+fn name_of(image: &str) -> String {
+    let last = image.rsplit('/').next().unwrap_or(image);
+    let name = last.split(['@', ':']).next().unwrap_or(last).to_ascii_lowercase();
+    let is_allowed =
+        |character: &char| character.is_ascii_alphanumeric() || matches!(character, '-' | '_');
+    name.chars().filter(is_allowed).collect()
+}
+
+/// The person's files, and one that exists only here.
+struct Generated {
+    path: String,
+    text: String,
+}
+
+impl ProjectFiles for Generated {
+    fn read(&self, path: &str) -> Result<Option<String>, String> {
+        if path == self.path { Ok(Some(self.text.clone())) } else { Project.read(path) }
     }
-    spec.volumes.extend(new.volumes.clone());
-    spec.networks.extend(new.networks.clone());
-    Ok(spec)
+
+    fn inspect(&self, path: &str) -> Result<LocalPath, String> {
+        Project.inspect(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::service::Runtime;
+
+    use super::*;
+
+    #[test]
+    fn arguments_become_an_app_with_one_service() {
+        let arguments = RunArguments {
+            image: "ghcr.io/a/Web:1.2".to_owned(),
+            command: vec!["echo".to_owned(), "$HOME".to_owned()],
+            name: None,
+            ports: vec!["8080:80".to_owned()],
+            environment: vec!["A=$b".to_owned()],
+            volumes: vec!["data:/data".to_owned()],
+            detach: false,
+        };
+        let path = "/p/run.json".to_owned();
+        let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };
+        let request = Request { files: vec![path], folder: "/p".to_owned(), ..Request::default() };
+        let reading = read(&request, &files);
+        assert_eq!((&reading.refusals[..], reading.app.name.as_str()), (&[][..], "web"));
+        let service = &reading.app.services["web"];
+        assert!(
+            matches!(&service.runtime, Runtime::Docker { image, .. } if image == "ghcr.io/a/Web:1.2")
+        );
+        assert_eq!(service.command.as_ref().unwrap()[1], "$HOME");
+        assert_eq!(
+            (service.environment["A"].as_str(), service.ports[0].published),
+            ("$b", Some(8080))
+        );
+        assert!(service.has_local_data());
+    }
 }

@@ -1,27 +1,23 @@
 //! `raptor drain`
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use clap::Args;
 use raptor_api::request::GetSshInfo;
-use raptor_api::{AppStatus, DocumentChange, ServiceKind, WriteRequest};
-use raptor_model::{FieldPath, Member, Name};
+use raptor_api::{AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest};
+use raptor_model::{FieldPath, Name};
 use raptor_store::document::DRAINED;
 use raptor_sys::clock::wall_clock;
+use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::person;
-use crate::cli::output::print_json;
-
-/// Time between two looks, and how long services may take to leave.
-const INTERVAL: Duration = Duration::from_millis(200);
-const TIMEOUT: Duration = Duration::from_secs(300);
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, person, wait_until};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text};
 
 /// Move the services of a member to others, such as before a reboot
 ///
@@ -42,81 +38,108 @@ pub struct DrainArguments {
     pub undo: bool,
 }
 
+#[derive(Debug, Serialize)]
+struct DrainPlan {
+    #[serde(flatten)]
+    request: WriteRequest,
+    moving: BTreeSet<String>,
+    staying: BTreeSet<String>,
+}
+
+impl Report for DrainPlan {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        text.line(&self.request.note);
+        for service in &self.moving {
+            text.line(format!("move {service} to another member"));
+        }
+        for service in &self.staying {
+            text.line(format!("leave {service} where its data is"));
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Drained {
+    moved: BTreeSet<String>,
+    node: Name,
+    staying: BTreeSet<String>,
+    #[serde(skip)]
+    is_undone: bool,
+}
+
+impl Report for Drained {
+    fn text(&self, text: &mut Text) {
+        let node = &self.node;
+        text.note(if self.is_undone {
+            format!("{node} may run services again; nothing moves back by itself")
+        } else if self.moved.is_empty() {
+            format!("{node} has no services that could move")
+        } else {
+            format!("{node} is drained: {} moved to other members", list(&self.moved))
+        });
+        if !self.staying.is_empty() {
+            let staying = list(&self.staying);
+            text.note(format!("these stay with their data, and stop with the machine: {staying}"));
+        }
+    }
+}
+
 /// Drains a member, and waits until its services have moved.
-///
-/// # Errors
-/// No agent answers, the member is unknown, or a service cannot run elsewhere.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: DrainArguments,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
+) -> CommandResult<'_> {
     let client = agent::open(globals).await?.client;
     // The agent finds members by name, id or the beginning of an id.
-    let name = client.call(&GetSshInfo { node: arguments.node.clone() }).await?.name;
+    let node = client.call(&GetSshInfo { node: arguments.node.clone() }).await?.name;
     let members = client.members().await?;
-    let member = members.iter().find(|member| member.name == name);
-    let member: &Member =
-        member.ok_or_else(|| CliError::user(format!("{name} is not a member any more")))?;
+    let Some(member) = members.iter().find(|member| member.name == node) else {
+        return Err(CliError::user(format!("{node} is not a member any more")));
+    };
     let path = FieldPath::root().join(DRAINED).join(member.id.to_string()).to_string();
-    let (verb, change) = if arguments.undo {
-        ("end the drain of", DocumentChange::Unset { path })
+    let (verb, change, (mut moved, staying)) = if arguments.undo {
+        ("end the drain of", DocumentChange::Unset { path }, (BTreeSet::new(), BTreeSet::new()))
     } else {
         let value = json!({"by": person(), "at": wall_clock()});
-        ("drain", DocumentChange::Set { path, value })
+        ("drain", DocumentChange::Set { path, value }, services_on(&client.apps().await?, &node))
     };
-    let request = WriteRequest { note: format!("{verb} {name}"), changes: vec![change] };
-    let (mut moving, mut staying) = (BTreeSet::new(), BTreeSet::new());
-    if !arguments.undo {
-        (moving, staying) = services_on(&client.apps().await?, &name);
-    }
-    if globals.dry_run {
-        show(globals, &request, &moving, &staying)?;
-        return Ok(ExitStatus::DONE);
-    }
-    client.write(&request).await?;
-    if arguments.undo {
-        let text = "may run services again; nothing moves back by itself";
-        return finish(globals, &name, text, &moving, &staying);
-    }
-    let started = Instant::now();
-    loop {
-        let (movable, staying) = services_on(&client.apps().await?, &name);
-        moving.extend(movable.iter().cloned());
-        if movable.is_empty() {
-            let text = match list(&moving) {
-                moved if moved.is_empty() => "has no services that could move".to_owned(),
-                moved => format!("is drained: {moved} moved to other members"),
-            };
-            return finish(globals, &name, &text, &moving, &staying);
+    let request = WriteRequest { note: format!("{verb} {node}"), changes: vec![change] };
+    let plan = DrainPlan { request: request.clone(), moving: moved.clone(), staying };
+    Ok(Outcome::change(plan, async move {
+        client.write(&request).await?;
+        if arguments.undo {
+            return Ok(Drained { moved, node, staying: BTreeSet::new(), is_undone: true }.into());
         }
-        if interrupt.is_raised() {
-            return Err(CliError::interrupted().with_hint(format!(
-                "the members go on: `raptor services` shows it, `raptor drain {name} --undo` ends it"
-            )));
+        let mut left = BTreeSet::new();
+        let waiting = wait_until(&client, &interrupt, CHANGE_TIMEOUT, |apps| {
+            let staying;
+            (left, staying) = services_on(apps, &node);
+            moved.extend(left.iter().cloned());
+            left.is_empty().then_some(staying)
+        });
+        match waiting.await? {
+            Waited::Done(staying) => Ok(Drained { moved, node, staying, is_undone: false }.into()),
+            Waited::Interrupted => Err(CliError::interrupted().with_hint(format!(
+                "the members go on: `raptor services` shows it, `raptor drain {node} --undo` ends it"
+            ))),
+            Waited::TimedOut => Err(CliError::user(format!("{node} still runs {}", list(&left)))
+                .with_hint("`raptor services` shows what each service waits for")),
         }
-        if started.elapsed() > TIMEOUT {
-            let error = CliError::user(format!("{name} still runs {}", list(&movable)));
-            return Err(error.with_hint("`raptor services` shows what each service waits for"));
-        }
-        tokio::time::sleep(INTERVAL).await;
-    }
+    }))
 }
 
 /// The services with tasks on a member: those that can move, and those whose data keeps them there.
 fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<String>) {
+    let is_here =
+        |task: &TaskReport| task.node.as_ref() == Some(node) && task.state != ReportedState::Ended;
     let (mut movable, mut staying) = (BTreeSet::new(), BTreeSet::new());
     for app in apps {
-        for service in &app.services {
-            let is_here = |task: &raptor_api::TaskReport| {
-                task.node.as_ref() == Some(node) && task.state != raptor_api::ReportedState::Ended
-            };
-            if service.tasks.iter().any(is_here) {
-                let name = format!("{}/{}", app.app, service.service);
-                let list =
-                    if service.kind == ServiceKind::Free { &mut movable } else { &mut staying };
-                list.insert(name);
-            }
+        for service in app.services.iter().filter(|service| service.tasks.iter().any(is_here)) {
+            let list = if service.kind == ServiceKind::Free { &mut movable } else { &mut staying };
+            list.insert(format!("{}/{}", app.app, service.service));
         }
     }
     (movable, staying)
@@ -124,39 +147,4 @@ fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<S
 
 fn list(services: &BTreeSet<String>) -> String {
     services.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
-}
-
-/// Prints the plan.
-fn show(
-    globals: &GlobalOptions,
-    request: &WriteRequest,
-    moving: &BTreeSet<String>,
-    staying: &BTreeSet<String>,
-) -> Result<(), CliError> {
-    let mut text = format!("{}\n", request.note);
-    text.extend(moving.iter().map(|service| format!("move {service} to another member\n")));
-    text.extend(staying.iter().map(|service| format!("leave {service} where its data is\n")));
-    let value = json!({
-        "note": request.note, "changes": request.changes, "moving": moving, "staying": staying,
-    });
-    globals.print_plan(&text, &value)
-}
-
-fn finish(
-    globals: &GlobalOptions,
-    name: &Name,
-    text: &str,
-    moved: &BTreeSet<String>,
-    staying: &BTreeSet<String>,
-) -> Result<ExitStatus, CliError> {
-    if globals.format.is_json() {
-        print_json(&json!({"node": name, "moved": moved, "staying": staying}))?;
-        return Ok(ExitStatus::DONE);
-    }
-    globals.note(&format!("{name} {text}"));
-    if !staying.is_empty() {
-        let list = list(staying);
-        globals.note(&format!("these stay with their data, and stop with the machine: {list}"));
-    }
-    Ok(ExitStatus::DONE)
 }

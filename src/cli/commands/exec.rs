@@ -8,13 +8,13 @@ use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecRequest, JsonLines};
 use raptor_machines::ssh::quote::quote_all;
 use raptor_model::{Selector, Status};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{ExecPrinter, OutputText, duration, unless_closed};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{ExecPrinter, OutputText, Report, Text, duration, unless_closed};
 
 /// Maximum length of standard input, in bytes: the API accepts requests of up to 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
@@ -99,31 +99,43 @@ fn is_input_waiting() -> bool {
     is_pipe && rustix::io::ioctl_fionread(&input).is_ok_and(|waiting| waiting > 0)
 }
 
-/// Runs the command, and prints output as it arrives.
-///
-/// # Errors
-/// No agent answers, no member matches, or the agent ended.
-pub async fn run(
-    globals: &GlobalOptions,
-    arguments: ExecArguments,
-) -> Result<ExitStatus, CliError> {
+#[derive(Debug, Serialize)]
+struct ExecPlan {
+    argv: Vec<String>,
+    on: Selector,
+}
+
+impl Report for ExecPlan {
+    fn text(&self, text: &mut Text) {
+        let place = if self.on.is_empty() { "all members".to_owned() } else { self.on.to_string() };
+        text.line(format!("run on {place}: {}", quote_all(&self.argv)));
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandResult<'_> {
     let on = arguments.on.unwrap_or_default();
     let timeout_ms = u64::try_from(arguments.timeout.as_millis())
         .map_err(|_| CliError::usage("--timeout is too long"))?;
     check_order(&arguments.argv)?;
     let argv = in_shell(arguments.argv);
     let connection = agent::open(globals).await?;
-    if globals.dry_run {
-        let place = if on.is_empty() { "all members".to_owned() } else { on.to_string() };
-        let text = format!("run on {place}: {}\n", quote_all(&argv));
-        globals.print_plan(&text, &json!({ "on": on, "argv": argv }))?;
-        return Ok(ExitStatus::DONE);
-    }
-    let input = if arguments.stdin { read_input()? } else { String::new() };
-    if !arguments.stdin && is_input_waiting() {
-        globals.note("standard input is ignored; `raptor exec -i` passes it to the programs");
-    }
-    let request = ExecRequest { on: on.clone(), argv, timeout_ms, input };
+    Ok(Outcome::change(ExecPlan { argv: argv.clone(), on: on.clone() }, async move {
+        let input = if arguments.stdin { read_input()? } else { String::new() };
+        if !arguments.stdin && is_input_waiting() {
+            globals.note("standard input is ignored; `raptor exec -i` passes it to the programs");
+        }
+        let request = ExecRequest { on, argv, timeout_ms, input };
+        stream(globals, &connection, request).await.map(Outcome::Ended)
+    }))
+}
+
+/// Runs the command, and prints output as it arrives.
+async fn stream(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    request: ExecRequest,
+) -> Result<ExitStatus, CliError> {
+    let on = request.on.clone();
     let mut events = connection.client.lines(&request).await?;
     let mut printer = ExecPrinter::new(globals.format.is_json());
     match print_events(&mut events, &mut printer).await {
@@ -137,7 +149,7 @@ pub async fn run(
             .with_hint("`raptor members` lists all members"));
     }
     unless_closed(write(&printer.end()))?;
-    print_left_out(globals, &connection, &on, &printer).await;
+    print_left_out(globals, connection, &on, &printer).await;
     Ok(printer.exit_status())
 }
 

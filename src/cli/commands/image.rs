@@ -5,14 +5,15 @@ use raptor_api::AppImage;
 use raptor_api::request::ListImages;
 use raptor_model::{ImageReference, Name};
 use raptor_runtime::DockerImages;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::apps::{LocalImage, push_image};
-use crate::cli::output::{Table, print, print_json};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::progress::progress;
+use crate::cli::output::{Report, Table, Text};
 
 /// Manage the images of services
 ///
@@ -40,58 +41,62 @@ pub enum ImageCommand {
     },
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, or there is no such image.
-pub async fn run(globals: &GlobalOptions, command: ImageCommand) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(globals).await?;
-    match command {
-        ImageCommand::Ls => {
-            let images = connection.client.call(&ListImages).await?;
-            if globals.format.is_json() {
-                print_json(&images)?;
-            } else {
-                print(&table(&images))?;
-            }
-        }
-        ImageCommand::Push { image: reference } => {
-            let found = DockerImages::new("docker").inspect(&reference).await;
-            let found =
-                found.map_err(|cause| CliError::user(cause.to_string()).with_hint(cause.hint()))?;
-            let image = found.ok_or_else(|| {
-                CliError::user(format!("this computer has no image {reference}"))
-                    .with_hint("`docker image ls` lists those that it has")
-            })?;
-            if globals.dry_run {
-                let plan = json!({"plan": "push image", "image": reference});
-                globals.print_plan(&format!("push image {reference}\n"), &plan)?;
-                return Ok(ExitStatus::DONE);
-            }
-            let local = LocalImage { reference, image };
-            let sent = push_image(globals, &connection.client, &local).await?;
-            let name = &local.reference;
-            if globals.format.is_json() {
-                print_json(&json!({"image": name, "sent_bytes": sent}))?;
-            } else {
-                print(&format!("{name}: the cluster has it\n"))?;
-            }
-        }
-    }
-    Ok(ExitStatus::DONE)
+#[derive(Debug, Serialize)]
+struct PushPlan {
+    image: String,
+    plan: &'static str,
 }
 
-fn table(images: &[AppImage]) -> String {
-    let mut table = Table::new(["Image", "Apps", "On", "Size"]);
-    for image in images {
-        let nodes: Vec<&str> = image.nodes.iter().map(Name::as_str).collect();
-        let size = image.size_bytes.map(|bytes| format!("{} MB", bytes.div_ceil(1_000_000)));
-        table.push([
-            ImageReference::parse(&image.image).short(),
-            image.apps.join(","),
-            nodes.join(","),
-            size.unwrap_or_default(),
-        ]);
+impl Report for PushPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} {}", self.plan, self.image));
     }
-    table.render()
+}
+
+#[derive(Debug, Serialize)]
+struct Pushed {
+    image: String,
+    sent_bytes: u64,
+}
+
+impl Report for Pushed {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{}: the cluster has it", self.image));
+    }
+}
+
+impl Report for Vec<AppImage> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Image", "Apps", "On", "Size"]);
+        for image in self {
+            let nodes: Vec<&str> = image.nodes.iter().map(Name::as_str).collect();
+            let size = image.size_bytes.map(|bytes| format!("{} MB", bytes.div_ceil(1_000_000)));
+            table.push([
+                ImageReference::parse(&image.image).short(),
+                image.apps.join(","),
+                nodes.join(","),
+                size.unwrap_or_default(),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, command: ImageCommand) -> CommandResult<'_> {
+    let client = agent::open(globals).await?.client;
+    let reference = match command {
+        ImageCommand::Ls => return Ok(client.call(&ListImages).await?.into()),
+        ImageCommand::Push { image } => image,
+    };
+    let found = DockerImages::new("docker").inspect(&reference).await;
+    let found = found.map_err(|cause| CliError::user(cause.to_string()).with_hint(cause.hint()))?;
+    let image = found.ok_or_else(|| {
+        CliError::user(format!("this computer has no image {reference}"))
+            .with_hint("`docker image ls` lists those that it has")
+    })?;
+    Ok(Outcome::change(PushPlan { image: reference.clone(), plan: "push image" }, async move {
+        let local = LocalImage { reference, image };
+        let sent_bytes = push_image(globals, &client, &local, progress(globals).as_ref()).await?;
+        Ok(Pushed { image: local.reference, sent_bytes }.into())
+    }))
 }

@@ -3,19 +3,19 @@
 use clap::Args;
 use zeroize::Zeroizing;
 
-use crate::cli::commands::members;
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{self, Operation};
-use crate::cli::operations::{JoinOptions, RunResult};
-use crate::cli::terminal::password;
+use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
+use crate::cli::operations::join::{self, JoinOptions};
+use crate::cli::operations::machines::{self, RunReport};
+use crate::cli::outcome::CommandResult;
+use crate::cli::terminal::input;
 
 /// Prefix of every ticket.
 const TICKET_PREFIX: &str = "raptor1-";
 
-/// More than the longest ticket, with two bytes per letter and many line breaks.
+/// More than the longest ticket, with two bytes per character and many line breaks.
 const TICKET_LENGTH_MAX: usize = 16 * 1024;
 
 /// Join this machine to an existing cluster
@@ -34,28 +34,26 @@ pub struct JoinArguments {
 }
 
 /// Joins, then shows the members.
-///
-/// # Errors
-/// The text is neither a host nor a ticket, or nothing could be started.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: JoinArguments,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
+) -> CommandResult<'_> {
     let request = request(&Zeroizing::new(arguments.place))?;
-    match plan_execution::run(globals, &Operation::Join(request), interrupt).await? {
-        RunResult::Nothing => Ok(ExitStatus::DONE),
-        RunResult::Performed(done) => {
-            let status = plan_execution::report(globals, &done.outcomes)?;
-            members::show_after_change(globals, status, done.members).await?;
-            Ok(status)
-        }
-    }
+    let plan = join::plan(globals, &request).await;
+    Ok(machines::change(globals, plan, async move |_| {
+        // The cluster to join is not the one that this home knows.
+        let known = ClusterSnapshot::nothing(globals)?;
+        let settings = machines::settings(globals, &known);
+        let executor = machines::executor(globals, &known, settings, interrupt)?;
+        let report = RunReport::from(join::join(globals, &request, &executor).await?);
+        Ok(report.with_members(globals, None).await.into())
+    }))
 }
 
 fn request(place: &str) -> Result<JoinOptions, CliError> {
     if place == "-" {
-        let ticket = cleaned(&password::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
+        let ticket = cleaned(&input::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
         return if ticket.starts_with(TICKET_PREFIX) {
             Ok(JoinOptions::Ticket(ticket))
         } else {
@@ -73,13 +71,14 @@ fn request(place: &str) -> Result<JoinOptions, CliError> {
 /// The ticket without quotes, line breaks and invisible characters that were copied with it. A ticket
 /// consists of letters, digits and a hyphen.
 fn cleaned(text: &str) -> Zeroizing<String> {
-    let is_of_ticket = |letter: &char| letter.is_ascii_alphanumeric() || *letter == '-';
+    let is_of_ticket = |character: &char| character.is_ascii_alphanumeric() || *character == '-';
     Zeroizing::new(text.chars().filter(is_of_ticket).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::error::ExitStatus;
 
     #[test]
     fn join_argument_is_recognised_as_a_ticket_or_a_host() {

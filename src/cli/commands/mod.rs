@@ -1,52 +1,47 @@
-//! One file per command. This file runs first: options, logging, configuration, Ctrl-C.
+//! The table of commands, and what happens before each: options, logging, configuration, Ctrl-C.
 
 use std::io::IsTerminal as _;
 
+use futures_util::future::LocalBoxFuture;
 use raptor_machines::ssh::keys;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cli::arguments::{Arguments, Command};
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::commands::agent::AgentCommand;
+use crate::cli::commands::compute::ComputeCommand;
+use crate::cli::commands::module::ModuleCommand;
+use crate::cli::commands::net::NetCommand;
+use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::file_ownership::HomeOwner;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::{Interrupt, InterruptSender, interrupt};
-use crate::cli::output::print_message;
+use crate::cli::outcome::CommandResult;
+use crate::cli::output::{Style, print_message, print_report};
 use crate::cli::{clone3_fallback, configuration};
 
+pub mod about;
 pub mod agent;
 pub mod artefact;
 pub mod backup;
 pub mod clean;
-pub mod completion;
 pub mod compute;
 pub mod config;
-pub mod connect_stream;
 pub mod context;
 pub mod deploy;
-pub mod destroy;
 pub mod drain;
-pub mod evict;
 pub mod exec;
-pub mod forward;
-pub mod hook;
 pub mod image;
-pub mod install;
 pub mod join;
-pub mod logs;
 pub mod members;
-pub mod mesh;
-pub mod ping;
-pub mod plan;
-pub mod proxy;
-pub mod prune;
+pub mod module;
+pub mod net;
+pub mod ports;
 pub mod relay;
+pub mod remove;
 pub mod restore;
 pub mod rule;
-pub mod run;
-pub mod scale;
 pub mod secret;
 pub mod service;
 pub mod services;
@@ -56,35 +51,185 @@ pub mod ssh;
 pub mod start;
 pub mod status;
 pub mod ticket;
-pub mod trace;
-pub mod version;
 pub mod volume;
 
-/// Runs a command.
-///
-/// # Errors
-/// The command failed; the caller prints the error.
-pub fn run(arguments: Arguments) -> Result<ExitStatus, CliError> {
-    // These read and write no state of the home, so they need neither home nor runtime.
-    match &arguments.command {
-        Command::Version(_) => return version::run(arguments.global.format()),
-        Command::Completion(completion) => return completion::run(completion),
-        Command::Agent(agent::AgentCommand::Task(command)) => return agent::task::run(command),
-        _ => {}
+/// How each command is run.
+fn entry(command: Command) -> Entry {
+    match command {
+        Command::Spawn(arguments) => Entry::interruptible(arguments, spawn::run),
+        Command::Slave(arguments) => Entry::interruptible(arguments, slave::run),
+        Command::Join(arguments) => Entry::interruptible(arguments, join::run).local(),
+        Command::Members(arguments) => Entry::new(arguments, members::run),
+        Command::Ssh(arguments) => Entry::new(arguments, ssh::run),
+        Command::Exec(arguments) => Entry::new(arguments, exec::run),
+        Command::Scale(arguments) => Entry::new(arguments, rule::scale),
+        Command::Drain(arguments) => Entry::interruptible(arguments, drain::run),
+        Command::Evict(arguments) => Entry::new(arguments, remove::evict),
+        Command::Destroy(arguments) => Entry::interruptible(arguments, remove::destroy),
+        Command::Prune(arguments) => Entry::interruptible(arguments, remove::prune),
+        Command::Clean(arguments) => Entry::blocking(arguments, clean::run).local().unchecked(),
+
+        Command::Deploy(arguments) => Entry::interruptible(arguments, deploy::run),
+        Command::Run(arguments) => Entry::interruptible(arguments, deploy::run_image),
+        Command::Services(arguments) => Entry::new(arguments, services::services),
+        Command::Logs(arguments) => Entry::new(arguments, services::logs),
+        Command::Service(command) => Entry {
+            handles_interrupt: command.waits(),
+            ..Entry::interruptible(command, service::run)
+        },
+        Command::Volume(command) => Entry::new(command, volume::run),
+        Command::Image(command) => Entry::new(command, image::run),
+
+        Command::Status(arguments) => Entry::new(arguments, status::status),
+        Command::Plan(arguments) => Entry::new(arguments, status::plan),
+        Command::Config(command) => Entry::new(command, config::run).unchecked(),
+        Command::Secret(command) => Entry::new(command, secret::run),
+        Command::Backup(arguments) => Entry::new(arguments, backup::run),
+        Command::Restore(arguments) => Entry::interruptible(arguments, restore::run),
+
+        Command::Net(NetCommand::Links(it)) | Command::Mesh(it) => Entry::new(it, net::links),
+        Command::Net(NetCommand::Ping(it)) | Command::Ping(it) => {
+            Entry::interruptible(it, net::ping)
+        }
+        Command::Net(NetCommand::Trace(it)) | Command::Trace(it) => Entry::new(it, net::trace),
+        Command::Net(NetCommand::Forward(it)) | Command::Forward(it) => {
+            Entry::new(it, ports::forward)
+        }
+        Command::Net(NetCommand::Proxy(it)) | Command::Proxy(it) => Entry::new(it, ports::proxy),
+        Command::Net(NetCommand::Relay(it)) | Command::Relay(it) => Entry::blocking(it, relay::run),
+
+        Command::Rule(command) => Entry::new(command, rule::run),
+        Command::Ticket(command) => Entry::new(command, ticket::run),
+        Command::Context(command) => Entry::blocking(command, context::run).unchecked(),
+        Command::Module(ModuleCommand::Hook(it)) | Command::Hook(it) => {
+            Entry::new(it, module::hook)
+        }
+        Command::Module(ModuleCommand::Store(it)) => Entry::new(it, module::run).unchecked(),
+        Command::Install(short) => Entry::new(short.into(), module::run).unchecked(),
+        Command::Compute(command) => Entry {
+            handles_interrupt: matches!(command, ComputeCommand::Image(_)),
+            checks_configuration: !matches!(command, ComputeCommand::Conformance(_)),
+            ..Entry::interruptible(command, compute::run)
+        },
+        Command::Artefact(command) => Entry::new(command, artefact::run),
+        Command::Agent(AgentCommand::Start(it)) | Command::Start(it) => {
+            Entry::blocking(it, start::run).unchecked()
+        }
+        Command::Agent(AgentCommand::Task(it)) => Entry::stateless(move |_| agent::run_task(&it)),
+        Command::Agent(command) => Entry {
+            handles_interrupt: true,
+            is_local: command.is_local(),
+            is_daemon: command.is_daemon(),
+            ..Entry::new(command, agent::run).unchecked()
+        },
+        Command::Completion(it) => Entry::stateless(move |_| about::completion(&it)),
+        Command::Version(_) => {
+            Entry::stateless(|style| print_report(&about::Version::own(), style))
+        }
+        Command::ConnectStream(it) => Entry::new(it, ssh::connect_stream).unchecked(),
     }
+}
+
+/// A command with its arguments, and what it needs.
+#[allow(clippy::struct_excessive_bools)] // They are independent.
+struct Entry {
+    body: Body,
+    /// It handles the first Ctrl-C itself: it rolls back, or says what is half done.
+    handles_interrupt: bool,
+    /// It is refused while the configuration is invalid.
+    checks_configuration: bool,
+    /// It is about this computer and asks no other agent, so that `--connect` is an error.
+    is_local: bool,
+    /// It runs as long as the machine does.
+    is_daemon: bool,
+}
+
+enum Body {
+    /// Reads and writes no state, so it needs neither home nor runtime.
+    Stateless(Box<dyn FnOnce(Style) -> Result<ExitStatus, CliError>>),
+    Async(AsyncBody),
+}
+
+type AsyncBody =
+    Box<dyn for<'a> FnOnce(&'a GlobalOptions, Interrupt) -> LocalBoxFuture<'a, CommandResult<'a>>>;
+
+impl Entry {
+    fn with_body(body: Body) -> Self {
+        Self {
+            body,
+            handles_interrupt: false,
+            checks_configuration: true,
+            is_local: false,
+            is_daemon: false,
+        }
+    }
+
+    fn new<A: 'static>(
+        arguments: A,
+        run: impl for<'a> AsyncFnOnce(&'a GlobalOptions, A) -> CommandResult<'a> + 'static,
+    ) -> Self {
+        Self::with_body(Body::Async(Box::new(|globals, _| {
+            Box::pin(async move { run(globals, arguments).await })
+        })))
+    }
+
+    fn interruptible<A: 'static>(
+        arguments: A,
+        run: impl for<'a> AsyncFnOnce(&'a GlobalOptions, A, Interrupt) -> CommandResult<'a> + 'static,
+    ) -> Self {
+        let body = Body::Async(Box::new(|globals, interrupt| {
+            Box::pin(async move { run(globals, arguments, interrupt).await })
+        }));
+        Self { handles_interrupt: true, ..Self::with_body(body) }
+    }
+
+    fn blocking<A: 'static>(arguments: A, run: fn(&GlobalOptions, A) -> CommandResult<'_>) -> Self {
+        Self::with_body(Body::Async(Box::new(move |globals, _| {
+            Box::pin(async move { run(globals, arguments) })
+        })))
+    }
+
+    fn stateless(run: impl FnOnce(Style) -> Result<ExitStatus, CliError> + 'static) -> Self {
+        Self::with_body(Body::Stateless(Box::new(run)))
+    }
+
+    /// For commands that must work while the configuration is invalid: they repair it, or do not use it.
+    fn unchecked(self) -> Self {
+        Self { checks_configuration: false, ..self }
+    }
+
+    fn local(self) -> Self {
+        Self { is_local: true, ..self }
+    }
+}
+
+/// Runs a command and prints its result. The caller prints the error.
+pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliError> {
+    // One thread is enough for the agent: with more, each packet would wake another thread.
+    let mut builder = match &command {
+        Command::Agent(command) if !matches!(command, AgentCommand::Start(_)) => {
+            tokio::runtime::Builder::new_current_thread()
+        }
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    let entry = entry(command);
+    let body = match entry.body {
+        Body::Stateless(run) => return run(Style { format: global.format(), quiet: global.quiet }),
+        Body::Async(body) => body,
+    };
     clone3_fallback::enable()
         .map_err(|error| CliError::user(format!("cannot start threads: {error}")))?;
-    let asks_sudo_password = arguments.global.ask_sudo_pass && !arguments.global.dry_run;
-    let mut globals = GlobalOptions::new(arguments.global)?;
-    if globals.connect.is_some() && arguments.command.is_local() {
+    let asks_sudo_password = global.ask_sudo_pass && !global.dry_run;
+    let mut globals = GlobalOptions::new(global)?;
+    if globals.connect.is_some() && entry.is_local {
         return Err(CliError::usage(
             "--connect names another agent, but this command is about this computer",
         )
         .with_hint("run the command on that machine: `raptor ssh NODE` opens a shell there"));
     }
     let ownership = HomeOwner::of(&globals.home);
-    start_logging(&globals, arguments.command.is_service());
-    if arguments.command.needs_configuration() {
+    start_logging(&globals, entry.is_daemon);
+    if entry.checks_configuration {
         configuration::load(&globals, None)?;
     }
     if asks_sudo_password {
@@ -98,35 +243,24 @@ pub fn run(arguments: Arguments) -> Result<ExitStatus, CliError> {
             ));
         });
     }
-    // One thread is enough for the agent: with more, each packet would wake another thread.
-    let mut builder = match arguments.command {
-        Command::Agent(_) => tokio::runtime::Builder::new_current_thread(),
-        _ => tokio::runtime::Builder::new_multi_thread(),
-    };
     let runtime = builder
         .worker_threads(2)
         .enable_all()
         .build()
         .map_err(|error| CliError::bug(format!("cannot start the runtime: {error}")))?;
-    let result = runtime.block_on(run_until_interrupted(&globals, arguments.command));
+    let (sender, interrupt) = interrupt();
+    let result = runtime.block_on(async {
+        tokio::select! {
+            result = async { body(&globals, interrupt).await?.finish(&globals).await } => result,
+            error = watch_interrupt(sender, entry.handles_interrupt) => Err(error),
+        }
+    });
     // Do not wait for a pending read of the terminal.
     runtime.shutdown_background();
     if let Some(ownership) = ownership {
         ownership.restore();
     }
     result
-}
-
-async fn run_until_interrupted(
-    globals: &GlobalOptions,
-    command: Command,
-) -> Result<ExitStatus, CliError> {
-    let (sender, interrupt) = interrupt();
-    let cooperative = command.handles_interrupt();
-    tokio::select! {
-        result = dispatch(globals, command, interrupt) => result,
-        error = watch_interrupt(sender, cooperative) => Err(error),
-    }
 }
 
 /// The first Ctrl-C goes to a command that cleans up itself; any other one ends the program.
@@ -144,63 +278,11 @@ async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CliError
     CliError::interrupted()
 }
 
-async fn dispatch(
-    globals: &GlobalOptions,
-    command: Command,
-    interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
-    match command {
-        Command::Spawn(arguments) => spawn::run(globals, arguments, interrupt).await,
-        Command::Slave(arguments) => slave::run(globals, arguments, interrupt).await,
-        Command::Join(arguments) => join::run(globals, arguments, interrupt).await,
-        Command::Ticket(command) => ticket::run(globals, command).await,
-        Command::Members(arguments) => members::run(globals, &arguments).await,
-        Command::Mesh(arguments) => mesh::run(globals, &arguments).await,
-        Command::Ping(arguments) => ping::run(globals, arguments, interrupt).await,
-        Command::Trace(arguments) => trace::run(globals, &arguments).await,
-        Command::Status(_) => status::run(globals).await,
-        Command::Start(_) => Box::pin(start::run(globals)).await,
-        Command::Ssh(arguments) => ssh::run(globals, arguments).await,
-        Command::Exec(arguments) => exec::run(globals, arguments).await,
-        Command::Forward(arguments) => forward::run(globals, arguments).await,
-        Command::Proxy(arguments) => proxy::run(globals, arguments).await,
-        Command::Relay(arguments) => Box::pin(relay::run(globals, arguments)).await,
-        Command::Evict(arguments) => evict::run(globals, arguments).await,
-        Command::Destroy(arguments) => destroy::run(globals, arguments, interrupt).await,
-        Command::Prune(arguments) => prune::run(globals, arguments, interrupt).await,
-        Command::Clean(arguments) => clean::run(globals, arguments).await,
-        Command::Compute(command) => compute::run(globals, command, interrupt).await,
-        Command::Plan(_) => plan::run(globals).await,
-        Command::Scale(arguments) => scale::run(globals, arguments).await,
-        Command::Hook(arguments) => hook::run(globals, &arguments).await,
-        Command::Rule(command) => rule::run(globals, command).await,
-        Command::Artefact(command) => artefact::run(globals, command).await,
-        Command::Install(arguments) => install::run(globals, arguments).await,
-        Command::Backup(arguments) => backup::run(globals, arguments).await,
-        Command::Restore(arguments) => Box::pin(restore::run(globals, arguments, interrupt)).await,
-        Command::Deploy(arguments) => Box::pin(deploy::run(globals, arguments, interrupt)).await,
-        Command::Run(arguments) => Box::pin(run::run(globals, arguments, interrupt)).await,
-        Command::Services(_) => services::run(globals).await,
-        Command::Service(command) => Box::pin(service::run(globals, command, interrupt)).await,
-        Command::Volume(command) => Box::pin(volume::run(globals, command)).await,
-        Command::Image(command) => image::run(globals, command).await,
-        Command::Logs(arguments) => logs::run(globals, arguments).await,
-        Command::Drain(arguments) => drain::run(globals, arguments, interrupt).await,
-        Command::Secret(command) => secret::run(globals, command).await,
-        Command::Config(command) => config::run(globals, command).await,
-        Command::Context(command) => context::run(globals, command),
-        Command::Agent(command) => Box::pin(agent::run(globals, command)).await,
-        Command::ConnectStream(arguments) => connect_stream::run(globals, arguments).await,
-        Command::Completion(arguments) => completion::run(&arguments),
-        Command::Version(_) => version::run(globals.format),
-    }
-}
-
-/// Logs go to standard error. `RAPTOR_LOG` selects them in more detail than `-v`. A service logs one
+/// Logs go to standard error. `RAPTOR_LOG` selects them in more detail than `-v`. A daemon logs one
 /// level more, because its log is all that people see of it. quinn is silenced: its only error says that
 /// its socket has closed, which is normal when the agent ends.
-fn start_logging(globals: &GlobalOptions, is_service: bool) {
-    let level = match globals.verbosity.saturating_add(u8::from(is_service)) {
+fn start_logging(globals: &GlobalOptions, is_daemon: bool) {
+    let level = match globals.verbosity.saturating_add(u8::from(is_daemon)) {
         0 => "warn,quinn::endpoint=off",
         1 => "raptor=info,warn,quinn::endpoint=off",
         2 => "raptor=debug,info,quinn::endpoint=off",

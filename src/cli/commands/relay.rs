@@ -1,4 +1,4 @@
-//! `raptor relay`
+//! `raptor net relay`
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,19 +7,20 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raptor_api::request::OpenRelay;
 use raptor_model::{JumpHosts, Name, SshDestination};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::cli::connect::{Endpoint, SshEndpoint, agent};
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text};
 
 /// Pause before the first new attempt; it doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// After a link has lasted this long, the pause starts at the minimum again.
-const SOUND: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Connect a member through SSH if UDP is blocked there
 ///
@@ -28,8 +29,8 @@ const SOUND: Duration = Duration::from_secs(60);
 /// connects again when the connection breaks, and runs until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor relay root@web.example.org:443
-  raptor relay --via jump.example.org admin@10.0.0.7")]
+  raptor net relay root@web.example.org:443
+  raptor net relay --via jump.example.org admin@10.0.0.7")]
 pub struct RelayArguments {
     /// Member to connect to: [USER@]HOST[:PORT]
     pub host: SshDestination,
@@ -43,28 +44,35 @@ pub struct RelayArguments {
     pub via: Option<JumpHosts>,
 }
 
-/// Keeps the link up.
-///
-/// # Errors
-/// The first attempt failed. Later attempts are repeated.
-pub async fn run(
-    globals: &GlobalOptions,
-    arguments: RelayArguments,
-) -> Result<ExitStatus, CliError> {
-    let RelayArguments { host, identity_file, via } = arguments;
-    let way = SshEndpoint { destination: host, via, identity_file };
-    if globals.dry_run {
-        let text = format!("link this machine to {} through SSH\n", way.destination);
-        let host = way.destination.to_string();
-        globals.print_plan(&text, &json!({ "relay": host }))?;
-        return Ok(ExitStatus::DONE);
+#[derive(Debug, Serialize)]
+struct RelayPlan {
+    relay: String,
+}
+
+impl Report for RelayPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("link this machine to {} through SSH", self.relay));
     }
+}
+
+#[allow(clippy::unnecessary_wraps)] // All commands have this signature.
+pub fn run(globals: &GlobalOptions, arguments: RelayArguments) -> CommandResult<'_> {
+    let RelayArguments { host, identity_file, via } = arguments;
+    let plan = RelayPlan { relay: host.to_string() };
+    Ok(Outcome::change(
+        plan,
+        keep_linked(globals, SshEndpoint { destination: host, via, identity_file }),
+    ))
+}
+
+/// Fails only if the first attempt fails.
+async fn keep_linked(globals: &GlobalOptions, ssh: SshEndpoint) -> CommandResult<'_> {
     let mut pause = PAUSE_MIN;
     let mut was_linked = false;
     loop {
         let started = Instant::now();
         let mut is_linked = false;
-        let outcome = link(globals, &way, |near, far| {
+        let outcome = link(globals, &ssh, |near, far| {
             is_linked = true;
             globals
                 .note(&format!("{near} and {far} are linked through SSH until you press Ctrl-C"));
@@ -75,11 +83,11 @@ pub async fn run(
             Err(error) => error.render(false).trim_end().to_owned(),
         };
         was_linked |= is_linked;
-        if started.elapsed() >= SOUND {
+        if started.elapsed() >= STABLE_AFTER {
             pause = PAUSE_MIN;
         }
         let seconds = pause.as_secs();
-        globals.note(&format!("{}: {why}; trying again in {seconds} s", way.destination));
+        globals.note(&format!("{}: {why}; trying again in {seconds} s", ssh.destination));
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
@@ -87,10 +95,10 @@ pub async fn run(
 
 async fn link(
     globals: &GlobalOptions,
-    way: &SshEndpoint,
+    ssh: &SshEndpoint,
     linked: impl FnOnce(&Name, &Name),
 ) -> Result<(), CliError> {
-    let endpoint = Endpoint::Ssh(way.clone());
+    let endpoint = Endpoint::Ssh(ssh.clone());
     let far = agent::reach(globals, &endpoint, None).await.map_err(|unreached| {
         let error = CliError::remote(format!("{endpoint}: {unreached}"));
         unreached.hint.into_iter().fold(error, CliError::with_hint)

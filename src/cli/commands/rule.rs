@@ -1,17 +1,19 @@
-//! `raptor rule`: how many machines the cluster keeps running.
+//! `raptor rule` and `scale`: how many machines the cluster keeps running.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raptor_model::{FieldChange, FieldPath, Name, ScalingRule, ScalingRules, Selector};
+use raptor_model::{
+    DEFAULT_RULE, FieldChange, FieldPath, Name, ScalingRule, ScalingRules, Selector,
+};
 use serde_json::json;
 
 use crate::cli::commands::config::{ConfigSource, write};
 use crate::cli::configuration::{self, DOCUMENT_KEY};
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{Table, duration, print, print_json};
+use crate::cli::outcome::CommandResult;
+use crate::cli::output::{Report, Table, Text, duration};
 
 /// Manage rules: how many machines the cluster keeps running
 #[derive(Debug, Subcommand)]
@@ -40,7 +42,6 @@ pub enum RuleCommand {
     },
 }
 
-/// Options of `rule add`.
 #[derive(Debug, Args)]
 pub struct RuleAddArguments {
     /// Name of the rule
@@ -98,21 +99,16 @@ impl From<RuleAddArguments> for ScalingRule {
     }
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, or the rule is invalid.
-pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> Result<ExitStatus, CliError> {
+pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult<'_> {
     let sources = ConfigSource::of_cluster(globals).await?;
     let rules = configuration::loaded(globals, sources.document.as_ref())?.config.rules;
     match command {
-        RuleCommand::Ls if globals.format.is_json() => print_json(&rules)?,
-        RuleCommand::Ls => print(&table(&rules))?,
+        RuleCommand::Ls => Ok(rules.into()),
         RuleCommand::Add(arguments) => {
             let name = arguments.name.clone();
             let value = json!(ScalingRule::from(*arguments));
             let change = FieldChange::Set { path: path(&name), value: without_nulls(value) };
-            write::with(globals, sources, vec![change], Some(format!("add rule {name}"))).await?;
+            write::with(globals, sources, vec![change], Some(format!("add rule {name}")))
         }
         RuleCommand::Rm { name } => {
             // Invalid rules, which the cluster ignores, can be removed, too.
@@ -125,10 +121,14 @@ pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> Result<ExitSt
             }
             let change = FieldChange::Unset { path: path(&name) };
             write::with(globals, sources, vec![change], Some(format!("remove rule {name}")))
-                .await?;
         }
     }
-    Ok(ExitStatus::DONE)
+}
+
+impl Report for ScalingRules {
+    fn text(&self, text: &mut Text) {
+        text.push(table(self));
+    }
 }
 
 /// Path of a rule in the configuration.
@@ -161,4 +161,32 @@ fn table(rules: &ScalingRules) -> String {
         ]);
     }
     table.render()
+}
+
+/// Set the number of members
+///
+/// The cluster creates missing members, removes the newest if there are too many, and replaces dead
+/// ones. `raptor scale` sets the minimum and the maximum of the rule `default`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor scale 5
+  raptor scale 3 --rule builders
+  raptor plan                         what the cluster will do")]
+pub struct ScaleArguments {
+    /// Number of members
+    pub count: u32,
+
+    /// Rule to change [default: default]
+    #[arg(long, value_name = "NAME")]
+    pub rule: Option<Name>,
+}
+
+pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> CommandResult<'_> {
+    // Without a cluster, no member would follow the rule.
+    let sources = ConfigSource::of_cluster(globals).await?;
+    let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));
+    let bounds = ["min", "max"]
+        .map(|key| FieldChange::Set { path: path(&name).join(key), value: json!(arguments.count) });
+    let note = format!("scale {name} to {}", arguments.count);
+    write::with(globals, sources, bounds.into(), Some(note))
 }

@@ -1,35 +1,34 @@
-//! `raptor secret`: values that only selected members can read.
-
-mod recovery;
-pub(super) mod usage;
+//! `raptor secret`: values that only selected members can read, and the recovery key that opens them all.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use raptor_agent::secrets::rewrap;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
+use raptor_machines::config::{Home, identity_file};
+use raptor_machines::executor::backup_key::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    FieldPath, Member, Name, NodeId, Role, SecretRecord, SecretRecords, Selector, Timestamp,
+    FieldPath, Name, NodeId, SecretRecord, SecretRecords, Selector, Status, Timestamp,
 };
-use raptor_planner::machines::RecipientCandidate;
-use raptor_store::document::{MEMBERS, SECRETS};
-use raptor_store::secrets::envelope_encryption::seal;
-use raptor_store::secrets::{AgeRecipient, PROOF_SECRET, VALUE_SIZE_MAX};
-use raptor_sys::clock::{self, wall_clock};
+use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
+use raptor_store::secrets::{Decryptor, PROOF_SECRET, VALUE_SIZE_MAX};
+use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::output::{Table, duration, print, print_json};
+use crate::cli::operations::secrets::{recipients, sealed, users_of};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text, duration, print};
 use crate::cli::secret_decryption;
-use crate::cli::terminal::password;
+use crate::cli::terminal::input;
 
 /// Manage secrets: tokens, passwords and keys that only selected members can read
 ///
@@ -96,7 +95,6 @@ pub enum SecretCommand {
     },
 }
 
-/// Options of `secret set`.
 #[derive(Debug, Args)]
 pub struct SecretSetArguments {
     /// Name of the secret
@@ -113,40 +111,74 @@ pub struct SecretSetArguments {
 
 /// One row of `secret ls`.
 #[derive(Debug, Serialize)]
-struct SecretRow<'a> {
-    name: &'a Name,
+struct SecretRow {
+    name: Name,
     select: String,
-    note: &'a str,
+    note: String,
     set_at: Option<Timestamp>,
     /// Names of the members that can read it.
     holders: Vec<String>,
     /// True if the recovery key can read it.
     recoverable: bool,
     /// Members that know the value but may not read it any more. The value should be replaced.
-    rotate: Vec<Value>,
+    rotate: Vec<FormerHolder>,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, or an argument is wrong.
-pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> Result<ExitStatus, CliError> {
+#[derive(Debug, Serialize)]
+struct FormerHolder {
+    at: Timestamp,
+    id: NodeId,
+    node: String,
+    reason: String,
+}
+
+#[derive(Debug, Serialize)]
+struct SetPlan {
+    note: String,
+    secret: Name,
+    select: String,
+}
+
+impl Report for SetPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(&self.note);
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SecretChanged {
+    /// The note in the log.
+    done: String,
+    /// The secret, if it has a new value from the user.
+    #[serde(skip)]
+    set: Option<Name>,
+}
+
+impl Report for SecretChanged {
+    fn text(&self, _: &mut Text) {}
+
+    fn remarks(&self, text: &mut Text) {
+        if let Some(name) = &self.set {
+            text.note(format!("`raptor secret get {name}` prints it on members that can read it"));
+        }
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResult<'_> {
     let connection = match agent::open(globals).await {
         // The recovery key is needed most when no member answers.
         Err(error) if matches!(command, SecretCommand::Recovery { new: false }) => {
-            return recovery::show_kept(globals, error);
+            return Ok(kept_recovery_keys(globals, error)?.into());
         }
         opened => opened?,
     };
     let document = connection.client.document().await?;
     let records = secret_decryption::records(&document);
     match command {
-        SecretCommand::Ls => {
-            let names = names(&document);
-            let rows = rows(&records, &names);
-            if globals.format.is_json() { print_json(&rows)? } else { print(&table(&rows))? }
+        SecretCommand::Ls => Ok(rows(&records, &names(&document)).into()),
+        SecretCommand::Get { name } => {
+            get(globals, &connection, &document, &name).map(|()| Outcome::ENDED)
         }
-        SecretCommand::Get { name } => get(globals, &connection, &document, &name)?,
         SecretCommand::Set(arguments) => {
             let SecretSetArguments { name, select, note } = arguments;
             check_settable(&name)?;
@@ -158,17 +190,18 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> Result<Exit
             }
             let record = SecretRecord { select, note, ..SecretRecord::default() };
             let verb = if records.contains_key(&name) { "replace" } else { "set" };
-            write(globals, &connection, &document, &name, record, verb).await?;
+            Ok(set(globals, connection, document, name, record, verb))
         }
         SecretCommand::Rotate { name } if name.as_str() == CLUSTER_KEY => {
             let change = cluster_key::generate(&document, wall_clock());
             let change = change.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-            change_document(globals, &connection, format!("rotate secret {name}"), vec![change])
-                .await?;
+            let request =
+                WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
+            Ok(Outcome::change(request.clone(), write(connection, request, None)))
         }
         SecretCommand::Rotate { name } if name.as_str() == PROOF_SECRET => {
             let error = CliError::user(format!("{name} is derived from the recovery key"));
-            return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
+            Err(error.with_hint("`raptor secret recovery --new` replaces both"))
         }
         SecretCommand::Rotate { name } => {
             let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
@@ -178,39 +211,43 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> Result<Exit
                 rest: known.rest.clone(),
                 ..SecretRecord::default()
             };
-            write(globals, &connection, &document, &name, record, "rotate").await?;
+            Ok(set(globals, connection, document, name, record, "rotate"))
         }
         SecretCommand::Rm { name } => {
             if !records.contains_key(&name) {
                 return Err(unknown(&name, &records));
             }
-            remove(globals, &connection, &document, &name).await?;
+            Ok(remove(globals, connection, &document, &name))
         }
-        SecretCommand::Recovery { new } => {
-            recovery::run(globals, &connection, &document, new).await?;
+        SecretCommand::Recovery { new: true } => {
+            replace_recovery_key(globals, connection, document).await
+        }
+        SecretCommand::Recovery { new: false } => {
+            Ok(find_recovery_key(globals, &connection, &document)?.into())
         }
     }
-    Ok(ExitStatus::DONE)
 }
 
 /// Removes a secret, after a confirmation if something needs it.
-async fn remove(
-    globals: &GlobalOptions,
-    connection: &Connection,
+fn remove<'a>(
+    globals: &'a GlobalOptions,
+    connection: Connection,
     document: &Value,
     name: &Name,
-) -> Result<(), CliError> {
-    let users = usage::users(document, name).join(", ");
+) -> Outcome<'a> {
+    let users = users_of(document, name).join(", ");
     let mut note = format!("remove secret {name}");
     if !users.is_empty() {
         note = format!("{note}, which is in use: {users}");
-        if !globals.dry_run {
-            confirm(globals, &note).await?;
-        }
     }
     let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
-    let change = DocumentChange::Unset { path };
-    change_document(globals, connection, note, vec![change]).await
+    let request = WriteRequest { note, changes: vec![DocumentChange::Unset { path }] };
+    Outcome::change(request.clone(), async move {
+        if !users.is_empty() {
+            confirm(globals, &request.note).await?;
+        }
+        write(connection, request, None).await
+    })
 }
 
 /// Refuses the secrets that raptor creates itself.
@@ -246,103 +283,38 @@ fn get(
     if value.ends_with('\n') { Ok(()) } else { print("\n") }
 }
 
-/// Encrypts a new value, and replaces the old ones with it.
-async fn write(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    document: &Value,
-    name: &Name,
+/// Asks for a new value, encrypts it, and replaces the old ones with it.
+fn set<'a>(
+    globals: &'a GlobalOptions,
+    connection: Connection,
+    document: Value,
+    name: Name,
     record: SecretRecord,
     verb: &str,
-) -> Result<(), CliError> {
+) -> Outcome<'a> {
     let note = format!("{verb} secret {name}");
-    if globals.dry_run {
-        let plan = json!({ "note": note, "secret": name, "select": record.select.to_string() });
-        return globals.print_plan(&format!("{note}\n"), &plan);
-    }
-    let text = || {
-        let text = password::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
-        if is_quoted(&text) {
-            globals.note("the value is in quotes, and they are stored with it");
-        }
-        Ok(text)
-    };
-    let change = sealed(globals, connection, document, name, record, text).await?;
-    change_document(globals, connection, note, vec![change]).await?;
-    globals.note(&format!("`raptor secret get {name}` prints it on members that can read it"));
-    Ok(())
-}
-
-/// The change that stores `text` as the only value of the secret `record`.
-pub(in crate::cli::commands) async fn sealed(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    document: &Value,
-    name: &Name,
-    mut record: SecretRecord,
-    text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CliError>,
-) -> Result<DocumentChange, CliError> {
-    let members = connection.client.members().await?;
-    let holders = holders(document, &members, &record.select);
-    let recovery = recipients(document)?;
-    if holders.is_empty() && recovery.is_empty() {
-        return Err(CliError::user("no member can read it, and there is no recovery key")
-            .with_hint(
-                "choose labels that `raptor members -o wide` shows, or create a recovery key: \
-                 `raptor secret recovery --new`",
-            ));
-    }
-    if holders.is_empty() {
-        globals.note("no member can read it yet, only the recovery key");
-    }
-    let text = text()?;
-    let random = |error| CliError::caused(ErrorKind::User, &error);
-    let seed = zeroize::Zeroizing::new(clock::random::<32>().map_err(random)?);
-    let value = seal(&text, holders, &recovery, wall_clock(), &seed)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-    let id = clock::value_id().map_err(random)?;
-    record.values = [(id, value)].into();
-    let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
-    Ok(DocumentChange::Set { path, value: json!(record) })
-}
-
-async fn change_document(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    note: String,
-    changes: Vec<DocumentChange>,
-) -> Result<(), CliError> {
-    if globals.dry_run {
-        let request = WriteRequest { note, changes };
-        return globals.print_plan(&format!("{}\n", request.note), &request);
-    }
-    let done = json!({ "done": note });
-    connection.client.write(&WriteRequest { note, changes }).await?;
-    if globals.format.is_json() { print_json(&done) } else { Ok(()) }
-}
-
-/// The members that may read a secret with this selector, as far as is known.
-fn holders(document: &Value, members: &[Member], select: &Selector) -> Vec<NodeId> {
-    let may_hold = |member: &&Member| {
-        let role =
-            document.get(MEMBERS).and_then(|all| all.get(member.id.to_string())?.get("role"));
-        let role = role.and_then(|role| serde_json::from_value::<Role>(role.clone()).ok());
-        let candidate = RecipientCandidate {
-            name: &member.name,
-            role: role.unwrap_or_default(),
-            seen: Some(member),
+    let plan =
+        SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
+    Outcome::change(plan, async move {
+        let ask = || {
+            let text = input::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
+            if is_quoted(&text) {
+                globals.note("the value is in quotes, and they are stored with it");
+            }
+            Ok(text)
         };
-        candidate.may_hold(select) == Some(true)
-    };
-    members.iter().filter(may_hold).map(|member| member.id).collect()
+        let change = sealed(globals, &connection, &document, &name, record, ask).await?;
+        write(connection, WriteRequest { note, changes: vec![change] }, Some(name)).await
+    })
 }
 
-/// The public halves of the recovery keys in the document.
-fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CliError> {
-    recovery_key::recipients(document).map_err(|error| {
-        CliError::caused(ErrorKind::User, &error)
-            .with_hint("`raptor secret recovery --new` creates a new one")
-    })
+async fn write<'a>(
+    connection: Connection,
+    request: WriteRequest,
+    set: Option<Name>,
+) -> CommandResult<'a> {
+    connection.client.write(&request).await?;
+    Ok(SecretChanged { done: request.note, set }.into())
 }
 
 fn unknown(name: &Name, records: &SecretRecords) -> CliError {
@@ -359,58 +331,223 @@ fn names(document: &Value) -> BTreeMap<NodeId, String> {
     members.into_iter().flatten().filter_map(name).collect()
 }
 
-fn rows<'a>(records: &'a SecretRecords, names: &BTreeMap<NodeId, String>) -> Vec<SecretRow<'a>> {
-    let row = |(name, record): (&'a Name, &'a SecretRecord)| {
+fn rows(records: &SecretRecords, names: &BTreeMap<NodeId, String>) -> Vec<SecretRow> {
+    let mut rows = Vec::new();
+    for (name, record) in records {
         let value = record.current().map(|(_, value)| value);
-        let called = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.short());
-        let mut holders: Vec<String> =
-            value.iter().flat_map(|value| value.keys.keys()).map(called).collect();
+        let mut holders = Vec::new();
+        for node in value.iter().flat_map(|value| value.keys.keys()) {
+            holders.push(names.get(node).cloned().unwrap_or_else(|| node.short()));
+        }
         holders.sort();
-        let rotate = record.to_rotate().into_iter().map(|(node, exposure)| {
-            json!({
-                "id": node,
-                "node": exposure.name,
-                "reason": exposure.reason,
-                "at": exposure.at,
-            })
-        });
-        SecretRow {
-            name,
+        let mut rotate = Vec::new();
+        for (id, exposure) in record.to_rotate() {
+            let node = exposure.name.to_string();
+            rotate.push(FormerHolder {
+                at: exposure.at,
+                id,
+                node,
+                reason: exposure.reason.clone(),
+            });
+        }
+        rows.push(SecretRow {
+            name: name.clone(),
             select: record.select.to_string(),
-            note: &record.note,
+            note: record.note.clone(),
             set_at: value.map(|value| value.set_at),
             holders,
             recoverable: value.is_some_and(|value| !value.recovery.is_empty()),
-            rotate: rotate.collect(),
-        }
-    };
-    records.iter().map(row).collect()
+            rotate,
+        });
+    }
+    rows
 }
 
-fn table(rows: &[SecretRow<'_>]) -> String {
-    let mut table = Table::new(["Secret", "For", "Members", "Set", "Rotate", "Note"]);
-    let now: Timestamp = SystemTime::now().into();
-    for row in rows {
-        let all = if row.select.is_empty() { "all" } else { &row.select };
-        let held = match row.holders.len() {
-            0 => "none".to_owned(),
-            count => count.to_string(),
-        };
-        let set = row.set_at.map(|at| format!("{} ago", duration::show(now.since(at))));
-        let knows = row.rotate.iter().filter_map(|it| it["node"].as_str()).collect::<Vec<_>>();
-        let rotate = if knows.is_empty() {
-            String::new()
-        } else {
-            format!("yes, known to {}", knows.join(", "))
-        };
-        table.push([
-            row.name.to_string(),
-            all.to_owned(),
-            held,
-            set.unwrap_or_default(),
-            rotate,
-            row.note.to_owned(),
-        ]);
+impl Report for Vec<SecretRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Secret", "For", "Members", "Set", "Rotate", "Note"]);
+        let now = wall_clock();
+        for row in self {
+            let select = if row.select.is_empty() { "all" } else { &row.select };
+            let holders = match row.holders.len() {
+                0 => "none".to_owned(),
+                count => count.to_string(),
+            };
+            let set = row.set_at.map(|at| format!("{} ago", duration::show(now.since(at))));
+            let former: Vec<&str> = row.rotate.iter().map(|holder| holder.node.as_str()).collect();
+            let rotate = match former.as_slice() {
+                [] => String::new(),
+                names => format!("yes, known to {}", names.join(", ")),
+            };
+            table.push([
+                row.name.as_str(),
+                select,
+                &holders,
+                &set.unwrap_or_default(),
+                &rotate,
+                &row.note,
+            ]);
+        }
+        text.push(table.render());
     }
-    table.render()
+}
+
+/// The recovery key of the cluster.
+#[derive(Debug, Serialize)]
+struct RecoveryKey {
+    /// Null if the key is not in this home.
+    path: Option<PathBuf>,
+    /// Null if the cluster has none.
+    public: Option<String>,
+}
+
+impl Report for RecoveryKey {
+    fn text(&self, text: &mut Text) {
+        match (&self.public, &self.path) {
+            (None, _) => text.fail(
+                CliError::user("the cluster has no recovery key")
+                    .with_hint("`raptor secret recovery --new` creates one"),
+            ),
+            (Some(public), None) => text.fail(
+                CliError::user(format!("the recovery key {public} is not in this home")).with_hint(
+                    "look on the computer that created the cluster; `--new` makes a new key",
+                ),
+            ),
+            (Some(_), Some(path)) => {
+                text.note("keep a private copy outside this computer");
+                text.line(path.display());
+            }
+        }
+    }
+}
+
+/// The recovery keys of this home. Programs get the first.
+#[derive(Debug, Serialize)]
+struct KeptKeys {
+    #[serde(flatten)]
+    first: RecoveryKey,
+    #[serde(skip)]
+    paths: Vec<PathBuf>,
+}
+
+impl Report for KeptKeys {
+    fn text(&self, text: &mut Text) {
+        text.note("no member answers; recovery keys in this home:");
+        for path in &self.paths {
+            text.line(path.display());
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct NewKeyPlan {
+    note: &'static str,
+    path: PathBuf,
+}
+
+impl Report for NewKeyPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} in {}", self.note, self.path.display()));
+    }
+}
+
+/// The recovery keys of this home, when no member answers (`error`).
+fn kept_recovery_keys(globals: &GlobalOptions, error: CliError) -> Result<KeptKeys, CliError> {
+    let home = Home::new(&globals.home);
+    let contexts = agent::read_contexts(globals)?;
+    let name = globals.cluster.as_ref().or(contexts.current.as_ref());
+    let genesis = name.and_then(|name| contexts.contexts.get(name)?.genesis.as_ref());
+    let own = genesis.map(|genesis| home.recovery_file(genesis.cluster_id()));
+    let mut kept = recovery_key::kept(&home);
+    if kept.iter().any(|kept| Some(&kept.path) == own.as_ref()) {
+        kept.retain(|kept| Some(&kept.path) == own.as_ref());
+    }
+    let Some(first) = kept.first() else {
+        let folder = home.recovery_folder();
+        return Err(error.with_detail(format!("there is no recovery key in {}", folder.display())));
+    };
+    let first = RecoveryKey {
+        path: Some(first.path.clone()),
+        public: Some(first.key.recipient().to_string()),
+    };
+    Ok(KeptKeys { first, paths: kept.into_iter().map(|kept| kept.path).collect() })
+}
+
+fn find_recovery_key(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    document: &Value,
+) -> Result<RecoveryKey, CliError> {
+    let path = Home::new(&globals.home).recovery_file(connection.status.cluster_id);
+    let ours =
+        recovery_key::load(&path).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let known = recipients(document)?;
+    let is_here = ours.is_some_and(|ours| known.contains(&ours.recipient()));
+    Ok(RecoveryKey {
+        path: is_here.then_some(path),
+        public: known.first().map(ToString::to_string),
+    })
+}
+
+async fn replace_recovery_key(
+    globals: &GlobalOptions,
+    connection: Connection,
+    document: Value,
+) -> CommandResult<'_> {
+    let home = Home::new(&globals.home);
+    let path = home.recovery_file(connection.status.cluster_id);
+    let secrets = secret_decryption::records(&document);
+    let openers = openers(&home)?;
+    refuse_loss(&connection, &secrets, &openers).await?;
+    let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };
+    Ok(Outcome::change(plan, async move {
+        let failed = |error| CliError::caused(ErrorKind::User, &error);
+        let status = &connection.status;
+        let recipient =
+            recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
+        let public = recipient.to_string();
+        let value = json!({ (&public): { "added_at": wall_clock() } });
+        let mut changes = vec![DocumentChange::Set { path: RECOVERY.to_owned(), value }];
+        // The new recovery key needs a new key to prove backups.
+        if let Some(key) = recovery_key::load(&path).map_err(failed)? {
+            changes.push(proof_of(&key, &document)?);
+        }
+        let rewrapped = rewrap::for_recovery_key(&secrets, &openers, recipient);
+        changes
+            .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
+        let note = "replace the recovery key".to_owned();
+        connection.client.write(&WriteRequest { note, changes }).await?;
+        Ok(RecoveryKey { path: Some(path), public: Some(public) }.into())
+    }))
+}
+
+/// The keys in this home that may open secrets: replaced recovery keys, too.
+fn openers(home: &Home) -> Result<Vec<Decryptor>, CliError> {
+    let member = identity_file::load(&home.identity_file());
+    let member = member.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let kept = recovery_key::kept(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
+    Ok(member.as_ref().map(Decryptor::member).into_iter().chain(kept).collect())
+}
+
+/// Refuses to replace the recovery key if nobody could read some secrets afterwards.
+async fn refuse_loss(
+    connection: &Connection,
+    secrets: &SecretRecords,
+    openers: &[Decryptor],
+) -> Result<(), CliError> {
+    let members = connection.client.members().await?;
+    let running = members.iter().filter(|member| member.status == Status::Alive);
+    let running = running.map(|member| member.id).collect();
+    let lost = rewrap::unreadable(secrets, openers, &running);
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let lost: Vec<&str> = lost.into_iter().map(Name::as_str).collect();
+    let text = format!(
+        "a new recovery key could not read {}: no running member can, and the old key is not here",
+        lost.join(", ")
+    );
+    Err(CliError::user(text).with_hint(
+        "run this on the computer with the old key, or delete them first with `raptor secret rm`",
+    ))
 }

@@ -1,40 +1,38 @@
-//! `raptor service`: looks at services and changes them.
-
-mod certificates;
-mod relocate;
-mod remove;
+//! `raptor service`: inspects services and their certificates, and changes them.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raptor_api::{AppStatus, CommandRequest, DocumentChange, ServiceReport, WriteRequest};
-use raptor_model::{AppRecord, Deploy, Revision};
+use raptor_agent::certificates::ROOT_SECRET;
+use raptor_api::deploy::{self, DeployResult, app_path};
+use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes, RemoveVolume};
+use raptor_api::{
+    ApiClient, AppState, AppStatus, CertificateStatus, CommandRequest, DocumentChange, ServiceKind,
+    ServiceReport, TaskReport, VolumeReport, VolumeRequest, WriteRequest,
+};
+use raptor_model::{AppRecord, Deploy, FieldPath, Name, Revision, SecretRecord, Timestamp};
+use raptor_store::document::{CERTIFICATES, SECRETS};
 use raptor_sys::clock::{self, wall_clock};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::{Value, json};
 
-use crate::cli::commands::service::certificates::CertificatesArguments;
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::connect::agent;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::attempt::attempt_name;
 use crate::cli::operations::apps::{
-    DeployResult, ServiceSelector, app_path, follow, person, records,
+    CHANGE_TIMEOUT, ServiceSelector, Waited, follow, person, wait_until,
 };
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::secrets::only_of_app;
+use crate::cli::operations::volumes::{describe, own_volumes};
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
-use crate::cli::output::{Table, duration, print, print_json};
+use crate::cli::output::{AlwaysJson, Report, Table, Text, duration, print};
 use crate::cli::terminal::session;
 
-/// How long a change of a service may take.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Time between two looks.
-const INTERVAL: Duration = Duration::from_millis(100);
-
-/// Look at services and change them
+/// Inspect services and change them
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor service tasks shop/web
@@ -79,7 +77,7 @@ pub enum ServiceCommand {
     /// A service with data stays where its data is.
     #[command(after_long_help = "Examples:
   raptor service move shop/web web-2")]
-    Move(relocate::MoveArguments),
+    Move(MoveArguments),
     /// Go back to the revision that ran before
     ///
     /// What the services have written to their volumes stays as it is.
@@ -107,6 +105,13 @@ pub enum ServiceCommand {
     },
 }
 
+impl ServiceCommand {
+    /// True if it waits for a change, and says after Ctrl-C that the change goes on.
+    pub fn waits(&self) -> bool {
+        !matches!(self, Self::Inspect(_) | Self::Tasks(_) | Self::Exec(_) | Self::Certificates(_))
+    }
+}
+
 /// A service or an app.
 #[derive(Debug, Args)]
 pub struct OneService {
@@ -115,7 +120,6 @@ pub struct OneService {
     pub target: ServiceSelector,
 }
 
-/// Options of `service exec`.
 #[derive(Debug, Args)]
 pub struct ServiceExecArguments {
     /// App and service, such as shop/web
@@ -127,7 +131,6 @@ pub struct ServiceExecArguments {
     pub argv: Vec<String>,
 }
 
-/// Options of `service scale`.
 #[derive(Debug, Args)]
 pub struct ScaleArguments {
     /// Service and its number of tasks, such as shop/web=3
@@ -147,7 +150,15 @@ fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
 /// Most tasks of one service.
 const SCALE_MAX: u32 = 1_000;
 
-/// Options of `service rollback`.
+#[derive(Debug, Args)]
+pub struct MoveArguments {
+    /// App and service, such as shop/web
+    #[arg(value_name = "APP/SERVICE")]
+    pub target: ServiceSelector,
+    /// Member: name, id or unique prefix of an id
+    pub node: String,
+}
+
 #[derive(Debug, Args)]
 pub struct RollbackArguments {
     /// App
@@ -157,34 +168,434 @@ pub struct RollbackArguments {
     pub revision: Option<String>,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, or there is no such service.
 pub async fn run(
     globals: &GlobalOptions,
     command: ServiceCommand,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(globals).await?;
-    if let ServiceCommand::Certificates(arguments) = &command {
-        return certificates::run(globals, &connection.client, arguments).await;
+) -> CommandResult<'_> {
+    let client = agent::open(globals).await?.client;
+    if let ServiceCommand::Certificates(arguments) = command {
+        return list_or_renew(globals, client, arguments).await;
     }
-    let apps = connection.client.apps().await?;
-    let service = Service { globals, connection, apps, interrupt };
+    let apps = client.apps().await?;
+    let changer = Changer { client, interrupt };
     match command {
-        ServiceCommand::Inspect(one) => service.inspect(&one.target),
-        ServiceCommand::Tasks(one) => service.tasks(&one.target),
-        ServiceCommand::Exec(arguments) => service.exec(arguments).await,
-        ServiceCommand::Restart(one) => service.restart(&one.target).await,
-        ServiceCommand::Stop(one) => service.set_stopped(&one.target, true).await,
-        ServiceCommand::Start(one) => service.set_stopped(&one.target, false).await,
-        ServiceCommand::Scale(arguments) => service.scale(arguments).await,
-        ServiceCommand::Move(arguments) => service.relocate(arguments).await,
-        ServiceCommand::Rollback(arguments) => service.rollback(arguments).await,
-        ServiceCommand::Rm { app, volumes } => service.remove(&app, volumes).await,
-        ServiceCommand::Certificates(_) => Ok(ExitStatus::DONE),
+        ServiceCommand::Inspect(one) => inspect(&apps, &one.target),
+        ServiceCommand::Tasks(one) => {
+            let (app, chosen) = one.target.find(&apps)?;
+            let services = chosen.map_or(app.services.as_slice(), std::slice::from_ref);
+            let tasks: Vec<TaskReport> =
+                services.iter().flat_map(|service| service.tasks.clone()).collect();
+            Ok(tasks.into())
+        }
+        ServiceCommand::Exec(arguments) => {
+            exec(&changer.client, &apps, arguments).await.map(Outcome::Ended)
+        }
+        ServiceCommand::Restart(one) => {
+            Ok(changer.change(restart(one.target.find_service(&apps)?)?))
+        }
+        ServiceCommand::Stop(one) => Ok(changer.change(stop(one.target.find_service(&apps)?))),
+        ServiceCommand::Start(one) => Ok(changer.change(start(one.target.find_service(&apps)?))),
+        ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
+            Ok(changer.change(scale(target.find_service(&apps)?, count)))
+        }
+        ServiceCommand::Move(arguments) => changer.relocate(&apps, arguments).await,
+        ServiceCommand::Rollback(RollbackArguments { app, revision }) => {
+            check_app(&apps, &app)?;
+            changer.roll_back(globals, app, revision).await
+        }
+        ServiceCommand::Rm { app, volumes } => {
+            check_app(&apps, &app)?;
+            changer.remove(globals, app, volumes).await
+        }
+        ServiceCommand::Certificates(_) => Ok(Outcome::ENDED),
     }
+}
+
+fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CliError> {
+    if apps.iter().any(|app| app.app == name) {
+        return Ok(());
+    }
+    let known = apps.iter().map(|app| app.app.as_str());
+    Err(CliError::unknown("app", name, known, "`raptor services` lists all apps"))
+}
+
+#[derive(Debug, Serialize)]
+struct InspectedService {
+    app: String,
+    nodes: Vec<Name>,
+    revision: Revision,
+    state: AppState,
+    error: Option<String>,
+    log: Vec<String>,
+    service: ServiceReport,
+}
+
+impl Report for InspectedService {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        text.sorted_json(self);
+    }
+}
+
+fn inspect<'a>(apps: &[AppStatus], target: &ServiceSelector) -> CommandResult<'a> {
+    let (status, service) = target.find(apps)?;
+    let Some(service) = service.cloned() else { return Ok(AlwaysJson(status.clone()).into()) };
+    let AppStatus { app, nodes, revision, state, error, log, .. } = status.clone();
+    Ok(InspectedService { app, nodes, revision, state, error, log, service }.into())
+}
+
+impl Report for Vec<TaskReport> {
+    fn text(&self, text: &mut Text) {
+        let mut table =
+            Table::new(["Task", "Node", "State", "Revision", "Restarts", "Age", "Note"]);
+        let now = wall_clock();
+        for task in self {
+            table.push([
+                task.id.to_string(),
+                task.node.as_ref().map(ToString::to_string).unwrap_or_default(),
+                task.state.name().to_owned(),
+                task.revision.to_string(),
+                task.restarts.to_string(),
+                task.started_at.map(|at| duration::show(now.since(at))).unwrap_or_default(),
+                task.problem.clone(),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+async fn exec(
+    client: &ApiClient,
+    apps: &[AppStatus],
+    arguments: ServiceExecArguments,
+) -> Result<ExitStatus, CliError> {
+    let (app, service) = arguments.target.find_service(apps)?;
+    let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    let request = CommandRequest {
+        app: app.app.clone(),
+        target: service.service.clone(),
+        argv: arguments.argv,
+        has_terminal,
+    };
+    let command = client.call(&request).await?;
+    session::run(client, &command.node.to_string(), command.argv).await
+}
+
+type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
+
+fn name_of((app, service): AppService<'_>) -> String {
+    format!("{}/{}", app.app, service.service)
+}
+
+/// One write to the document, and how the service shows that it has had its effect.
+struct ServiceWrite {
+    app: String,
+    service: String,
+    request: WriteRequest,
+    is_done: Box<dyn Fn(&ServiceReport) -> bool>,
+}
+
+impl ServiceWrite {
+    /// Sets the service's entry in `section` of the app's record, or removes it.
+    fn new(
+        (app, service): AppService<'_>,
+        note: String,
+        (section, value): (&str, Option<Value>),
+        is_done: impl Fn(&ServiceReport) -> bool + 'static,
+    ) -> Self {
+        let path = app_path(&app.app, &[section, &service.service]);
+        let change = match value {
+            Some(value) => DocumentChange::Set { path, value },
+            None => DocumentChange::Unset { path },
+        };
+        let request = WriteRequest { note, changes: vec![change] };
+        Self {
+            app: app.app.clone(),
+            service: service.service.clone(),
+            request,
+            is_done: Box::new(is_done),
+        }
+    }
+}
+
+fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
+    let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let old: BTreeSet<String> = target.1.tasks.iter().map(|task| task.id.to_string()).collect();
+    let note = format!("restart {}", name_of(target));
+    Ok(ServiceWrite::new(target, note, ("restarts", Some(json!(nonce))), move |now| {
+        now.ready >= now.replicas
+            && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
+    }))
+}
+
+fn stop(target: AppService<'_>) -> ServiceWrite {
+    let note = format!("stop {}", name_of(target));
+    ServiceWrite::new(target, note, ("stopped", Some(json!(true))), |now| {
+        now.replicas == 0 && now.tasks.is_empty()
+    })
+}
+
+fn start(target: AppService<'_>) -> ServiceWrite {
+    let note = format!("start {}", name_of(target));
+    ServiceWrite::new(target, note, ("stopped", None), |now| {
+        now.replicas > 0 && now.ready >= now.replicas
+    })
+}
+
+fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
+    let tasks = if count == 1 { "task" } else { "tasks" };
+    let note = format!("scale {} to {count} {tasks}", name_of(target));
+    ServiceWrite::new(target, note, ("scale", Some(json!(count))), move |now| {
+        now.replicas == count && now.ready == count && now.tasks.len() == count as usize
+    })
+}
+
+#[derive(Debug, Serialize)]
+struct ServiceChanged {
+    #[serde(skip)]
+    name: String,
+    #[serde(flatten)]
+    service: ServiceReport,
+}
+
+impl Report for ServiceChanged {
+    fn text(&self, text: &mut Text) {
+        text.note(format!(
+            "{}: {} / {} ready",
+            self.name, self.service.ready, self.service.replicas
+        ));
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct RolledBack {
+    app: String,
+    result: DeployResult,
+    revision: Revision,
+}
+
+impl Report for RolledBack {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} {}: deployed", self.app, self.revision));
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.result.is_success() { ExitStatus::DONE } else { ExitStatus::FAILED }
+    }
+}
+
+/// What becomes of the volumes that only a removed app has.
+#[derive(Debug, Clone, Serialize)]
+enum OwnVolumes {
+    #[serde(rename = "volumes", serialize_with = "volume_names")]
+    Kept(Vec<VolumeReport>),
+    #[serde(rename = "deleted_volumes", serialize_with = "volume_names")]
+    Deleted(Vec<VolumeReport>),
+}
+
+fn volume_names<S: serde::Serializer>(volumes: &[VolumeReport], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(volumes.iter().map(|volume| &volume.name))
+}
+
+#[derive(Debug, Serialize)]
+struct RemovalPlan {
+    #[serde(flatten)]
+    request: WriteRequest,
+    #[serde(flatten)]
+    volumes: OwnVolumes,
+}
+
+impl Report for RemovalPlan {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        text.line(&self.request.note);
+        let (verb, volumes) = match &self.volumes {
+            OwnVolumes::Kept(volumes) => ("keep", volumes),
+            OwnVolumes::Deleted(volumes) => ("delete", volumes),
+        };
+        if !volumes.is_empty() {
+            text.line(format!("{verb} its data: {}", describe(volumes)));
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct AppRemoved {
+    removed: String,
+    #[serde(flatten)]
+    volumes: OwnVolumes,
+}
+
+impl Report for AppRemoved {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        let app = &self.removed;
+        text.note(match &self.volumes {
+            OwnVolumes::Kept(volumes) if !volumes.is_empty() => {
+                format!("{app} is removed; its volumes stay: {}", describe(volumes))
+            }
+            _ => format!("{app} is removed"),
+        });
+    }
+}
+
+/// Writes changes, and waits for their effect.
+struct Changer {
+    client: ApiClient,
+    interrupt: Interrupt,
+}
+
+impl Changer {
+    fn change<'a>(self, write: ServiceWrite) -> Outcome<'a> {
+        Outcome::change(
+            write.request.clone(),
+            async move { Ok(self.perform(&write).await?.into()) },
+        )
+    }
+
+    async fn perform(&self, write: &ServiceWrite) -> Result<ServiceChanged, CliError> {
+        let name = format!("{}/{}", write.app, write.service);
+        self.client.write(&write.request).await?;
+        let mut note = String::new();
+        let waiting = wait_until(&self.client, &self.interrupt, CHANGE_TIMEOUT, |apps| {
+            let app = apps.iter().find(|app| app.app == write.app);
+            let now =
+                app.and_then(|app| app.services.iter().find(|now| now.service == write.service));
+            let Some(now) = now else {
+                return Some(Err(CliError::user(format!("{name} was removed meanwhile"))));
+            };
+            note.clone_from(&now.note);
+            (write.is_done)(now).then(|| Ok(now.clone()))
+        });
+        match waiting.await? {
+            Waited::Done(service) => Ok(ServiceChanged { name, service: service? }),
+            Waited::Interrupted => Err(interrupted()),
+            Waited::TimedOut => Err(CliError::user(format!("{name} is not ready: {note}"))
+                .with_hint(format!("`raptor logs {name}` shows what it writes"))),
+        }
+    }
+
+    async fn relocate<'a>(self, apps: &[AppStatus], arguments: MoveArguments) -> CommandResult<'a> {
+        let target @ (app, service) = arguments.target.find_service(apps)?;
+        let member = self.client.call(&GetSshInfo { node: arguments.node.clone() }).await?;
+        let name = name_of(target);
+        if service.kind != ServiceKind::Free {
+            let error = CliError::user(format!("{name} stays on the member that has its data"));
+            return Err(error.with_hint(
+                "move its volume with `raptor volume backup` and `raptor volume restore --node MEMBER`",
+            ));
+        }
+        let note = format!("move {name} to {}", member.name);
+        let write =
+            ServiceWrite::new(target, note, ("moves", Some(json!(member.node))), move |now| {
+                now.ready >= now.replicas
+                    && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+            });
+        let path = app_path(&app.app, &["moves", &service.service]);
+        Ok(Outcome::change(write.request.clone(), async move {
+            let moved = self.perform(&write).await;
+            // The request ends with the move, so that a later failure does not bring the service back.
+            let changes = vec![DocumentChange::Unset { path }];
+            let request = WriteRequest { note: format!("end the move of {name}"), changes };
+            self.client.write(&request).await?;
+            Ok(moved?.into())
+        }))
+    }
+
+    async fn roll_back(
+        self,
+        globals: &GlobalOptions,
+        app: String,
+        prefix: Option<String>,
+    ) -> CommandResult<'_> {
+        let record = deploy::records(&self.client.document().await?).remove(&app);
+        let record = record.ok_or_else(|| CliError::user(format!("{app} was removed")))?;
+        let revision = match prefix {
+            Some(prefix) => {
+                let mut found = record.revisions.keys().filter(|known| known.starts_with(&prefix));
+                let (Some(only), None) = (found.next(), found.next()) else {
+                    let known = record.revisions.keys().map(Revision::as_str);
+                    return Err(CliError::unknown(
+                        "revision",
+                        &prefix,
+                        known,
+                        "choose one exactly",
+                    ));
+                };
+                only.clone()
+            }
+            None => revision_before(&record).cloned().ok_or_else(|| {
+                CliError::user(format!("{app} has had only one revision that was ready"))
+                    .with_hint(format!("`raptor service rm {app}` removes the app"))
+            })?,
+        };
+        let attempt = deploy::attempt_name(Some(&record), &revision);
+        let changes =
+            deploy::desire(&app, &attempt, &Deploy { by: person(), at: wall_clock() }).into();
+        let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
+        Ok(Outcome::change(request.clone(), async move {
+            self.client.write(&request).await?;
+            let progress = progress(globals);
+            let outcome =
+                follow(&self.client, &app, &attempt, progress.as_ref(), &self.interrupt).await?;
+            match outcome.error {
+                Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
+                None => Ok(RolledBack { app, result: outcome.result, revision }.into()),
+            }
+        }))
+    }
+
+    async fn remove(
+        self,
+        globals: &GlobalOptions,
+        app: String,
+        with_volumes: bool,
+    ) -> CommandResult<'_> {
+        let Self { client, interrupt } = self;
+        let document = client.document().await?;
+        let own = own_volumes(&document, &app, &client.call(&ListVolumes).await?);
+        let (deleted, volumes) = if with_volumes {
+            (own.clone(), OwnVolumes::Deleted(own))
+        } else {
+            (Vec::new(), OwnVolumes::Kept(own))
+        };
+        let mut changes = vec![DocumentChange::Unset { path: app_path(&app, &[]) }];
+        for secret in only_of_app(&document, &app) {
+            changes.push(DocumentChange::Unset { path: secret.to_string() });
+        }
+        let request = WriteRequest { note: format!("remove app {app}"), changes };
+        let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
+        Ok(Outcome::change(plan, async move {
+            if !deleted.is_empty() {
+                let question = format!("remove {app} and delete its data: {}", describe(&deleted));
+                confirm(globals, &question).await?;
+            }
+            client.write(&request).await?;
+            let is_gone =
+                |apps: &[AppStatus]| apps.iter().all(|known| known.app != app).then_some(());
+            match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await? {
+                Waited::Done(()) => {}
+                Waited::Interrupted => return Err(interrupted()),
+                Waited::TimedOut => {
+                    return Err(CliError::user(format!("the tasks of {app} do not end"))
+                        .with_hint(format!("`raptor service tasks {app}` lists them")));
+                }
+            }
+            for VolumeReport { name, driver, node, .. } in deleted {
+                client.call(&RemoveVolume(VolumeRequest { name, driver, node })).await?;
+            }
+            Ok(AppRemoved { removed: app, volumes }.into())
+        }))
+    }
+}
+
+fn interrupted() -> CliError {
+    CliError::interrupted()
+        .with_hint("the members go on with the change: `raptor services` shows it")
 }
 
 /// The revision that ran before the desired one, or runs until that is ready.
@@ -194,227 +605,88 @@ fn revision_before(record: &AppRecord) -> Option<&Revision> {
     if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
 }
 
-fn name_of(app: &AppStatus, service: &ServiceReport) -> String {
-    format!("{}/{}", app.app, service.service)
+#[derive(Debug, Args)]
+pub struct CertificatesArguments {
+    /// Order a new certificate for this host now, also after failed orders
+    #[arg(long, value_name = "HOST")]
+    pub renew: Option<String>,
+
+    /// Print the root certificate of the cluster's own authority, which visitors must trust
+    #[arg(long, conflicts_with = "renew")]
+    pub root: bool,
 }
 
-struct Service<'a> {
-    globals: &'a GlobalOptions,
-    connection: Connection,
-    apps: Vec<AppStatus>,
-    interrupt: Interrupt,
+async fn list_or_renew(
+    globals: &GlobalOptions,
+    client: ApiClient,
+    arguments: CertificatesArguments,
+) -> CommandResult<'_> {
+    if arguments.root {
+        return print_root(&client).await.map(Outcome::Ended);
+    }
+    let certificates = client.call(&ListCertificates).await?;
+    let Some(host) = arguments.renew else { return Ok(certificates.into()) };
+    let request = renewal(&certificates, &host)?;
+    Ok(Outcome::change(request.clone(), async move {
+        client.write(&request).await?;
+        globals.note(&format!(
+            "{host} gets a new certificate; `raptor service certificates` shows when it has"
+        ));
+        Ok(Outcome::ENDED)
+    }))
 }
 
-impl Service<'_> {
-    fn inspect(&self, target: &ServiceSelector) -> Result<ExitStatus, CliError> {
-        let (app, service) = target.find(&self.apps)?;
-        match service {
-            Some(service) => print_json(&json!({
-                "app": app.app, "nodes": app.nodes, "revision": app.revision, "state": app.state,
-                "error": app.error, "log": app.log, "service": service,
-            }))?,
-            None => print_json(app)?,
-        }
-        Ok(ExitStatus::DONE)
+impl Report for Vec<CertificateStatus> {
+    fn text(&self, text: &mut Text) {
+        text.push(certificate_table(self));
     }
+}
 
-    fn tasks(&self, target: &ServiceSelector) -> Result<ExitStatus, CliError> {
-        let (app, service) = target.find(&self.apps)?;
-        let services =
-            app.services.iter().filter(|it| service.is_none_or(|one| one.service == it.service));
-        let tasks: Vec<_> = services.flat_map(|service| &service.tasks).collect();
-        if self.globals.format.is_json() {
-            print_json(&tasks)?;
-            return Ok(ExitStatus::DONE);
-        }
-        let mut table =
-            Table::new(["Task", "Node", "State", "Revision", "Restarts", "Age", "Note"]);
-        let now = wall_clock();
-        for task in tasks {
-            let age = task.started_at.map(|at| duration::show(now.since(at)));
-            table.push([
-                task.id.to_string(),
-                task.node.as_ref().map(ToString::to_string).unwrap_or_default(),
-                task.state.name().to_owned(),
-                task.revision.to_string(),
-                task.restarts.to_string(),
-                age.unwrap_or_default(),
-                task.problem.clone(),
-            ]);
-        }
-        print(&table.render())?;
-        Ok(ExitStatus::DONE)
-    }
+async fn print_root(client: &ApiClient) -> Result<ExitStatus, CliError> {
+    let document = client.document().await?;
+    let record = document.get(SECRETS).and_then(|secrets| secrets.get(ROOT_SECRET)).cloned();
+    let record: Option<SecretRecord> = record.and_then(|it| serde_json::from_value(it).ok());
+    let root = record.as_ref().and_then(|record| record.current()?.1.public.as_deref());
+    let root = root.ok_or_else(|| {
+        let error = CliError::user("the cluster has no certificate authority of its own");
+        error.with_hint(
+            "the first service with `x-ports: [HOST:PORT/https]` creates it, if certificates.issuer is \
+             internal",
+        )
+    })?;
+    print(root)?;
+    Ok(ExitStatus::DONE)
+}
 
-    async fn exec(&self, arguments: ServiceExecArguments) -> Result<ExitStatus, CliError> {
-        let (app, service) = arguments.target.find_service(&self.apps)?;
-        let client = &self.connection.client;
-        let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-        let request = CommandRequest {
-            app: app.app.clone(),
-            target: service.service.clone(),
-            argv: arguments.argv,
-            has_terminal,
+fn renewal(certificates: &[CertificateStatus], host: &str) -> Result<WriteRequest, CliError> {
+    if !certificates.iter().any(|certificate| certificate.host == host) {
+        let hosts: Vec<&str> = certificates.iter().map(|known| known.host.as_str()).collect();
+        let hint = match hosts.as_slice() {
+            [] => "no service has `x-ports: [HOST:PORT/https]`".to_owned(),
+            hosts => format!("published are {}", hosts.join(", ")),
         };
-        let command = client.call(&request).await?;
-        session::run(client, &command.node.to_string(), command.argv).await
+        let error = CliError::user(format!("no service is published as https://{host}"));
+        return Err(error.with_hint(hint));
     }
+    let record = FieldPath::root().join(CERTIFICATES).join(host);
+    let set = |key: &str, value| DocumentChange::Set { path: record.join(key).to_string(), value };
+    let changes = vec![set("replace_before", json!(wall_clock())), set("failures", json!(0))];
+    Ok(WriteRequest { note: format!("renew the certificate of {host}"), changes })
+}
 
-    async fn restart(&self, target: &ServiceSelector) -> Result<ExitStatus, CliError> {
-        let (app, service) = target.find_service(&self.apps)?;
-        let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-        let path = app_path(&app.app, &["restarts", &service.service]);
-        let change = DocumentChange::Set { path, value: json!(nonce) };
-        let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
-        let is_done = |now: &ServiceReport| {
-            now.ready >= now.replicas
-                && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
-        };
-        let note = format!("restart {}", name_of(app, service));
-        self.change(app, service, note, change, is_done).await
+fn certificate_table(certificates: &[CertificateStatus]) -> String {
+    let mut table = Table::new(["Host", "Issuer", "Ends", "Renewed", "Note"]);
+    let time = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
+    for certificate in certificates {
+        table.push([
+            certificate.host.clone(),
+            certificate.issuer.clone(),
+            time(certificate.expires_at),
+            time(certificate.renews_at),
+            certificate.problem().unwrap_or_default(),
+        ]);
     }
-
-    async fn set_stopped(
-        &self,
-        target: &ServiceSelector,
-        is_stopped: bool,
-    ) -> Result<ExitStatus, CliError> {
-        let (app, service) = target.find_service(&self.apps)?;
-        let path = app_path(&app.app, &["stopped", &service.service]);
-        if is_stopped {
-            let change = DocumentChange::Set { path, value: json!(true) };
-            let is_done = |now: &ServiceReport| now.replicas == 0 && now.tasks.is_empty();
-            let note = format!("stop {}", name_of(app, service));
-            return self.change(app, service, note, change, is_done).await;
-        }
-        let change = DocumentChange::Unset { path };
-        let is_done = |now: &ServiceReport| now.replicas > 0 && now.ready >= now.replicas;
-        let note = format!("start {}", name_of(app, service));
-        self.change(app, service, note, change, is_done).await
-    }
-
-    async fn scale(&self, arguments: ScaleArguments) -> Result<ExitStatus, CliError> {
-        let (target, count) = arguments.target;
-        let (app, service) = target.find_service(&self.apps)?;
-        let path = app_path(&app.app, &["scale", &service.service]);
-        let change = DocumentChange::Set { path, value: json!(count) };
-        let is_done = |now: &ServiceReport| {
-            now.replicas == count && now.ready == count && now.tasks.len() == count as usize
-        };
-        let tasks = if count == 1 { "task" } else { "tasks" };
-        let note = format!("scale {} to {count} {tasks}", name_of(app, service));
-        self.change(app, service, note, change, is_done).await
-    }
-
-    /// Writes `request`, or only shows it with `--dry-run`. True if it was written.
-    async fn write(&self, request: &WriteRequest) -> Result<bool, CliError> {
-        if self.globals.dry_run {
-            self.globals.print_plan(&format!("{}\n", request.note), request)?;
-        } else {
-            self.connection.client.write(request).await?;
-        }
-        Ok(!self.globals.dry_run)
-    }
-
-    /// Ends the wait after Ctrl-C.
-    fn check_interrupt(&self) -> Result<(), CliError> {
-        if self.interrupt.is_raised() {
-            let hint = "the members go on with the change: `raptor services` shows it";
-            return Err(CliError::interrupted().with_hint(hint));
-        }
-        Ok(())
-    }
-
-    /// Writes one change and waits until it has its effect. `note` says what it does.
-    async fn change(
-        &self,
-        app: &AppStatus,
-        service: &ServiceReport,
-        note: String,
-        change: DocumentChange,
-        is_done: impl Fn(&ServiceReport) -> bool,
-    ) -> Result<ExitStatus, CliError> {
-        let name = name_of(app, service);
-        let request = WriteRequest { note, changes: vec![change] };
-        if !self.write(&request).await? {
-            return Ok(ExitStatus::DONE);
-        }
-        let client = &self.connection.client;
-        let started = Instant::now();
-        loop {
-            let apps = client.apps().await?;
-            let now = apps.iter().find(|known| known.app == app.app);
-            let now = now
-                .and_then(|app| app.services.iter().find(|known| known.service == service.service));
-            let Some(now) = now else {
-                return Err(CliError::user(format!("{name} was removed meanwhile")));
-            };
-            if is_done(now) {
-                if self.globals.format.is_json() {
-                    print_json(now)?;
-                } else {
-                    self.globals.note(&format!("{name}: {} / {} ready", now.ready, now.replicas));
-                }
-                return Ok(ExitStatus::DONE);
-            }
-            self.check_interrupt()?;
-            if started.elapsed() > CHANGE_TIMEOUT {
-                let error = CliError::user(format!("{name} is not ready: {}", now.note));
-                return Err(error.with_hint(format!("`raptor logs {name}` shows what it writes")));
-            }
-            tokio::time::sleep(INTERVAL).await;
-        }
-    }
-
-    async fn rollback(&self, arguments: RollbackArguments) -> Result<ExitStatus, CliError> {
-        let app = self.app(&arguments.app)?.app.clone();
-        let client = &self.connection.client;
-        let known = records(&client.document().await?);
-        let record = known.get(&app).ok_or_else(|| CliError::user(format!("{app} was removed")))?;
-        let revision = match arguments.revision {
-            Some(start) => {
-                let mut found = record.revisions.keys().filter(|known| known.starts_with(&start));
-                let one = found.next().filter(|_| found.next().is_none()).cloned();
-                let known = record.revisions.keys().map(Revision::as_str);
-                one.ok_or_else(|| {
-                    CliError::unknown("revision", &start, known, "choose one exactly")
-                })?
-            }
-            None => revision_before(record).cloned().ok_or_else(|| {
-                CliError::user(format!("{app} has had only one revision that was ready"))
-                    .with_hint(format!("`raptor service rm {app}` removes the app"))
-            })?,
-        };
-        let attempt = attempt_name(Some(record), &revision);
-        let deploy = Deploy { by: person(), at: wall_clock() };
-        let set = |keys: &[&str], value| DocumentChange::Set { path: app_path(&app, keys), value };
-        let changes =
-            vec![set(&["deploys", &attempt], json!(deploy)), set(&["desired"], json!(attempt))];
-        let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
-        if !self.write(&request).await? {
-            return Ok(ExitStatus::DONE);
-        }
-        let progress = progress(self.globals);
-        let outcome = follow(client, &app, &attempt, &progress, &self.interrupt).await?;
-        if let Some(error) = outcome.error {
-            return Err(CliError::user(format!("{app} {revision}: {error}")));
-        }
-        let is_done = outcome.result == DeployResult::Deployed;
-        if self.globals.format.is_json() {
-            print_json(&json!({"app": app, "revision": revision, "result": outcome.result}))?;
-        } else {
-            print(&format!("{app} {revision}: deployed\n"))?;
-        }
-        Ok(if is_done { ExitStatus::DONE } else { ExitStatus::FAILED })
-    }
-
-    fn app(&self, name: &str) -> Result<&AppStatus, CliError> {
-        let known = self.apps.iter().map(|app| app.app.as_str());
-        let found = self.apps.iter().find(|app| app.app == name);
-        found.ok_or_else(|| {
-            CliError::unknown("app", name, known, "`raptor services` lists all apps")
-        })
-    }
+    table.render()
 }
 
 #[cfg(test)]

@@ -1,17 +1,21 @@
-//! `raptor services`
+//! `raptor services` and `logs`: what runs, and what it writes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use clap::Args;
-use raptor_api::{AppStatus, ServiceReport};
+use raptor_api::{
+    AppState, AppStatus, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
+};
 use raptor_model::Name;
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 
 use crate::cli::connect::agent;
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{Table, print, print_json};
+use crate::cli::operations::apps::ServiceSelector;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::table::printable;
+use crate::cli::output::{Report, Table, Text, duration, print_line};
 
 /// List the services of all apps
 #[derive(Debug, Args)]
@@ -20,42 +24,64 @@ use crate::cli::output::{Table, print, print_json};
   raptor services -o json")]
 pub struct ServicesArguments {}
 
-/// Prints one row for each service.
-///
-/// # Errors
-/// No agent answers.
-pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+/// The apps; as JSON, one row for each service.
+#[derive(Debug)]
+struct Services(Vec<AppStatus>);
+
+#[derive(Debug, Serialize)]
+struct ServiceRow<'a> {
+    app: &'a str,
+    service: &'a str,
+    ready: u32,
+    replicas: u32,
+    kind: ServiceKind,
+    nodes: BTreeSet<&'a Name>,
+    revision: &'a str,
+    state: AppState,
+    published: &'a [String],
+    note: String,
+    tasks: &'a [TaskReport],
+}
+
+impl Serialize for Services {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut rows = Vec::new();
+        for app in &self.0 {
+            for service in &app.services {
+                rows.push(ServiceRow {
+                    app: &app.app,
+                    service: &service.service,
+                    ready: service.ready,
+                    replicas: service.replicas,
+                    kind: service.kind,
+                    nodes: nodes(service),
+                    revision: &app.revision,
+                    state: app.state,
+                    published: &service.published,
+                    note: note(app, service),
+                    tasks: &service.tasks,
+                });
+            }
+        }
+        rows.serialize(serializer)
+    }
+}
+
+impl Report for Services {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        text.push(table(&self.0));
+    }
+}
+
+pub async fn services(globals: &GlobalOptions, _: ServicesArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let mut apps = connection.client.apps().await?;
     for app in &mut apps {
         connection.name_places(app);
     }
-    if globals.format.is_json() {
-        let rows: Vec<Value> = apps.iter().flat_map(rows).collect();
-        print_json(&rows)?;
-    } else {
-        print(&table(&apps))?;
-    }
-    Ok(ExitStatus::DONE)
-}
-
-fn rows(app: &AppStatus) -> Vec<Value> {
-    let row = |service: &ServiceReport| {
-        json!({
-            "app": app.app,
-            "service": service.service,
-            "ready": service.ready,
-            "replicas": service.replicas,
-            "kind": service.kind,
-            "nodes": nodes(service),
-            "revision": app.revision,
-            "state": app.state,
-            "published": service.published,
-            "note": note(app, service),
-            "tasks": service.tasks,
-        })
-    };
-    app.services.iter().map(row).collect()
+    Ok(Services(apps).into())
 }
 
 /// The members that run a service.
@@ -111,4 +137,66 @@ fn table(apps: &[AppStatus]) -> String {
         }
     }
     table.render()
+}
+
+/// Print what services write
+///
+/// The lines of all tasks are in the order of time. With -f, raptor goes on with new lines and with the
+/// tasks that replace the old ones.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor logs shop/web
+  raptor logs -f shop
+  raptor logs shop/web --previous
+  raptor logs shop/web --since 10m -n 100")]
+pub struct LogsArguments {
+    /// App or service, such as shop or shop/web
+    #[arg(value_name = "APP/SERVICE")]
+    pub target: ServiceSelector,
+
+    /// Wait for new lines
+    #[arg(short, long)]
+    pub follow: bool,
+
+    /// Only what tasks wrote that were replaced, moved or removed in the last day
+    #[arg(long, conflicts_with = "follow")]
+    pub previous: bool,
+
+    /// Only the last lines of each task
+    #[arg(short = 'n', long, value_name = "N")]
+    pub tail: Option<usize>,
+
+    /// Only lines of this time
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    pub since: Option<Duration>,
+}
+
+pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandResult<'_> {
+    let client = agent::open(globals).await?.client;
+    let apps = client.apps().await?;
+    let (app, service) = arguments.target.find(&apps)?;
+    let request = LogsRequest {
+        app: app.app.clone(),
+        service: service.map(|service| service.service.clone()),
+        tail: arguments.tail,
+        since_ms: arguments.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+        follow: arguments.follow,
+        previous: arguments.previous,
+    };
+    let mut lines = client.lines(&request).await?;
+    while let Some(line) = lines.next().await? {
+        print_line(&line, globals.style())?;
+    }
+    Ok(Outcome::ENDED)
+}
+
+impl Report for LogRecord {
+    fn text(&self, text: &mut Text) {
+        text.line(format!(
+            "{}.{}  {}",
+            self.task.service(),
+            self.task.slot(),
+            printable(&self.text)
+        ));
+    }
 }

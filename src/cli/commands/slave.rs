@@ -1,19 +1,22 @@
-//! `raptor slave`
+//! `raptor slave`, and its inventory: a file of machines in JSON or TOML.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raptor_machines::ssh::{SshTarget, keys};
-use raptor_model::{JumpHosts, Labels, Name, SshDestination};
+use raptor_model::text_decoding::decode_lines;
+use raptor_model::{JumpHosts, Label, Labels, Name, SshDestination};
+use raptor_planner::machines::slave::{SlaveRequest, SlaveTarget};
+use serde::Deserialize;
 
-use crate::cli::commands::members;
+use crate::cli::commands::spawn::MachineOptions;
 use crate::cli::configuration;
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{self, Operation, SlaveRequest};
-use crate::cli::operations::{MachineOptions, RunResult, SlaveTarget, inventory};
+use crate::cli::operations::addition::Addition;
+use crate::cli::operations::machines;
+use crate::cli::outcome::CommandResult;
 
 /// Add existing machines to the cluster over SSH
 ///
@@ -55,9 +58,8 @@ pub struct SlaveArguments {
     #[arg(long)]
     pub name: Option<Name>,
 
-    /// How to set up the machines.
     #[command(flatten)]
-    pub outfit: MachineOptions,
+    pub options: MachineOptions,
 
     /// Also add machines that belong to another cluster
     #[arg(long)]
@@ -65,14 +67,11 @@ pub struct SlaveArguments {
 }
 
 /// Adds the machines, then shows the members.
-///
-/// # Errors
-/// The arguments contradict each other, or nothing could be started.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: SlaveArguments,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
+) -> CommandResult<'_> {
     let targets = targets(&arguments)?;
     // Stored for later commands, which may run in another folder.
     let identity_file = arguments.identity_file.as_ref().map(|path| {
@@ -83,24 +82,20 @@ pub async fn run(
     if let Some(first) = targets.first().filter(|_| !globals.dry_run) {
         unlock_key(globals, &first.destination, identity_file.clone()).await?;
     }
+    let mut addition = Addition::for_slave(globals, &targets, identity_file).await?;
+    addition.settings.concurrent = arguments.concurrent.into();
+    addition.settings.force = arguments.force;
     let request = SlaveRequest {
         targets,
-        identity_file,
-        concurrent: arguments.concurrent.into(),
-        provision: !arguments.outfit.no_provision,
-        join: !arguments.outfit.no_join,
-        force: arguments.force,
+        server_type: addition.known.config.default_server_type.clone(),
+        provision: !arguments.options.no_provision,
+        join: !arguments.options.no_join,
+        cluster: addition.known.cluster.clone(),
     };
-    match plan_execution::run(globals, &Operation::Slave(request), interrupt).await? {
-        RunResult::Nothing => Ok(ExitStatus::DONE),
-        RunResult::Performed(done) => {
-            let status = plan_execution::report(globals, &done.outcomes)?;
-            if !arguments.outfit.no_join {
-                members::show_after_change(globals, status, done.members).await?;
-            }
-            Ok(status)
-        }
-    }
+    let plan = addition.plan_slave(globals, &request).await?;
+    Ok(machines::change(globals, plan, async move |plan| {
+        Ok(addition.perform(globals, &plan, request.join, interrupt).await?.into())
+    }))
 }
 
 /// Asks for the passphrase of a locked key before progress is displayed.
@@ -119,7 +114,7 @@ async fn unlock_key(
 
 /// The machines of the command line and of the inventory. Options apply where an entry sets nothing.
 fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
-    let labels = arguments.outfit.labels();
+    let labels = arguments.options.labels();
     let mut targets: Vec<SlaveTarget> = arguments
         .hosts
         .iter()
@@ -132,7 +127,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
         })
         .collect();
     if let Some(path) = &arguments.inventory {
-        targets.extend(inventory::read(path)?);
+        targets.extend(read_inventory(path)?);
     }
     if arguments.name.is_some() && targets.len() > 1 {
         return Err(CliError::usage("--name works for one machine only")
@@ -141,7 +136,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
     for target in &mut targets {
         target.via = target.via.take().or_else(|| arguments.via.clone());
         target.server_type =
-            target.server_type.take().or_else(|| arguments.outfit.server_type.clone());
+            target.server_type.take().or_else(|| arguments.options.server_type.clone());
         target.name = target.name.take().or_else(|| arguments.name.clone());
         for (key, value) in &labels {
             target.labels.entry(key.clone()).or_insert_with(|| value.clone());
@@ -152,11 +147,85 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
     Ok(targets)
 }
 
+/// One machine of the file.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InventoryEntry {
+    /// `[USER@]HOST[:PORT]`.
+    dst: SshDestination,
+    #[serde(default)]
+    port: Option<u16>,
+    #[serde(default)]
+    via: Option<JumpHosts>,
+    #[serde(default)]
+    server_type: Option<String>,
+    #[serde(default)]
+    name: Option<Name>,
+    #[serde(default)]
+    labels: Labels,
+}
+
+/// TOML has no list at the top level, so the list may also be in `hosts`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InventoryFile {
+    hosts: Vec<InventoryEntry>,
+}
+
+pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CliError> {
+    let bytes = std::fs::read(path).map_err(|error| CliError::file("read", path, &error))?;
+    let text = decode_lines(&bytes)
+        .map_err(|error| CliError::config(format!("{}: {error}", path.display())))?;
+    let is_toml = path.extension().is_some_and(|extension| extension == "toml");
+    parse_inventory(&text, is_toml).map_err(|why| {
+        CliError::config(format!("{}: {why}", path.display())).with_hint(
+            "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?}, \
+             in TOML below [[hosts]]",
+        )
+    })
+}
+
+fn parse_inventory(text: &str, is_toml: bool) -> Result<Vec<SlaveTarget>, String> {
+    let entries = if is_toml {
+        toml::from_str::<InventoryFile>(text).map_err(|error| error.to_string())?.hosts
+    } else if text.trim_start().starts_with('{') {
+        serde_json::from_str::<InventoryFile>(text).map_err(|error| error.to_string())?.hosts
+    } else {
+        serde_json::from_str(text).map_err(|error| error.to_string())?
+    };
+    if entries.is_empty() {
+        return Err("it has no machines".to_owned());
+    }
+    entries.into_iter().map(inventory_target).collect()
+}
+
+fn inventory_target(entry: InventoryEntry) -> Result<SlaveTarget, String> {
+    let mut destination = entry.dst;
+    match (destination.port, entry.port) {
+        (Some(one), Some(other)) if one != other => {
+            return Err(format!("{destination} has a second port, {other}"));
+        }
+        (_, Some(0)) => return Err(format!("{destination} has port 0")),
+        (known, port) => destination.port = port.or(known),
+    }
+    for (key, value) in &entry.labels {
+        format!("{key}={value}").parse::<Label>().map_err(|error| error.to_string())?;
+    }
+    Ok(SlaveTarget {
+        destination,
+        via: entry.via,
+        server_type: entry.server_type,
+        name: entry.name,
+        labels: entry.labels,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::error::ExitStatus;
 
     #[derive(Parser)]
     struct TargetLine {
@@ -180,5 +249,34 @@ mod tests {
     fn name_option_is_refused_for_several_machines() {
         let error = targets(&parse("slave a b --name web-1")).unwrap_err();
         assert_eq!(error.exit_status(), ExitStatus::USAGE);
+    }
+
+    #[test]
+    fn json_and_toml_inventories_give_the_same_targets() {
+        let json = r#"[
+            {"dst":"root@a","port":2222,"via":"jump","labels":{"zone":"home"}},
+            {"dst":"b","name":"web-1"}
+        ]"#;
+        let wrapped = format!("{{\"hosts\":{json}}}");
+        let toml = "[[hosts]]\ndst='root@a:2222'\nvia='jump'\nlabels={zone='home'}\n\
+                    [[hosts]]\ndst='b'\nname='web-1'\n";
+        let targets = parse_inventory(json, false).unwrap();
+        assert_eq!(targets[0].destination.to_string(), "root@a:2222");
+        assert_eq!(targets, parse_inventory(&wrapped, false).unwrap());
+        assert_eq!(targets, parse_inventory(toml, true).unwrap());
+    }
+
+    #[test]
+    fn error_for_an_invalid_inventory_names_the_problem() {
+        for (text, words) in [
+            ("[]", "it has no machines"),
+            (r#"[{"dst":"a","host":"b"}]"#, "unknown field `host`"),
+            (r#"[{"dst":"a:1","port":2}]"#, "second port"),
+            (r#"[{"dst":"-oX"}]"#, "starts with '-'"),
+            (r#"[{"dst":"a","labels":{"b":"c d"}}]"#, "at most 63 letters"),
+        ] {
+            let why = parse_inventory(text, false).unwrap_err();
+            assert!(why.contains(words), "{text}: {why}");
+        }
     }
 }

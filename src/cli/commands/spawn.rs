@@ -1,17 +1,18 @@
-//! `raptor spawn`
+//! `raptor spawn`, and the options that it shares with `slave`.
 
 use std::time::Duration;
 
 use clap::Args;
-use raptor_model::Name;
+use raptor_model::{Label, Labels, Name};
+use raptor_planner::machines::spawn::SpawnRequest;
 
-use crate::cli::commands::{compute, members};
+use crate::cli::commands::compute;
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::plan_execution::{self, Operation, SpawnRequest};
-use crate::cli::operations::{MachineOptions, RunResult};
+use crate::cli::operations::addition::Addition;
+use crate::cli::operations::machines;
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::duration;
 
 /// Create machines and add them to the cluster
@@ -43,9 +44,8 @@ pub struct SpawnArguments {
     #[arg(long)]
     pub name: Option<Name>,
 
-    /// How to set up the machines.
     #[command(flatten)]
-    pub outfit: MachineOptions,
+    pub options: MachineOptions,
 
     /// Lifetime of the machines; the cluster destroys them afterwards, and announces it ten minutes
     /// before (fleet.ttl_warning_ms)
@@ -57,30 +57,12 @@ pub struct SpawnArguments {
     pub check_available: bool,
 }
 
-impl From<SpawnArguments> for SpawnRequest {
-    fn from(arguments: SpawnArguments) -> Self {
-        Self {
-            compute_type: arguments.compute_type,
-            labels: arguments.outfit.labels(),
-            server_type: arguments.outfit.server_type,
-            count: arguments.count,
-            name: arguments.name,
-            ttl: arguments.ttl,
-            provision: !arguments.outfit.no_provision,
-            join: !arguments.outfit.no_join,
-        }
-    }
-}
-
 /// Creates machines, then shows the members and what to try next.
-///
-/// # Errors
-/// Nothing could be started.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: SpawnArguments,
     interrupt: Interrupt,
-) -> Result<ExitStatus, CliError> {
+) -> CommandResult<'_> {
     if arguments.name.is_some() && arguments.count > 1 {
         let error = CliError::usage(format!("{} machines cannot have one name", arguments.count));
         return Err(error.with_hint("leave out --name: raptor numbers the machines"));
@@ -88,16 +70,45 @@ pub async fn run(
     if arguments.check_available {
         return compute::check(globals, arguments.compute_type).await;
     }
-    let request = SpawnRequest::from(arguments);
-    let shows_members = request.join;
-    match plan_execution::run(globals, &Operation::Spawn(request), interrupt).await? {
-        RunResult::Nothing => Ok(ExitStatus::DONE),
-        RunResult::Performed(done) => {
-            let status = plan_execution::report(globals, &done.outcomes)?;
-            if shows_members {
-                members::show_after_change(globals, status, done.members).await?;
-            }
-            Ok(status)
-        }
+    let (options, addition) = (arguments.options, Addition::for_spawn(globals).await?);
+    let request = SpawnRequest {
+        count: arguments.count as usize,
+        name: arguments.name,
+        labels: options.labels(),
+        ttl_ms: arguments.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+        provision: !options.no_provision,
+        join: !options.no_join,
+        ..addition.spawn_request(arguments.compute_type, options.server_type)
+    };
+    let plan = addition.plan_spawn(globals, &request)?;
+    Ok(machines::change(globals, plan, async move |plan| {
+        Ok(addition.perform(globals, &plan, request.join, interrupt).await?.into())
+    }))
+}
+
+/// How to set up machines.
+#[derive(Debug, Args)]
+pub struct MachineOptions {
+    /// Server type [default: default_server_type]
+    #[arg(long, value_name = "TYPE")]
+    pub server_type: Option<String>,
+
+    /// Label for each machine; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE")]
+    pub labels: Vec<Label>,
+
+    /// Do not install the modules of the server type
+    #[arg(long)]
+    pub no_provision: bool,
+
+    /// Do not add the machines to the cluster
+    #[arg(long)]
+    pub no_join: bool,
+}
+
+impl MachineOptions {
+    /// The labels by key. If a key is repeated, the last value counts.
+    pub fn labels(&self) -> Labels {
+        self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
     }
 }

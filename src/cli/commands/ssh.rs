@@ -1,8 +1,9 @@
-//! `raptor ssh`
+//! `raptor ssh`, and `connect-stream`, which `ssh` runs as its `ProxyCommand`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,15 +14,16 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::ssh::quote::{quote, quote_all};
 use raptor_machines::ssh::{KnownHosts, SecretFile};
-use raptor_model::Status;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use raptor_model::{Name, Status};
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::cli::connect::{Connection, Endpoint, agent};
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::quote::quote_for_ssh_option;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text};
 use crate::cli::secret_decryption;
 use crate::cli::terminal::{SshResult, session, ssh_login};
 
@@ -63,84 +65,117 @@ pub struct SshArguments {
     pub argv: Vec<String>,
 }
 
-/// Opens a shell.
-///
-/// # Errors
-/// No agent answers, the member is unknown, or no shell can be opened.
-pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> Result<ExitStatus, CliError> {
+/// What `--info-only` and `--dry-run` print.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum SshPlan {
+    Ssh {
+        command: Vec<String>,
+    },
+    /// `command` is null.
+    ThroughAgent {
+        argv: Vec<String>,
+        command: (),
+        node: Name,
+    },
+}
+
+impl Report for SshPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(match self {
+            Self::Ssh { command } => quote_all(command),
+            Self::ThroughAgent { argv, node, .. } if argv.is_empty() => {
+                format!("open a terminal on {node} through its agent")
+            }
+            Self::ThroughAgent { argv, node, .. } => {
+                format!("run on {node} through its agent: {}", argv.join(" "))
+            }
+        });
+    }
+}
+
+/// A member, and how `ssh` reaches it.
+struct Login {
+    connection: Connection,
+    info: SshInfo,
+    /// An address where its sshd answers; none if the way leads through the members.
+    direct: Option<IpAddr>,
+    arguments: SshArguments,
+}
+
+pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let node = match &arguments.node {
         Some(node) => node.clone(),
         None => first_alive(globals, &connection).await?,
     };
     let info = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
-    let shows = arguments.info_only || globals.dry_run;
-    let mut port = info.port;
-    let direct = match port {
+    let direct = match info.port {
         Some(port) => first_reachable(&info.hosts, port).await,
         None => None,
     };
-    // An sshd that is stopped or blocked is only noticed here.
-    if shows && direct.is_none() && !greets_through_members(&connection, &info).await {
-        port = None;
+    let login = Rc::new(Login { connection, info, direct, arguments });
+    if login.arguments.info_only {
+        return Ok(login.plan(globals).await?.into());
     }
-    let Some(port) = port else {
-        if shows {
-            return without_sshd(globals, &info, &arguments);
-        }
-        return session::run(&connection.client, &node, shell(&arguments.argv)).await;
-    };
-    if !info.host_keys.is_empty() {
-        let path = globals.known_hosts();
-        let known = KnownHosts::new(&path).set(&alias(&info), &info.host_keys);
-        known.map_err(|error| CliError::file("write", &path, &error))?;
-    }
-    let words = command(globals, &info, port, direct, arguments.tty, &arguments.argv)?;
-    if shows {
-        let text = format!("{}\n", quote_all(&words));
-        globals.print_plan(&text, &serde_json::json!({ "command": words }))?;
-        return Ok(ExitStatus::DONE);
-    }
-    // The key file must exist as long as ssh runs.
-    let key = cluster_key(globals, &connection, &info).await;
-    let key = key.map(|key| (format!("IdentityFile={}", key.path().display()), key));
-    // The agent can open the session without a password, so ssh asks for one only once.
-    let mut options = vec!["-o".to_owned(), "NumberOfPasswordPrompts=1".to_owned()];
-    options.extend(key.iter().flat_map(|(option, _)| ["-o".to_owned(), option.clone()]));
-    match ssh_login::run(&words, &options).await.map_err(|error| no_ssh(&error))? {
-        SshResult::Ended(status) => Ok(status),
-        // Another machine may answer at this address. `ssh` has said so.
-        SshResult::Refused if ssh_login::is_host_key_refused(&words, &options).await => {
-            Ok(ExitStatus::of_program(255))
-        }
-        SshResult::Refused => {
-            globals.note(&format!(
-                "ssh cannot log in to {}; its agent opens the session instead",
-                info.name
-            ));
-            session::run(&connection.client, &node, shell(&arguments.argv)).await
-        }
-    }
+    let planned = Rc::clone(&login);
+    Ok(Outcome::change_with(async move { Ok(planned.plan(globals).await?.into()) }, async move {
+        login.open(globals, &node).await.map(Outcome::Ended)
+    }))
 }
 
-/// With `--dry-run`, prints that the agent opens the terminal. There is no command for `--info-only`.
-fn without_sshd(
-    globals: &GlobalOptions,
-    info: &SshInfo,
-    arguments: &SshArguments,
-) -> Result<ExitStatus, CliError> {
-    let name = &info.name;
-    if arguments.info_only {
-        return Err(CliError::user(format!("no sshd answers on {name}"))
-            .with_hint(format!("`raptor ssh {name}` opens a terminal through its agent")));
+impl Login {
+    async fn plan(&self, globals: &GlobalOptions) -> Result<SshPlan, CliError> {
+        // An sshd that is stopped or blocked is only noticed here.
+        if let Some(port) = self.info.port
+            && (self.direct.is_some() || greets_through_members(&self.connection, &self.info).await)
+        {
+            return Ok(SshPlan::Ssh { command: self.prepare(globals, port)? });
+        }
+        let node = self.info.name.clone();
+        if self.arguments.info_only {
+            return Err(CliError::user(format!("no sshd answers on {node}"))
+                .with_hint(format!("`raptor ssh {node}` opens a terminal through its agent")));
+        }
+        Ok(SshPlan::ThroughAgent { argv: self.arguments.argv.clone(), command: (), node })
     }
-    let text = match arguments.argv.as_slice() {
-        [] => format!("open a terminal on {name} through its agent\n"),
-        argv => format!("run on {name} through its agent: {}\n", argv.join(" ")),
-    };
-    let plan = serde_json::json!({ "command": null, "node": name, "argv": arguments.argv });
-    globals.print_plan(&text, &plan)?;
-    Ok(ExitStatus::DONE)
+
+    /// Stores the member's host keys, and returns the `ssh` command.
+    fn prepare(&self, globals: &GlobalOptions, port: u16) -> Result<Vec<String>, CliError> {
+        let Self { info, direct, arguments, .. } = self;
+        if !info.host_keys.is_empty() {
+            let path = globals.known_hosts();
+            let known = KnownHosts::new(&path).set(&alias(info), &info.host_keys);
+            known.map_err(|error| CliError::file("write", &path, &error))?;
+        }
+        command(globals, info, port, *direct, arguments.tty, &arguments.argv)
+    }
+
+    async fn open(&self, globals: &GlobalOptions, node: &str) -> Result<ExitStatus, CliError> {
+        let Self { connection, info, arguments, .. } = self;
+        if let Some(port) = info.port {
+            let words = self.prepare(globals, port)?;
+            // The agent can open the session without a password, so ssh asks for one only once.
+            let mut options = vec!["-o".to_owned(), "NumberOfPasswordPrompts=1".to_owned()];
+            // The key file must exist as long as ssh runs.
+            let key = cluster_key(globals, connection, info).await;
+            if let Some(key) = &key {
+                options.extend(["-o".to_owned(), format!("IdentityFile={}", key.path().display())]);
+            }
+            match ssh_login::run(&words, &options).await.map_err(|error| no_ssh(&error))? {
+                SshResult::Ended(status) => return Ok(status),
+                // Another machine may answer at this address. `ssh` has said so.
+                SshResult::Refused if ssh_login::is_host_key_refused(&words, &options).await => {
+                    return Ok(ExitStatus::of_program(255));
+                }
+                SshResult::Refused => globals.note(&format!(
+                    "ssh cannot log in to {}; its agent opens the session instead",
+                    info.name
+                )),
+            }
+        }
+        session::run(&connection.client, node, shell(&arguments.argv)).await
+    }
 }
 
 fn no_ssh(error: &std::io::Error) -> CliError {
@@ -236,12 +271,13 @@ fn command(
 fn known_keys(globals: &GlobalOptions) -> BTreeSet<PathBuf> {
     // If the list cannot be read, the search for the agent has reported it.
     let contexts = agent::read_contexts(globals).unwrap_or_default();
-    let ways = contexts.contexts.into_values().flat_map(|context| context.connections);
-    ways.filter_map(|endpoint| match endpoint {
-        Endpoint::Ssh(way) => way.identity_file,
-        _ => None,
-    })
-    .collect()
+    let endpoints = contexts.contexts.into_values().flat_map(|context| context.connections);
+    endpoints
+        .filter_map(|endpoint| match endpoint {
+            Endpoint::Ssh(ssh) => ssh.identity_file,
+            _ => None,
+        })
+        .collect()
 }
 
 /// The name under which the machine's host key is stored: its first one.
@@ -317,6 +353,56 @@ async fn is_ssh_server(mut stream: impl AsyncRead + Unpin) -> bool {
     stream.read_exact(&mut banner).await.is_ok() && banner == *BANNER
 }
 
+/// Connect standard input and output to a TCP port of a member
+#[derive(Debug, Args)]
+pub struct ConnectStreamArguments {
+    /// Member: name, id or unique prefix of an id
+    pub node: String,
+    /// Port on that machine
+    pub port: u16,
+}
+
+/// Copies bytes until either side ends.
+pub async fn connect_stream(
+    globals: &GlobalOptions,
+    arguments: ConnectStreamArguments,
+) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    let stream = connection
+        .client
+        .upgrade(&OpenPort { node: arguments.node.clone(), port: arguments.port })
+        .await?;
+    join_stdio(stream).await?;
+    Ok(Outcome::ENDED)
+}
+
+/// Copies between a stream and standard input and output until the remote side ends. If the input ends
+/// first, the remote side is told, and its remaining output is still printed.
+pub async fn join_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CliError> {
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    let upstream = async {
+        // A remote side that reads no more input may still send output.
+        let _ = tokio::io::copy(&mut tokio::io::stdin(), &mut writer).await;
+        let _ = writer.shutdown().await;
+        std::future::pending::<()>().await;
+    };
+    let downstream = async {
+        let mut stdout = tokio::io::stdout();
+        tokio::io::copy(&mut reader, &mut stdout).await?;
+        stdout.flush().await
+    };
+    tokio::select! {
+        result = downstream => result.map_err(CliError::from),
+        () = upstream => Ok(()),
+    }
+}
+
+/// Quotes a word for an option of `ssh`. Doubles `%`, because `ssh` expands tokens in `ProxyCommand`
+/// (`ssh_config(5)`, TOKENS).
+pub fn quote_for_ssh_option(word: &str) -> String {
+    quote(&word.replace('%', "%%"))
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -372,5 +458,10 @@ mod tests {
         assert_eq!(first_reachable(&["127.0.0.1".parse().unwrap()], port).await, None);
         listener.set_nonblocking(true).unwrap();
         assert!(listener.accept().is_err(), "the loopback address was dialled");
+    }
+
+    #[test]
+    fn percent_signs_are_escaped_in_ssh_options() {
+        assert_eq!(quote_for_ssh_option("/a%h/b c"), "'/a%%h/b c'");
     }
 }

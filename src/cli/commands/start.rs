@@ -1,32 +1,35 @@
-//! `raptor start`
+//! `raptor agent start`: starts agents, and stopped machines through their compute types.
 
-mod machines;
-
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::future::join_all;
 use raptor_api::ApiClient;
 use raptor_machines::compute::local::supervisor;
-use raptor_machines::config::Home;
+use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::config::{Home, LoadedConfig};
 use raptor_machines::executor::local_machine;
+use raptor_machines::executor::machine_records::machines;
 use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::InstallPaths;
-use raptor_model::Status;
+use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
 use serde::Serialize;
+use tokio::time::timeout;
 
 use crate::cli::commands::clean;
-use crate::cli::commands::start::machines::StoppedMachine;
-use crate::cli::connect::{Context, Endpoint, SshEndpoint, agent};
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent};
+use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::restart_agents;
-use crate::cli::output::members::print_members;
-use crate::cli::output::{print_json, unless_closed};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::members::Members;
+use crate::cli::output::{Report, Text};
+use crate::cli::{configuration, secret_decryption};
 
 /// Time limit for a started agent to answer.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,9 +44,9 @@ const START_INTERVAL: Duration = Duration::from_millis(100);
 /// reaches over SSH. Running agents are not touched.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor start
-  raptor start --dry-run
-  sudo raptor start            on a machine that was added with `raptor slave`")]
+  raptor agent start
+  raptor agent start --dry-run
+  sudo raptor agent start            on a machine that was added with `raptor slave`")]
 pub struct StartArguments {}
 
 /// An agent that is not running, and how to start it.
@@ -59,7 +62,6 @@ enum StoppedAgent {
     Machine(StoppedMachine),
 }
 
-/// Result for one agent.
 #[derive(Debug, Serialize)]
 struct StartResult {
     agent: String,
@@ -70,7 +72,7 @@ impl StoppedAgent {
     fn agent(&self) -> String {
         match self {
             Self::Service(home) | Self::Supervised(home) => home.display().to_string(),
-            Self::Remote(way) => way.destination.to_string(),
+            Self::Remote(ssh) => ssh.destination.to_string(),
             Self::Machine(off) => off.title(),
         }
     }
@@ -87,70 +89,101 @@ impl StoppedAgent {
                 let log_start = log_start.map_err(|error| format!("{error:#}"))?;
                 wait_until_ready(&home, Some(log_start)).await
             }
-            Self::Remote(way) => restart_agents::start(globals, way).await,
+            Self::Remote(ssh) => restart_agents::start(globals, ssh).await,
             Self::Machine(off) => off.start().await,
         }
     }
 }
 
-/// Starts the agents that are not running, and shows the members.
-///
-/// # Errors
-/// This home knows no member, or none of its agents can be started.
-pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+#[derive(Debug, Serialize)]
+struct StartPlan {
+    start: Vec<String>,
+}
+
+impl Report for StartPlan {
+    fn text(&self, text: &mut Text) {
+        for agent in &self.start {
+            text.line(format!("start {agent}"));
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Started {
+    started: Vec<StartResult>,
+    /// The members afterwards, or why none answers.
+    #[serde(skip)]
+    members: Result<Vec<Member>, CliError>,
+}
+
+impl Report for Started {
+    fn text(&self, text: &mut Text) {
+        let members = match &self.members {
+            Ok(members) => members,
+            Err(error) => return text.fail(error.clone()),
+        };
+        if self.started.is_empty() {
+            let silent = members.iter().filter(|member| member.status != Status::Alive);
+            let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
+            text.note(match silent.as_slice() {
+                [] => "all agents are running".to_owned(),
+                names => format!(
+                    "still not running; run `raptor agent start` on these machines: {}",
+                    names.join(", ")
+                ),
+            });
+        }
+        Members::new(members.clone()).text(text);
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        let failed = self.started.iter().filter(|one| one.error.is_some()).count();
+        ExitStatus::of_failures(failed, self.started.len())
+    }
+}
+
+pub fn run(globals: &GlobalOptions, _: StartArguments) -> CommandResult<'_> {
     let contexts = agent::read_contexts(globals)?;
     let name = globals.cluster.as_ref().or(contexts.current.as_ref());
-    let context = name.and_then(|name| contexts.contexts.get(name));
-    let stopped = stopped_here(globals, context);
-    let remote = remote(context);
-    if globals.dry_run {
-        let connection = agent::open_if_any(globals).await.ok().flatten();
-        let off = machines::find(globals, context, connection.as_ref()).await?;
-        let off = off.into_iter().map(StoppedAgent::Machine).collect();
-        let stopped = [stopped, off, remote].concat();
-        let agents: Vec<String> = stopped.iter().map(StoppedAgent::agent).collect();
-        let lines: Vec<String> = agents.iter().map(|agent| format!("start {agent}\n")).collect();
-        globals.print_plan(&lines.concat(), &serde_json::json!({ "start": agents }))?;
-        return Ok(ExitStatus::DONE);
-    }
-    let mut started = start_all(globals, &stopped).await;
+    let context = name.and_then(|name| contexts.contexts.get(name)).cloned();
+    Ok(Outcome::change_with(plan(globals, context.clone()), perform(globals, context)))
+}
+
+/// All that may have to be started. The run leaves out what an earlier step makes needless.
+async fn plan(globals: &GlobalOptions, context: Option<Context>) -> CommandResult<'_> {
+    let mut stopped = stopped_here(globals, context.as_ref());
+    let connection = agent::open_if_any(globals).await.ok().flatten();
+    let off = stopped_machines(globals, context.as_ref(), connection.as_ref()).await?;
+    stopped.extend(off.into_iter().map(StoppedAgent::Machine));
+    stopped.extend(remote(context.as_ref()));
+    Ok(StartPlan { start: stopped.iter().map(StoppedAgent::agent).collect() }.into())
+}
+
+async fn perform(globals: &GlobalOptions, context: Option<Context>) -> CommandResult<'_> {
+    let context = context.as_ref();
+    let mut started = start_all(globals, &stopped_here(globals, context)).await;
     let mut connection = agent::open_if_any(globals).await;
     let member = connection.as_ref().ok().and_then(Option::as_ref);
-    let off = machines::find(globals, context, member).await?;
+    let off = stopped_machines(globals, context, member).await?;
     if !off.is_empty() {
         let machines: Vec<_> = off.iter().cloned().map(StoppedAgent::Machine).collect();
         let these = start_all(globals, &machines).await;
         let back = off.iter().zip(&these).filter(|(_, started)| started.error.is_none());
         let names = back.map(|(off, _)| off.machine.name.clone()).collect();
-        connection = machines::wait_for(globals, &names).await;
+        connection = wait_for_members(globals, &names).await;
         started.extend(these);
     }
+    let remote = remote(context);
     if !matches!(connection, Ok(Some(_))) && !remote.is_empty() {
         started.extend(start_all(globals, &remote).await);
         connection = agent::open_if_any(globals).await;
     }
-    let failed = started.iter().filter(|one| one.error.is_some()).count();
-    let status = ExitStatus::of_failures(failed, started.len());
-    if globals.format.is_json() {
-        unless_closed(print_json(&serde_json::json!({ "started": started })))?;
-        return Ok(status);
-    }
-    let connection = connection?.ok_or_else(|| CliError::from(agent::none(globals)))?;
-    let members = connection.client.members().await?;
-    if started.is_empty() {
-        let silent = members.iter().filter(|member| member.status != Status::Alive);
-        let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
-        globals.note(&if silent.is_empty() {
-            "all agents are running".to_owned()
-        } else {
-            format!(
-                "still not running; run `raptor start` on these machines: {}",
-                silent.join(", ")
-            )
-        });
-    }
-    print_members(globals.format, members, SystemTime::now().into())?;
-    Ok(status)
+    let members = match connection {
+        Ok(Some(connection)) => connection.client.members().await.map_err(CliError::from),
+        Ok(None) => Err(agent::none(globals).into()),
+        Err(error) => Err(error),
+    };
+    Ok(Started { started, members }.into())
 }
 
 async fn start_all(globals: &GlobalOptions, stopped: &[StoppedAgent]) -> Vec<StartResult> {
@@ -225,11 +258,11 @@ fn folders(path: &Path) -> Vec<PathBuf> {
 /// The members that this home reaches over SSH.
 fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
     let known = context.into_iter().flat_map(|context| &context.connections);
-    let ways = known.filter_map(|endpoint| match endpoint {
-        Endpoint::Ssh(way) => Some(StoppedAgent::Remote(way.clone())),
+    let endpoints = known.filter_map(|endpoint| match endpoint {
+        Endpoint::Ssh(ssh) => Some(StoppedAgent::Remote(ssh.clone())),
         Endpoint::Unix(_) | Endpoint::Spawned { .. } => None,
     });
-    ways.collect()
+    endpoints.collect()
 }
 
 async fn start_service() -> Result<(), String> {
@@ -240,7 +273,8 @@ async fn start_service() -> Result<(), String> {
         return Ok(());
     }
     let words = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    let hint = if rustix::process::geteuid().is_root() { "" } else { " (try `sudo raptor start`)" };
+    let hint =
+        if rustix::process::geteuid().is_root() { "" } else { " (try `sudo raptor agent start`)" };
     Err(format!("{words}{hint}"))
 }
 
@@ -262,4 +296,141 @@ async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), Str
     }
     let seconds = START_TIMEOUT.as_secs();
     Err(format!("it does not answer after {seconds} s; see its log: {}", home.log_file().display()))
+}
+
+/// How long a compute type may take to list its machines.
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a started machine may take until the members see it.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Poll interval for the members.
+const RETURN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Machines of this compute type are processes: `start` starts their agents instead.
+const LOCAL: &str = "local";
+
+/// A machine that its compute type lists as stopped.
+#[derive(Clone)]
+struct StoppedMachine {
+    driver: Arc<dyn Driver>,
+    machine: Machine,
+}
+
+impl StoppedMachine {
+    fn title(&self) -> String {
+        format!("{} on {}", self.machine.name, self.driver.name())
+    }
+
+    async fn start(&self) -> Result<(), String> {
+        match self.driver.power_on(&self.machine).await {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                let (name, id) = (self.driver.name(), &self.machine.id);
+                Err(format!("raptor cannot start machines on {name}: start {id} there"))
+            }
+            Err(error) => Err(with_causes(&error)),
+        }
+    }
+}
+
+/// The cluster's stopped machines. If a member answers, its document says which machines to look for.
+async fn stopped_machines(
+    globals: &GlobalOptions,
+    context: Option<&Context>,
+    connection: Option<&Connection>,
+) -> Result<Vec<StoppedMachine>, CliError> {
+    let known = context.and_then(|context| context.genesis.as_ref());
+    let cluster = connection.map(|connection| connection.status.cluster_id);
+    let Some(cluster) = cluster.or_else(|| known.map(Genesis::cluster_id)) else {
+        return Ok(Vec::new());
+    };
+    let (mut records, mut secrets, mut document) = (None, compute::no_secrets(), None);
+    if let Some(connection) = connection {
+        let current = connection.client.document().await?;
+        let silent = silent_machines(connection, machines(&current)).await?;
+        if silent.is_empty() {
+            return Ok(Vec::new());
+        }
+        secrets = secret_decryption::open(globals, &current, cluster)?;
+        (records, document) = (Some(silent), Some(current));
+    }
+    let loaded = configuration::loaded(globals, document.as_ref())?;
+    let is_meant = |compute_type: &String| {
+        let has_machines = |records: &MachineRecords| {
+            records.values().any(|record| record.compute_type == *compute_type)
+        };
+        compute_type != LOCAL && records.as_ref().is_none_or(has_machines)
+    };
+    let compute_types = loaded.config.compute_types.keys().filter(|name| is_meant(name));
+    let lists = compute_types
+        .map(|name| stopped_of_compute_type(globals, &loaded, name, &secrets, cluster));
+    let listed = join_all(lists).await.into_iter().flatten();
+    let is_wanted = |off: &StoppedMachine| {
+        records.as_ref().is_none_or(|it| it.contains_key(&off.machine.request_id))
+    };
+    Ok(listed.filter(is_wanted).collect())
+}
+
+/// The records of machines whose members do not answer, without those that are being destroyed.
+async fn silent_machines(
+    connection: &Connection,
+    mut records: MachineRecords,
+) -> Result<MachineRecords, CliError> {
+    let members = connection.client.members().await?;
+    let alive = members.iter().filter(|member| member.status == Status::Alive);
+    let alive: BTreeSet<_> = alive.map(|member| member.id).collect();
+    records.retain(|_, record| {
+        record.lifecycle.ending().is_none()
+            && record.node.is_some_and(|node| !alive.contains(&node))
+    });
+    Ok(records)
+}
+
+/// The stopped machines of one compute type; none if it cannot list them.
+async fn stopped_of_compute_type(
+    globals: &GlobalOptions,
+    loaded: &LoadedConfig,
+    compute_type: &str,
+    secrets: &SecretLookup,
+    cluster: ClusterId,
+) -> Vec<StoppedMachine> {
+    let opened =
+        configuration::open_driver(globals, &loaded.config, compute_type, Arc::clone(secrets));
+    let Ok(driver) = opened else { return Vec::new() };
+    let machines = match timeout(LIST_TIMEOUT, driver.list(cluster)).await {
+        Ok(Ok(machines)) => machines,
+        Ok(Err(error)) => {
+            globals.detail(&format!("{compute_type}: {}", with_causes(&error)));
+            return Vec::new();
+        }
+        Err(_) => {
+            let seconds = LIST_TIMEOUT.as_secs();
+            globals.detail(&format!("{compute_type}: no answer within {seconds} s"));
+            return Vec::new();
+        }
+    };
+    let off = machines.into_iter().filter(|machine| !machine.running);
+    off.map(|machine| StoppedMachine { driver: Arc::clone(&driver), machine }).collect()
+}
+
+/// Waits until these machines are alive members again, but not for ever. Returns a connection to a member.
+async fn wait_for_members(
+    globals: &GlobalOptions,
+    names: &BTreeSet<Name>,
+) -> Result<Option<Connection>, CliError> {
+    let deadline = Instant::now() + RETURN_TIMEOUT;
+    loop {
+        let opened = agent::open_if_any(globals).await;
+        let members = match &opened {
+            Ok(Some(connection)) => connection.client.members().await.unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        let back = members.iter().filter(|member| member.status == Status::Alive);
+        let count = back.filter(|member| names.contains(&member.name)).count();
+        if count == names.len() || Instant::now() >= deadline {
+            return opened;
+        }
+        tokio::time::sleep(RETURN_INTERVAL).await;
+    }
 }

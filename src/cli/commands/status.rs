@@ -1,20 +1,22 @@
-//! `raptor status`
+//! `raptor status` and `plan`: what holds, and what the cluster does about the rest.
 
 use std::fmt::Write as _;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
 use raptor_api::request::GetFleetPlan;
 use raptor_api::{AgentStatus, AppState, AppStatus, ServiceReport};
 use raptor_model::Timestamp;
+use raptor_planner::machines::FleetPlan;
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::connect::agent;
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::table::printable;
-use crate::cli::output::{Table, duration, print, print_json};
+use crate::cli::output::{Report, Table, Text, duration};
 
 /// How long to wait for the state of the services.
 const APPS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,28 +28,33 @@ const APPS_TIMEOUT: Duration = Duration::from_secs(3);
   raptor status --connect root@10.0.0.7 -o json")]
 pub struct StatusArguments {}
 
-/// Prints the status of the agent that answers.
-///
-/// # Errors
-/// No agent answers.
-pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(globals).await?;
-    let (mut status, plan) = (connection.status, connection.client.call(&GetFleetPlan).await.ok());
-    let apps = timeout(APPS_TIMEOUT, connection.client.apps()).await;
-    status.problems.extend(service_problems(&apps.ok().and_then(Result::ok).unwrap_or_default()));
-    if globals.format.is_json() {
-        let mut value = serde_json::to_value(&status)
-            .map_err(|error| CliError::bug(format!("the status has no JSON form: {error}")))?;
-        value["fleet"] = serde_json::json!(plan);
-        print_json(&value)?;
-    } else {
-        let plan = plan.unwrap_or_default();
-        print(&text(&status, SystemTime::now().into(), plan.is_settled()))?;
+/// The status of the agent that answers, with the problems of the services.
+#[derive(Debug, Serialize)]
+struct ClusterStatus {
+    #[serde(flatten)]
+    agent: AgentStatus,
+    fleet: Option<FleetPlan>,
+}
+
+impl Report for ClusterStatus {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        let plan = self.fleet.clone().unwrap_or_default();
+        text.push(agent_text(&self.agent, wall_clock(), plan.is_settled()));
         for line in plan.to_string().lines() {
-            print(&format!("{}\n", printable(line)))?;
+            text.line(printable(line));
         }
     }
-    Ok(ExitStatus::DONE)
+}
+
+pub async fn status(globals: &GlobalOptions, _: StatusArguments) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    let (mut agent, fleet) = (connection.status, connection.client.call(&GetFleetPlan).await.ok());
+    if let Ok(Ok(apps)) = timeout(APPS_TIMEOUT, connection.client.apps()).await {
+        agent.problems.extend(service_problems(&apps));
+    }
+    Ok(ClusterStatus { agent, fleet }.into())
 }
 
 /// The services that do not run as they should.
@@ -55,22 +62,25 @@ pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
     let mut problems = Vec::new();
     for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
     {
-        let lacking = app.services.iter().filter(|service| service.ready < service.replicas);
-        problems.extend(lacking.map(|ServiceReport { service, ready, replicas, note, .. }| {
-            let why = if note.is_empty() { String::new() } else { format!(": {note}") };
-            format!("{}/{service}: {ready} of {replicas} ready{why}", app.app)
-        }));
+        for ServiceReport { service, ready, replicas, note, .. } in &app.services {
+            if ready < replicas {
+                let why = if note.is_empty() { String::new() } else { format!(": {note}") };
+                problems.push(format!("{}/{service}: {ready} of {replicas} ready{why}", app.app));
+            }
+        }
     }
-    let services = apps.iter().flat_map(|app| app.services.iter().map(move |it| (&app.app, it)));
-    let closed = services.flat_map(|(app, service)| {
-        service.unpublished.iter().map(move |why| format!("{app}/{}: {why}", service.service))
-    });
-    problems.extend(closed);
+    for app in apps {
+        for service in &app.services {
+            for why in &service.unpublished {
+                problems.push(format!("{}/{}: {why}", app.app, service.service));
+            }
+        }
+    }
     problems
 }
 
 /// The status for people. `is_settled` is true if the fleet needs no changes.
-pub fn text(status: &AgentStatus, now: Timestamp, is_settled: bool) -> String {
+pub fn agent_text(status: &AgentStatus, now: Timestamp, is_settled: bool) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
     let up = duration::show(now.since(status.started_at));
     let before =
@@ -119,4 +129,40 @@ fn links(status: &AgentStatus) -> String {
         ]);
     }
     table.render()
+}
+
+/// Show which machines the cluster will create or remove, and what it and its services wait for
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor plan
+  raptor plan -o json")]
+pub struct PlanArguments {}
+
+#[derive(Debug, Serialize)]
+struct ClusterPlan {
+    #[serde(flatten)]
+    fleet: FleetPlan,
+    /// What services wait for.
+    services: Vec<String>,
+}
+
+impl Report for ClusterPlan {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, text: &mut Text) {
+        for line in self.fleet.to_string().lines().chain(self.services.iter().map(String::as_str)) {
+            text.line(printable(line));
+        }
+        if self.fleet.actions.is_empty() && self.fleet.rules.is_empty() {
+            text.line("nothing to do: there are no rules (`raptor scale 3` creates one)");
+        } else if self.fleet.is_calm() {
+            text.line("nothing to do");
+        }
+    }
+}
+
+pub async fn plan(globals: &GlobalOptions, _: PlanArguments) -> CommandResult<'_> {
+    let client = agent::open(globals).await?.client;
+    let fleet = client.call(&GetFleetPlan).await?;
+    Ok(ClusterPlan { fleet, services: service_problems(&client.apps().await?) }.into())
 }

@@ -1,18 +1,18 @@
 //! `raptor ticket`
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raptor_api::request::{ListTickets, RevokeTicket};
-use raptor_api::{TICKET_USES_MAX, TicketRequest, TicketRow};
-use raptor_model::Timestamp;
-use serde_json::json;
+use raptor_api::{IssuedTicket, TICKET_USES_MAX, TicketRequest, TicketRow};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
 
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::{Table, duration, print, print_json};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text, duration};
 
 /// Manage tickets: each lets machines join the cluster for a limited time
 #[derive(Debug, Subcommand)]
@@ -40,7 +40,6 @@ pub enum TicketCommand {
     },
 }
 
-/// Options of `ticket create`.
 #[derive(Debug, Args)]
 pub struct TicketCreateArguments {
     /// How long the ticket is valid, at most 7 days
@@ -57,74 +56,82 @@ pub struct TicketCreateArguments {
     pub uses: u32,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, or it refuses.
-pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> Result<ExitStatus, CliError> {
-    let connection = agent::open(globals).await?;
-    let client = &connection.client;
-    match command {
-        TicketCommand::Create(arguments) => {
-            let ttl_ms = u64::try_from(arguments.ttl.as_millis())
-                .map_err(|_| CliError::usage("--ttl is too long"))?;
-            if globals.dry_run {
-                let (uses, ttl) = (arguments.uses, duration::show(arguments.ttl));
-                let machines = if uses == 1 { "machine" } else { "machines" };
-                globals.print_plan(
-                    &format!("create a ticket for {uses} {machines}, valid for {ttl}\n"),
-                    &json!({ "create_ticket": { "uses": uses, "ttl_ms": ttl_ms } }),
-                )?;
-                return Ok(ExitStatus::DONE);
-            }
-            let request = TicketRequest { ttl_ms, uses: arguments.uses };
-            let ticket = client.call(&request).await?;
-            if globals.format.is_json() {
-                print_json(&ticket)?;
-            } else {
-                globals.note(&format!(
-                    "ticket {} is valid until {}; run `raptor join -` on the new machine and paste it",
-                    ticket.id, ticket.expires_at
-                ));
-                print(&format!("{}\n", ticket.ticket))?;
-            }
-        }
-        TicketCommand::Ls => {
-            let tickets = client.call(&ListTickets).await?;
-            if globals.format.is_json() {
-                print_json(&tickets)?;
-            } else {
-                print(&table(&tickets, SystemTime::now().into()))?;
-            }
-        }
-        TicketCommand::Revoke { id } => {
-            if globals.dry_run {
-                globals.print_plan(&format!("revoke ticket {id}\n"), &json!({ "revoke": id }))?;
-                return Ok(ExitStatus::DONE);
-            }
-            client.call(&RevokeTicket { id: id.clone() }).await.map_err(|error| {
-                CliError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
-            })?;
-            if globals.format.is_json() {
-                print_json(&json!({ "revoked": id }))?;
-            } else {
-                globals.note(&format!("ticket {id} is revoked"));
-            }
-        }
-    }
-    Ok(ExitStatus::DONE)
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum TicketPlan {
+    CreateTicket { ttl_ms: u64, uses: u32 },
+    Revoke(String),
 }
 
-fn table(tickets: &[TicketRow], now: Timestamp) -> String {
-    let mut table = Table::new(["Id", "By", "Expires", "Uses"]);
-    for ticket in tickets {
-        let left = duration::show(ticket.expires_at.since(now));
-        table.push([
-            ticket.id.clone(),
-            ticket.created_by.short(),
-            format!("in {left}"),
-            ticket.uses_left.to_string(),
-        ]);
+impl Report for TicketPlan {
+    fn text(&self, text: &mut Text) {
+        match self {
+            Self::CreateTicket { ttl_ms, uses } => {
+                let ttl = duration::show(Duration::from_millis(*ttl_ms));
+                let machines = if *uses == 1 { "machine" } else { "machines" };
+                text.line(format!("create a ticket for {uses} {machines}, valid for {ttl}"));
+            }
+            Self::Revoke(id) => text.line(format!("revoke ticket {id}")),
+        }
     }
-    table.render()
+}
+
+impl Report for IssuedTicket {
+    fn text(&self, text: &mut Text) {
+        text.note(format!(
+            "ticket {} is valid until {}; run `raptor join -` on the new machine and paste it",
+            self.id, self.expires_at
+        ));
+        text.line(&self.ticket);
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Revoked {
+    revoked: String,
+}
+
+impl Report for Revoked {
+    fn text(&self, text: &mut Text) {
+        text.note(format!("ticket {} is revoked", self.revoked));
+    }
+}
+
+impl Report for Vec<TicketRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Id", "By", "Expires", "Uses"]);
+        for ticket in self {
+            let left = duration::show(ticket.expires_at.since(wall_clock()));
+            table.push([
+                ticket.id.clone(),
+                ticket.created_by.short(),
+                format!("in {left}"),
+                ticket.uses_left.to_string(),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> CommandResult<'_> {
+    let client = agent::open(globals).await?.client;
+    Ok(match command {
+        TicketCommand::Create(TicketCreateArguments { ttl, uses }) => {
+            let ttl_ms =
+                u64::try_from(ttl.as_millis()).map_err(|_| CliError::usage("--ttl is too long"))?;
+            Outcome::change(TicketPlan::CreateTicket { ttl_ms, uses }, async move {
+                let request = TicketRequest { ttl_ms, uses };
+                Ok(client.call(&request).await?.into())
+            })
+        }
+        TicketCommand::Ls => client.call(&ListTickets).await?.into(),
+        TicketCommand::Revoke { id } => {
+            Outcome::change(TicketPlan::Revoke(id.clone()), async move {
+                client.call(&RevokeTicket { id: id.clone() }).await.map_err(|error| {
+                    CliError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
+                })?;
+                Ok(Revoked { revoked: id }.into())
+            })
+        }
+    })
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
+use raptor_api::deploy::{app_path, records};
 use raptor_api::request::{CreateVolume, ListVolumes, RemoveVolume};
 use raptor_api::{
     AppStatus, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
@@ -15,19 +16,18 @@ use raptor_planner::services::volumes::AppVolume;
 use raptor_store::backup::{BackupLocation, Credentials, store};
 use raptor_store::secrets::age;
 use raptor_sys::clock::{self, wall_clock};
+use serde::Serialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::backup;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::{app_path, records};
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::volumes::{VolumeMember, describe, uses};
-use crate::cli::output::mesh::bytes;
-use crate::cli::output::{Table, print, print_json};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text, bytes};
 use crate::cli::{configuration, secret_decryption};
 
 /// Manage volumes: data that outlives services
@@ -79,7 +79,6 @@ pub enum VolumeCommand {
     Restore(CopyArguments),
 }
 
-/// Options of `volume create`.
 #[derive(Debug, Args)]
 pub struct CreateArguments {
     /// Name of the volume
@@ -104,7 +103,6 @@ pub enum DriverArgument {
     Folder,
 }
 
-/// Options of `volume backup` and `volume restore`.
 #[derive(Debug, Args)]
 pub struct CopyArguments {
     /// Volume
@@ -127,65 +125,103 @@ pub struct CopyArguments {
     pub credentials_file: Option<PathBuf>,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// No agent answers, or there is no such volume.
-pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> Result<ExitStatus, CliError> {
+#[derive(Debug, Serialize)]
+struct VolumePlan {
+    plan: &'static str,
+    volume: String,
+}
+
+impl Report for VolumePlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} {}", self.plan, self.volume));
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct VolumeChanged {
+    #[serde(flatten)]
+    change: VolumeChange,
+    driver: VolumeDriver,
+    node: Option<Name>,
+}
+
+/// What was done, with the volume's name.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum VolumeChange {
+    Created(String),
+    Deleted(String),
+    Restored(String),
+}
+
+impl Report for VolumeChanged {
+    const SORTS_KEYS: bool = true;
+
+    fn text(&self, _: &mut Text) {}
+}
+
+#[derive(Debug, Serialize)]
+struct VolumeBackup {
+    bytes: usize,
+    name: String,
+    volume: String,
+    #[serde(skip)]
+    target: String,
+}
+
+impl Report for VolumeBackup {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{}: {}, {} bytes, verified", self.target, self.name, self.bytes));
+    }
+}
+
+impl Report for Vec<VolumeReport> {
+    fn text(&self, text: &mut Text) {
+        text.push(table(self));
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     match command {
-        VolumeCommand::Ls => {
-            let volumes = connection.client.call(&ListVolumes).await?;
-            if globals.format.is_json() {
-                print_json(&volumes)?;
-            } else {
-                print(&table(&volumes))?;
-            }
-        }
+        VolumeCommand::Ls => Ok(connection.client.call(&ListVolumes).await?.into()),
         VolumeCommand::Create(CreateArguments { name, driver, node }) => {
             let driver = match driver {
                 DriverArgument::Docker => VolumeDriver::Docker,
                 DriverArgument::Folder => VolumeDriver::Folder,
             };
-            if !is_plan_only(globals, "create volume", &name)? {
-                let node = node.or_else(|| Some(connection.status.name.clone()));
-                let request = VolumeRequest { name, driver, node };
-                connection.client.call(&CreateVolume(request.clone())).await?;
-                print_done(globals, "created", &request)?;
-            }
+            Ok(Outcome::change(
+                VolumePlan { plan: "create volume", volume: name.clone() },
+                async move {
+                    let node = node.or_else(|| Some(connection.status.name.clone()));
+                    let request = VolumeRequest { name: name.clone(), driver, node: node.clone() };
+                    connection.client.call(&CreateVolume(request)).await?;
+                    Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node }.into())
+                },
+            ))
         }
         VolumeCommand::Rm { name, node } => {
-            let volumes = connection.client.call(&ListVolumes).await?;
-            let volume = find(&volumes, &name, node.as_ref())?;
-            if !is_plan_only(globals, "delete volume", &name)? {
-                let what = describe(std::slice::from_ref(volume));
+            let volume =
+                find(&connection.client.call(&ListVolumes).await?, &name, node.as_ref())?.clone();
+            Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
+                let what = describe(std::slice::from_ref(&volume));
                 confirm(globals, &format!("delete the volume {what} with its data")).await?;
-                let VolumeReport { driver, node, .. } = volume.clone();
-                let request = VolumeRequest { name, driver, node };
-                connection.client.call(&RemoveVolume(request.clone())).await?;
-                print_done(globals, "deleted", &request)?;
-            }
+                let VolumeReport { name, driver, node, .. } = volume;
+                let request = VolumeRequest { name: name.clone(), driver, node: node.clone() };
+                connection.client.call(&RemoveVolume(request)).await?;
+                Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
+            }))
         }
-        VolumeCommand::Backup(arguments) => back_up(globals, &connection, arguments).await?,
-        VolumeCommand::Restore(arguments) => restore(globals, &connection, arguments).await?,
+        VolumeCommand::Backup(arguments) => {
+            let volumes = connection.client.call(&ListVolumes).await?;
+            let volume = find(&volumes, &arguments.name, arguments.node.as_ref())?.clone();
+            let plan = VolumePlan { plan: "back up volume", volume: volume.name.clone() };
+            Ok(Outcome::change(plan, async move {
+                Ok(back_up(globals, &connection, &volume, &arguments).await?.into())
+            }))
+        }
+        VolumeCommand::Restore(arguments) => restore(globals, connection, arguments).await,
     }
-    Ok(ExitStatus::DONE)
-}
-
-/// Tells programs what was done.
-fn print_done(globals: &GlobalOptions, verb: &str, volume: &VolumeRequest) -> Result<(), CliError> {
-    if !globals.format.is_json() {
-        return Ok(());
-    }
-    print_json(&json!({(verb): volume.name, "driver": volume.driver, "node": volume.node}))
-}
-
-/// With `--dry-run`, prints what would be done.
-fn is_plan_only(globals: &GlobalOptions, verb: &str, name: &str) -> Result<bool, CliError> {
-    if globals.dry_run {
-        globals.print_plan(&format!("{verb} {name}\n"), &json!({"plan": verb, "volume": name}))?;
-    }
-    Ok(globals.dry_run)
 }
 
 fn table(volumes: &[VolumeReport]) -> String {
@@ -239,15 +275,11 @@ fn member<'c>(connection: &'c Connection, volume: &VolumeReport) -> VolumeMember
 async fn back_up(
     globals: &GlobalOptions,
     connection: &Connection,
-    arguments: CopyArguments,
-) -> Result<(), CliError> {
-    let volumes = connection.client.call(&ListVolumes).await?;
-    let volume = find(&volumes, &arguments.name, arguments.node.as_ref())?;
-    if is_plan_only(globals, "back up volume", &arguments.name)? {
-        return Ok(());
-    }
+    volume: &VolumeReport,
+    arguments: &CopyArguments,
+) -> Result<VolumeBackup, CliError> {
     let document = connection.client.document().await?;
-    let target = open_target(globals, connection, &document, &arguments)?;
+    let target = open_target(globals, connection, &document, arguments)?;
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let recipients = recovery_key::recipients(&document).map_err(|error| failed(&error))?;
     if recipients.is_empty() {
@@ -270,23 +302,25 @@ async fn back_up(
             target.title
         )));
     }
-    if globals.format.is_json() {
-        return print_json(&json!({"volume": volume.name, "name": name, "bytes": sealed.len()}));
-    }
-    print(&format!("{}: {name}, {} bytes, verified\n", target.title, sealed.len()))
+    Ok(VolumeBackup {
+        bytes: sealed.len(),
+        name,
+        volume: volume.name.clone(),
+        target: target.title,
+    })
 }
 
 async fn restore(
     globals: &GlobalOptions,
-    connection: &Connection,
+    connection: Connection,
     arguments: CopyArguments,
-) -> Result<(), CliError> {
+) -> CommandResult<'_> {
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let client = &connection.client;
     let document = client.document().await?;
     let uses = uses(&records(&document), &arguments.name);
     let volumes = client.call(&ListVolumes).await?;
-    let target = open_target(globals, connection, &document, &arguments)?;
+    let target = open_target(globals, &connection, &document, &arguments)?;
     let file = target.file.as_ref().ok_or_else(|| {
         CliError::usage("the backup's file is missing: write its whole name, which ends in .raptor")
     })?;
@@ -306,28 +340,36 @@ async fn restore(
         (Err(error), _, _) => return Err(error),
     };
     check_unused(&client.apps().await?, &uses)?;
-    if is_plan_only(globals, "restore volume", &arguments.name)? {
-        return Ok(());
-    }
-    confirm(globals, &format!("replace the content of the volume {}", volume.name)).await?;
-    let volume = if volume.path.is_empty() { create(connection, volume).await? } else { volume };
-    member(connection, &volume).replace(&volume, &content).await?;
-    let restored = VolumeRequest {
-        name: volume.name.clone(),
-        driver: volume.driver,
-        node: volume.node.clone(),
-    };
-    print_done(globals, "restored", &restored)?;
-    let members = client.members().await?;
+    Ok(Outcome::change(VolumePlan { plan: "restore volume", volume: arguments.name }, async move {
+        confirm(globals, &format!("replace the content of the volume {}", volume.name)).await?;
+        let volume =
+            if volume.path.is_empty() { create(&connection, volume).await? } else { volume };
+        member(&connection, &volume).replace(&volume, &content).await?;
+        record_member(globals, &connection, &volume, &uses).await?;
+        let VolumeReport { name, driver, node, .. } = volume;
+        Ok(VolumeChanged { change: VolumeChange::Restored(name), driver, node }.into())
+    }))
+}
+
+/// Writes which member has the volume, if that is another one now.
+async fn record_member(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    volume: &VolumeReport,
+    uses: &[AppVolume],
+) -> Result<(), CliError> {
+    let members = connection.client.members().await?;
     let new = members.iter().find(|member| Some(&member.name) == volume.node.as_ref());
     let Some(new) = new else { return Ok(()) };
-    let changes = move_changes(&uses, new.id);
-    if changes.is_empty() {
-        return Ok(());
+    let changes = move_changes(uses, new.id);
+    if !changes.is_empty() {
+        let request = WriteRequest {
+            note: format!("the volume {} is on {}", volume.name, new.name),
+            changes,
+        };
+        connection.client.write(&request).await?;
+        globals.note(&request.note);
     }
-    let note = format!("the volume {} is on {}", volume.name, new.name);
-    client.write(&WriteRequest { note: note.clone(), changes }).await?;
-    globals.note(&note);
     Ok(())
 }
 

@@ -113,7 +113,7 @@ impl From<ConnectError> for CliError {
             ConnectError::AgentNotRunning(cluster) => Self::remote(format!(
                 "this machine is a member of cluster {cluster}, but its agent is not running"
             ))
-            .with_local_hint("`raptor start` starts it"),
+            .with_local_hint("`raptor agent start` starts it"),
             ConnectError::Evicted(cluster) => {
                 Self::user(format!("cluster {cluster} has evicted this machine")).with_hint(
                     "`raptor join` makes it a member again; `raptor clean` removes raptor from it",
@@ -136,7 +136,7 @@ fn is_roots() -> bool {
 
 /// Lists each endpoint with its cause and hint.
 fn all_unreachable(attempts: &[FailedAttempt]) -> CliError {
-    const ELSEWHERE: &str = "`raptor start` starts agents that are not running; if a member has a new \
+    const ELSEWHERE: &str = "`raptor agent start` starts agents that are not running; if a member has a new \
                              address, use `raptor --connect USER@ADDRESS members`";
     let text =
         if attempts.len() > 1 { "no member of the cluster answers" } else { "no agent answers" };

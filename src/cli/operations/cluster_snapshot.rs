@@ -21,9 +21,7 @@ use crate::cli::connect::endpoint_cache::endpoint_for;
 use crate::cli::connect::{Connection, Context, Endpoint, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::join_as_root;
-use crate::cli::operations::plan_execution::Operation;
-use crate::cli::operations::restart_agents::restart_agents;
+use crate::cli::operations::join;
 use crate::cli::{configuration, secret_decryption};
 
 pub struct ClusterSnapshot {
@@ -44,35 +42,7 @@ pub struct ClusterSnapshot {
 }
 
 impl ClusterSnapshot {
-    /// Asks the cluster. If no member answers, `destroy` uses what the compute types list.
-    ///
-    /// # Errors
-    /// Members are known but none answers, or the configuration is invalid.
-    pub async fn find(globals: &GlobalOptions, request: &Operation) -> Result<Self, CliError> {
-        let opened = match request {
-            Operation::Spawn(_) | Operation::Slave(_) => agent::open_if_known(globals).await,
-            _ => agent::open_if_any(globals).await,
-        };
-        let connection = match (opened, request) {
-            (Err(error), Operation::Destroy(_)) => {
-                return Self::from_drivers(globals).await?.ok_or(error);
-            }
-            (Err(error), Operation::Slave(request)) if !globals.dry_run => {
-                restart_agents(globals, request, error).await?
-            }
-            (other, _) => other?,
-        };
-        let Some(connection) = connection else {
-            if matches!(request, Operation::Destroy(_) | Operation::Prune(_)) {
-                // The creation of a cluster may have been interrupted: its machines exist, but no member
-                // knows them.
-                if let Some(known) = Self::from_drivers(globals).await? {
-                    return Ok(known);
-                }
-                return Err(agent::none(globals).into());
-            }
-            return Self::nothing(globals);
-        };
+    pub async fn ask(globals: &GlobalOptions, connection: Connection) -> Result<Self, CliError> {
         let document = connection.client.document().await?;
         let members = connection.client.members().await?;
         let now = wall_clock();
@@ -94,9 +64,6 @@ impl ClusterSnapshot {
     }
 
     /// Opens the cluster's secrets that a key in this home can decrypt.
-    ///
-    /// # Errors
-    /// A key cannot be read.
     pub fn secrets(&self, globals: &GlobalOptions) -> Result<SecretLookup, CliError> {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
         let documented = document.pointer("/cluster/id").and_then(|id| id.as_str()?.parse().ok());
@@ -107,9 +74,6 @@ impl ClusterSnapshot {
     }
 
     /// For a home without a cluster: only the name that the cluster will get.
-    ///
-    /// # Errors
-    /// The configuration is invalid.
     pub fn nothing(globals: &GlobalOptions) -> Result<Self, CliError> {
         let document = globals.assumed_document.as_deref();
         let LoadedConfig { config, modules, .. } = configuration::loaded(globals, document)?;
@@ -120,7 +84,7 @@ impl ClusterSnapshot {
     }
 
     /// The cluster's machines as the compute types list them, for use when no agent runs.
-    async fn from_drivers(globals: &GlobalOptions) -> Result<Option<Self>, CliError> {
+    pub async fn from_drivers(globals: &GlobalOptions) -> Result<Option<Self>, CliError> {
         let contexts = agent::read_contexts(globals)?;
         let LoadedConfig { config, modules, .. } = configuration::loaded(globals, None)?;
         let name = globals.cluster.clone().or_else(|| contexts.current.clone());
@@ -147,6 +111,7 @@ impl ClusterSnapshot {
         if machines.is_empty() {
             return Ok(None);
         }
+        globals.note("no member answers; using the machines that the compute types list");
         Ok(Some(Self {
             connection: None,
             cluster: name,
@@ -162,8 +127,14 @@ impl ClusterSnapshot {
     pub fn own(&self, globals: &GlobalOptions) -> Option<NodeId> {
         let connection = self.connection.as_ref()?;
         let is_here = connection.endpoint == Endpoint::Unix(globals.agent_socket());
-        (is_here && join_as_root::is_own(&Home::new(&globals.home)))
-            .then_some(connection.status.node)
+        (is_here && join::is_own(&Home::new(&globals.home))).then_some(connection.status.node)
+    }
+
+    /// True if the cluster has a machine that it did not have when it was read.
+    pub async fn has_grown(&self) -> bool {
+        let Some(connection) = &self.connection else { return false };
+        let Ok(document) = connection.client.document().await else { return false };
+        machines(&document).keys().any(|request_id| !self.world.machines.contains_key(request_id))
     }
 
     /// True if no member is left after `plan`.
@@ -195,21 +166,18 @@ impl ClusterSnapshot {
             control_path::remove_unused();
             return Vec::new();
         }
-        let gone: Vec<RequestId> = plan
-            .steps
-            .iter()
-            .filter_map(|step| match &step.action {
-                PlanAction::Destroy { request_id, name, .. }
-                | PlanAction::Forget { request_id, name } => {
-                    let done = outcomes.iter().any(|outcome| {
-                        outcome.machine == name.as_str() && outcome.failure.is_none()
-                    });
-                    done.then_some(*request_id)
-                }
-                _ => None,
-            })
-            .collect();
-        let mut untold = Vec::new();
+        let mut gone: Vec<RequestId> = Vec::new();
+        for step in &plan.steps {
+            if let PlanAction::Destroy { request_id, name, .. }
+            | PlanAction::Forget { request_id, name } = &step.action
+                && outcomes
+                    .iter()
+                    .any(|done| done.machine == name.as_str() && done.failure.is_none())
+            {
+                gone.push(*request_id);
+            }
+        }
+        let mut unreached = Vec::new();
         let forgotten = agent::read_contexts(globals).and_then(|mut contexts| {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
@@ -224,9 +192,10 @@ impl ClusterSnapshot {
             let none_left = gone.len() == self.world.machines.len()
                 && outcomes.len() >= self.world.members.len();
             if all_done && none_left && self.connection.is_none() {
-                untold = contexts.contexts.get(&self.cluster).map(added_hosts).unwrap_or_default();
+                unreached =
+                    contexts.contexts.get(&self.cluster).map(added_hosts).unwrap_or_default();
             }
-            if all_done && none_left && untold.is_empty() {
+            if all_done && none_left && unreached.is_empty() {
                 contexts.remove(&self.cluster);
                 let home = Home::new(&globals.home);
                 PendingCluster::forget(&home, &self.cluster);
@@ -239,7 +208,7 @@ impl ClusterSnapshot {
         if let Err(error) = forgotten {
             globals.note(&error.render(false));
         }
-        untold
+        unreached
     }
 }
 

@@ -6,9 +6,6 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 
 /// Asks `question` on the terminal, unless `--yes` was given. Ctrl-C ends the question.
-///
-/// # Errors
-/// Declined, interrupted, or there is no terminal.
 pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliError> {
     if globals.yes {
         return Ok(());
@@ -33,9 +30,6 @@ pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliE
 }
 
 /// Asks `question` on the terminal, unless `--yes` was given. Enter means yes.
-///
-/// # Errors
-/// Declined or interrupted.
 pub async fn confirm_unless_no(globals: &GlobalOptions, question: &str) -> Result<(), CliError> {
     if globals.yes {
         return Ok(());

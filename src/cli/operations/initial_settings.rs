@@ -38,9 +38,6 @@ struct InitialSettings {
 }
 
 /// Prints which settings the cluster gets that `plan` creates.
-///
-/// # Errors
-/// The configuration file is invalid.
 pub(super) fn announce(globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
     let founds = plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
     // A backup contains its own configuration.

@@ -1,6 +1,10 @@
-//! `join`: adds this machine to an existing cluster.
+//! Adds this machine to an existing cluster, with a ticket. As root it sets the machine up as `slave` sets up
+//! others, so that the agent starts at boot.
 
 use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use raptor_agent::join::{InvalidTicket, JoinError, Ticket, client};
 use raptor_api::error::chain;
@@ -11,26 +15,37 @@ use raptor_machines::executor::{
 };
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::{InitRequest, MachineDescription};
-use raptor_machines::ssh::{Command, HostError, InstallPaths};
+use raptor_machines::provision::{
+    AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Provisioned, Requirements,
+};
+use raptor_machines::ssh::{Command, HostError, InstallPaths, LocalHost};
 use raptor_mesh::MeshSocket;
 use raptor_model::{
     ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, SshDestination,
 };
 use raptor_planner::machines::ADOPTED;
 use raptor_sys::clock::wall_clock;
+use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
 use crate::cli::connect::ssh_tunnel;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::join_as_root;
-use crate::cli::operations::plan_execution::{JoinOptions, MachineResult};
+use crate::cli::operations::machines::MachineResult;
 
 /// Maximum length of the answer to `ticket create`, in bytes.
 const TICKET_ANSWER_MAX: usize = 64 * 1024;
 
 /// Hint when a member refused the join request.
 const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a member";
+
+/// How this machine joins a cluster.
+#[derive(Debug, Clone)]
+pub enum JoinOptions {
+    /// A member accepts it through SSH.
+    Host(SshDestination),
+    Ticket(Zeroizing<String>),
+}
 
 /// The plan of `join`, for `--dry-run`.
 pub async fn plan(globals: &GlobalOptions, options: &JoinOptions) -> Plan {
@@ -65,9 +80,6 @@ fn own_name() -> Name {
 }
 
 /// Joins, starts the agent, and waits until it answers.
-///
-/// # Errors
-/// The ticket is invalid, no member accepts this machine, or the agent does not start.
 pub async fn join(
     globals: &GlobalOptions,
     options: &JoinOptions,
@@ -89,8 +101,8 @@ pub async fn join(
     let ticket: Ticket = ticket.parse().map_err(void)?;
     ticket.check_time(wall_clock()).map_err(void)?;
     check_home(executor.home(), &ticket)?;
-    let entered = if join_as_root::is_own(executor.home()) {
-        join_as_root::take_over(executor, ticket, &name, progress).await
+    let entered = if is_own(executor.home()) {
+        take_over(executor, ticket, &name, progress).await
     } else {
         enter(executor, ticket, &name).await.map(|name| (name, Vec::new()))
     };
@@ -173,17 +185,14 @@ async fn start(
 
 /// Waits until the agent of `home` has the cluster's document, and sees the member that accepted it. The
 /// agent's output begins at `log_start` in its log.
-///
-/// # Errors
-/// It does not answer, or reaches no member.
 pub async fn wait_until_inside(
     home: &Home,
     name: &Name,
     log_start: u64,
     progress: &dyn Progress,
 ) -> Result<(), CliError> {
-    let way = AgentLocation::Local { home: home.clone(), log_start };
-    let opened = open_agent(way).await;
+    let endpoint = AgentLocation::Local { home: home.clone(), log_start };
+    let opened = open_agent(endpoint).await;
     let client = opened.map_err(|error| {
         let log = home.log_file();
         CliError::remote(format!("the agent does not answer: {}", chain(&error)))
@@ -257,4 +266,91 @@ async fn ask_for_ticket(
     let made: IssuedTicket = serde_json::from_slice(answer)
         .map_err(|error| failed(format!("its answer is not valid: {error}")))?;
     Ok(Zeroizing::new(made.ticket))
+}
+
+/// Default port of OpenSSH.
+const SSH_PORT: u16 = 22;
+
+/// True if `home` belongs to a machine's own agent, which only root can install.
+pub fn is_own(home: &Home) -> bool {
+    rustix::process::geteuid().is_root()
+        && home.root() == Path::new(&InstallPaths::default().home())
+}
+
+/// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name in
+/// the cluster, and notes for the user.
+/// After a failure the machine is as it was before.
+pub async fn take_over(
+    executor: &MachineExecutor,
+    ticket: Ticket,
+    name: &Name,
+    progress: &Arc<dyn Progress>,
+) -> Result<(Name, Vec<String>), CliError> {
+    progress.stage(name.as_str(), "checking the ticket");
+    let newcomer = initialise::load(executor.home()).ok().map(|(key, _)| key.node_id());
+    client::check(&ticket, newcomer).await.map_err(|error| refused(&error))?;
+    let spec = provision_spec(executor, &ticket, name)?;
+    let host = LocalHost::new(name.to_string(), "/");
+    let home = executor.home();
+    let mut run = ProvisionRun::begin(&host, &spec, progress).await?;
+    if let Err(error) = install_and_join(&mut run, home, ticket).await {
+        let undone = run.roll_back().await.undone;
+        let undone = undone.iter().map(|what| format!("rolled back: {what}"));
+        return Err(undone.fold(error, CliError::with_detail));
+    }
+    let Provisioned { name, notes } = run.finish();
+    let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
+    wait_until_inside(home, &name, log_start, progress.as_ref()).await?;
+    Ok((name, notes))
+}
+
+/// Installs the agent, joins the cluster, and starts the agent. A ticket only allows joining: if the agent
+/// does not start, the cluster prunes it later.
+async fn install_and_join(
+    run: &mut ProvisionRun<'_>,
+    home: &Home,
+    ticket: Ticket,
+) -> Result<(), CliError> {
+    run.upload().await?;
+    run.install(None).await?;
+    let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
+    let entered = client::join_with_ticket(ticket, &key, run.name().clone()).await;
+    let bootstrap = entered.map_err(|error| refused(&error))?;
+    Ok(run.start(&json!(bootstrap)).await?)
+}
+
+fn provision_spec(
+    executor: &MachineExecutor,
+    ticket: &Ticket,
+    name: &Name,
+) -> Result<ProvisionSpec, CliError> {
+    let config = executor.config();
+    let server_type = &config.default_server_type;
+    let mut init = Map::new();
+    let mut set = |key: &str, value: Value| init.insert(key.to_owned(), value);
+    set("name", json!(name));
+    set("compute_type", json!(ADOPTED));
+    set("server_type", json!(server_type));
+    set("listen", json!(config.mesh.listen));
+    set("ssh_port", json!(SSH_PORT));
+    Ok(ProvisionSpec {
+        layout: InstallPaths::default(),
+        requirements: Requirements {
+            architecture: std::env::consts::ARCH.to_owned(),
+            free_bytes: config.provision.free_disk_mb.saturating_mul(1024 * 1024),
+            now: wall_clock(),
+            clock_skew_max: Duration::from_millis(config.provision.clock_skew_ms),
+            cluster: Some(ticket.genesis.cluster_id()),
+            has_sudo_password: false,
+            force: false,
+        },
+        is_root: false,
+        is_new: false,
+        modules: executor.module_inputs(server_type)?,
+        join: Some(AgentSpec {
+            program: executor.program()?,
+            init,
+            health_timeout: HEALTH_TIMEOUT_DEFAULT,
+        }),
+    })
 }

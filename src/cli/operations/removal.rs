@@ -1,62 +1,166 @@
-//! Plans and executes what removes machines: `destroy` and `prune`.
+//! Plans and performs `destroy` and `prune`. `prune` checks missing members without the others, so that it
+//! removes no healthy one. If no member answers `destroy --all`, raptor is uninstalled over SSH.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
+use raptor_api::error::chain;
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
-use raptor_machines::executor::{DestroyContext, MachineExecutor};
-use raptor_model::{Name, Plan};
-use raptor_planner::machines::remove;
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::Home;
+use raptor_machines::executor::uninstall::uninstall_on;
+use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster, UninstallError};
+use raptor_machines::machine_file::MachineFile;
+use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
+use raptor_model::{ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, RequestId, Status};
+use raptor_planner::machines::Checked;
+use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_sys::clock::wall_clock;
+use serde::Serialize;
 
-use crate::cli::connect::Endpoint;
-use crate::cli::connect::reconnect_members::warn_if_cut_off;
+use crate::cli::configuration;
+use crate::cli::connect::reconnect_members::{others, warn_if_cut_off};
+use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, ssh_tunnel};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
-use crate::cli::operations::plan_execution::{
-    DestroyRequest, MachineResult, Operation, PruneRequest, RunReport,
-};
-use crate::cli::operations::{BOOT_TIMEOUT, outcome, user};
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, forget_names};
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::machines::{self, MachineResult, RunReport};
+use crate::cli::operations::{DESTROY_CONCURRENT, user};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text, print_message};
 
-/// Plans `destroy`, and warns of rules that replace the machines.
-pub(super) fn plan_destroy(
-    globals: &GlobalOptions,
-    known: &ClusterSnapshot,
-    request: &DestroyRequest,
-) -> Result<Plan, CliError> {
-    let wanted = if request.all {
-        remove::DestroyRequest::All
-    } else {
-        remove::DestroyRequest::Named(request.nodes.clone())
-    };
-    let plan = remove::plan_destroy(&wanted, &known.world)
-        .map_err(|error| user(&error).with_hint("`raptor members` lists all members"))?;
-    for replacement in remove::replacements(&plan, &known.world, &known.config.rules) {
-        globals.note(&replacement);
-    }
-    if let Some(connection) = known.connection.as_ref().filter(|_| !request.all) {
-        warn_if_cut_off(globals, connection);
-    }
-    Ok(plan)
+/// A machine that does not become a member within this time counts as failed.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The cluster as it was read once, for the plan and for the run.
+pub struct Removal {
+    known: ClusterSnapshot,
+    /// `destroy` uninstalls raptor from machines that it cannot destroy; `prune` expects no answer from them.
+    uninstalls: bool,
+    is_all: bool,
 }
 
-/// Plans `prune`, and names what may return.
-pub(super) fn plan_prune(
+impl Removal {
+    /// Plans `destroy`, and warns of rules that replace the machines.
+    pub async fn destroy(
+        globals: &GlobalOptions,
+        request: &DestroyRequest,
+    ) -> Result<(Self, Plan), CliError> {
+        let known = match agent::open_if_any(globals).await {
+            Ok(connection) => read(globals, connection).await?,
+            Err(error) => ClusterSnapshot::from_drivers(globals).await?.ok_or(error)?,
+        };
+        let plan = remove::plan_destroy(request, &known.world)
+            .map_err(|error| user(&error).with_hint("`raptor members` lists all members"))?;
+        for replacement in remove::replacements(&plan, &known.world, &known.config.rules) {
+            globals.note(&replacement);
+        }
+        let is_all = matches!(request, DestroyRequest::All);
+        if let Some(connection) = known.connection.as_ref().filter(|_| !is_all) {
+            warn_if_cut_off(globals, connection);
+        }
+        Ok((Self { known, uninstalls: true, is_all }, plan))
+    }
+
+    /// Plans `prune`, and names what may return. Without `names`, it is about all that are dead.
+    pub async fn prune(
+        globals: &GlobalOptions,
+        names: Vec<String>,
+        force: bool,
+    ) -> Result<(Self, Plan), CliError> {
+        let mut known = read(globals, agent::open_if_any(globals).await?).await?;
+        check_missing_members(globals, &mut known).await;
+        let request = remove::PruneRequest {
+            names,
+            force,
+            dead_for: BOOT_TIMEOUT,
+            restart_timeout: Duration::from_millis(known.config.fleet.replace_stopped_after_ms),
+            now: wall_clock(),
+        };
+        let pruned = remove::plan_prune(&request, &known.world)
+            .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
+        for why in &pruned.kept {
+            globals.note(why);
+        }
+        Ok((Self { known, uninstalls: false, is_all: false }, pruned.plan))
+    }
+
+    /// Evicts members and destroys machines, after a confirmation.
+    pub async fn perform(
+        self,
+        globals: &GlobalOptions,
+        plan: &Plan,
+        interrupt: Interrupt,
+    ) -> Result<RunReport, CliError> {
+        let known = &self.known;
+        if !globals.yes {
+            self.confirm(globals, plan).await?;
+        }
+        let settings = ExecutorSettings {
+            concurrent: DESTROY_CONCURRENT,
+            ..machines::settings(globals, known)
+        };
+        let executor = machines::executor(globals, known, settings, interrupt)?;
+        let Some(cluster) = known.cluster_id else {
+            return Err(CliError::user("there is no cluster to remove machines from"));
+        };
+        let other = known.other_member(globals, plan).await;
+        let asked = other.as_ref().or(known.connection.as_ref());
+        let client = asked.map(|connection| connection.client.clone());
+        // After an interrupted `destroy --all` the fleet is still paused.
+        let has_rules = !known.config.rules.is_empty() || known.config.fleet.paused;
+        if let Some(client) = client.as_ref().filter(|_| self.is_all && has_rules) {
+            end_rules(client).await?;
+        }
+        let context = DestroyContext {
+            plan,
+            known: &known.world.machines,
+            cluster,
+            executor: asked.map(|connection| connection.status.node),
+            ends_cluster: known.ends_with(plan),
+            has_rules,
+            uninstalls: self.uninstalls,
+            own: known.own(globals),
+        };
+        let outcomes = executor.destroy_all(&context, client).await;
+        let unreached = known.forget(globals, plan, &outcomes);
+        let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
+        results.extend(unreached.iter().map(|endpoint| unreached_host(endpoint, &known.cluster)));
+        Ok(results.into())
+    }
+
+    async fn confirm(&self, globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
+        print_message(plan.to_string().trim_end());
+        let question = match plan.steps.len() {
+            1 => "run this step".to_owned(),
+            count => format!("run these {count} steps"),
+        };
+        confirm(globals, &question).await?;
+        // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster.
+        if self.known.ends_with(plan) && self.known.has_grown().await {
+            return Err(CliError::user(
+                "the cluster got another machine meanwhile; nothing was changed",
+            )
+            .with_hint("run the command again for a new plan"));
+        }
+        Ok(())
+    }
+}
+
+async fn read(
     globals: &GlobalOptions,
-    known: &ClusterSnapshot,
-    request: &PruneRequest,
-) -> Result<Plan, CliError> {
-    let wanted = remove::PruneRequest {
-        names: request.nodes.clone(),
-        force: request.force,
-        dead_for: BOOT_TIMEOUT,
-        restart_timeout: Duration::from_millis(known.config.fleet.replace_stopped_after_ms),
-        now: wall_clock(),
-    };
-    let pruned = remove::plan_prune(&wanted, &known.world)
-        .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
-    pruned.kept.iter().for_each(|why| globals.note(why));
-    Ok(pruned.plan)
+    connection: Option<Connection>,
+) -> Result<ClusterSnapshot, CliError> {
+    match connection {
+        Some(connection) => ClusterSnapshot::ask(globals, connection).await,
+        // The founding may have been interrupted: the machines exist, but no member knows them.
+        None => {
+            ClusterSnapshot::from_drivers(globals).await?.ok_or_else(|| agent::none(globals).into())
+        }
+    }
 }
 
 fn prune_hint(error: &remove::PruneError) -> String {
@@ -71,48 +175,8 @@ fn prune_hint(error: &remove::PruneError) -> String {
     )
 }
 
-/// Evicts members and destroys machines. First stops the rules that would replace all of them.
-pub(super) async fn destroy_machines(
-    globals: &GlobalOptions,
-    request: &Operation,
-    plan: &Plan,
-    known: &ClusterSnapshot,
-    machines: &MachineExecutor,
-    client: Option<ApiClient>,
-) -> Result<RunReport, CliError> {
-    let Some(cluster_id) = known.cluster_id else {
-        return Err(CliError::user("there is no cluster to remove machines from"));
-    };
-    let (executor, client) = match known.other_member(globals, plan).await {
-        Some(other) => (Some(other.status.node), Some(other.client)),
-        None => (known.world.executor, client),
-    };
-    // After an interrupted `destroy --all` the fleet is still paused.
-    let has_rules = !known.config.rules.is_empty() || known.config.fleet.paused;
-    if matches!(request, Operation::Destroy(DestroyRequest { all: true, .. }))
-        && has_rules
-        && let Some(client) = &client
-    {
-        end_rules(&client).await?;
-    }
-    let context = DestroyContext {
-        plan,
-        known: &known.world.machines,
-        cluster: cluster_id,
-        executor,
-        ends_cluster: known.ends_with(plan),
-        has_rules,
-        uninstalls: matches!(request, Operation::Destroy(_)),
-        own: known.own(globals),
-    };
-    let outcomes = machines.destroy_all(&context, client).await;
-    let untold = known.forget(globals, plan, &outcomes);
-    let untold = untold.iter().map(|endpoint| untold_host(endpoint, &known.cluster));
-    Ok(outcomes.into_iter().map(outcome).chain(untold).collect::<Vec<_>>().into())
-}
-
 /// A host that may still be a member of a cluster that ended while no member answered.
-fn untold_host(endpoint: &Endpoint, cluster: &Name) -> MachineResult {
+fn unreached_host(endpoint: &Endpoint, cluster: &Name) -> MachineResult {
     MachineResult {
         machine: endpoint.to_string(),
         step: "tell it that the cluster ends".to_owned(),
@@ -144,5 +208,238 @@ async fn end_rules(client: &ApiClient) -> Result<(), CliError> {
     match written {
         Err(error) if !error.is_agent_gone() => Err(user(&error)),
         _ => Ok(()),
+    }
+}
+
+/// What a compute type answered.
+struct Listed {
+    /// Where it looked.
+    scope: String,
+    /// The running machines.
+    running: BTreeSet<RequestId>,
+}
+
+/// Sets the result for each member that failed or left.
+pub(super) async fn check_missing_members(globals: &GlobalOptions, known: &mut ClusterSnapshot) {
+    let is_gone = |node: &NodeId| {
+        let member = known.world.members.get(node);
+        member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
+    };
+    let gone: BTreeSet<NodeId> = known.world.members.keys().copied().filter(is_gone).collect();
+    let (Some(connection), false) = (&known.connection, gone.is_empty()) else { return };
+    let answering: BTreeSet<NodeId> =
+        others(globals, connection).await.iter().map(|other| other.status.node).collect();
+    let stopped = stopped_members(globals, known, &gone).await;
+    for (node, member) in known.world.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
+        if answering.contains(node) {
+            member.checked = Checked::Answers;
+        } else if stopped.contains(node) {
+            member.checked = Checked::NotRunning;
+        }
+    }
+}
+
+/// The members of `gone` whose machines do not run, as their compute types say.
+async fn stopped_members(
+    globals: &GlobalOptions,
+    known: &ClusterSnapshot,
+    gone: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(globals)) else {
+        return BTreeSet::new();
+    };
+    let machines = &known.world.machines;
+    let of_gone =
+        || machines.iter().filter(|(_, it)| it.node.is_some_and(|node| gone.contains(&node)));
+    let compute_types: BTreeSet<&str> =
+        of_gone().map(|(_, record)| record.compute_type.as_str()).collect();
+    let mut lists = BTreeMap::new();
+    for compute_type in compute_types {
+        let listed = list_running(globals, known, compute_type, cluster, secrets.clone()).await;
+        lists.extend(listed.map(|listed| (compute_type, listed)));
+    }
+    let stopped = of_gone().filter(|(request_id, record)| {
+        let listed = lists.get(record.compute_type.as_str());
+        listed.is_some_and(|listed| is_stopped(listed, **request_id, record))
+    });
+    stopped.filter_map(|(_, record)| record.node).collect()
+}
+
+/// True if the compute type sees the machine's place, and no running machine there.
+fn is_stopped(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
+    record.lifecycle.driver_scope.as_ref() == Some(&listed.scope)
+        && !listed.running.contains(&request_id)
+}
+
+async fn list_running(
+    globals: &GlobalOptions,
+    known: &ClusterSnapshot,
+    compute_type: &str,
+    cluster: ClusterId,
+    secrets: SecretLookup,
+) -> Option<Listed> {
+    let driver = configuration::open_driver(globals, &known.config, compute_type, secrets).ok()?;
+    let (scope, machines) = (driver.scope().await.ok()?, driver.list(cluster).await.ok()?);
+    let running = machines.into_iter().filter(|machine| machine.running);
+    Some(Listed { scope, running: running.map(|machine| machine.request_id).collect() })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum HostState {
+    /// A member of the cluster.
+    Member,
+    /// Not a member of the cluster.
+    Nothing,
+    /// It could not be checked.
+    Unknown(String),
+}
+
+/// Completes `destroy --all`.
+/// Returns `failure` if no machine can be checked.
+pub async fn uninstall_remains(globals: &GlobalOptions, failure: CliError) -> CommandResult<'_> {
+    let contexts = agent::read_contexts(globals)?;
+    let Some(name) = globals.cluster.clone().or_else(|| contexts.current.clone()) else {
+        return Err(failure);
+    };
+    let context = contexts.contexts.get(&name);
+    let Some((genesis, endpoints)) = context.and_then(ssh_endpoints) else { return Err(failure) };
+    let checks = endpoints.into_iter().map(|endpoint| {
+        let genesis = &genesis;
+        async move { (check_host(globals, &endpoint, genesis).await, endpoint) }
+    });
+    let checks = stream::iter(checks).buffer_unordered(DESTROY_CONCURRENT);
+    let found: Vec<(HostState, SshEndpoint)> = checks.collect().await;
+    if found.iter().all(|(found, _)| matches!(found, HostState::Unknown(_))) {
+        return Err(failure);
+    }
+    let text = uninstall_steps(&found, &name);
+    let plan = UninstallPlan { steps: text.lines().map(str::to_owned).collect() };
+    Ok(Outcome::change(plan, async move {
+        globals.note(&format!("no member answers\n{}", text.trim_end()));
+        confirm(globals, &format!("run these {} steps", text.lines().count())).await?;
+        // Later, these addresses may belong to other machines with other keys.
+        let host = |endpoint: &SshEndpoint| {
+            SshTarget::new(endpoint.destination.clone(), globals.known_hosts()).key_name()
+        };
+        let hosts: Vec<String> = found.iter().map(|(_, endpoint)| host(endpoint)).collect();
+        let work =
+            found.into_iter().map(|(found, endpoint)| uninstall_host(globals, found, endpoint));
+        let done = stream::iter(work).buffer_unordered(DESTROY_CONCURRENT);
+        let outcomes: Vec<MachineResult> = done.collect().await;
+        if outcomes.iter().all(|outcome| outcome.error.is_none()) {
+            forget_names(globals, hosts);
+            forget_cluster(globals, &name)?;
+        }
+        Ok(RunReport::from(outcomes).into())
+    }))
+}
+
+#[derive(Debug, Serialize)]
+struct UninstallPlan {
+    steps: Vec<String>,
+}
+
+impl Report for UninstallPlan {
+    fn text(&self, text: &mut Text) {
+        for step in &self.steps {
+            text.line(step);
+        }
+    }
+}
+
+/// The cluster, and the SSH endpoints of its members.
+fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
+    let known = context.connections.iter().chain(&context.endpoints);
+    let endpoints = known.filter_map(|endpoint| match endpoint {
+        Endpoint::Ssh(endpoint) => Some(endpoint.clone()),
+        _ => None,
+    });
+    Some((context.genesis.clone()?, endpoints.collect()))
+}
+
+async fn check_host(
+    globals: &GlobalOptions,
+    endpoint: &SshEndpoint,
+    genesis: &Genesis,
+) -> HostState {
+    let (host, sudo) = match ssh_tunnel::host(globals, endpoint).await {
+        Ok(host) => host,
+        Err(why) => return HostState::Unknown(why),
+    };
+    let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
+    let mut command = Command::new(["cat", path.as_str()]);
+    command.sudo = sudo;
+    match host.run(command).await {
+        Ok(output) if output.status == 0 => {
+            let file: Option<MachineFile> = serde_json::from_slice(&output.stdout).ok();
+            let is_member = file.is_some_and(|file| file.genesis.as_ref() == Some(genesis));
+            if is_member { HostState::Member } else { HostState::Nothing }
+        }
+        Ok(_) => HostState::Nothing,
+        Err(error) => HostState::Unknown(chain(&error.cause)),
+    }
+}
+
+fn uninstall_steps(found: &[(HostState, SshEndpoint)], cluster: &Name) -> String {
+    let members = found.iter().filter(|(found, _)| *found == HostState::Member);
+    let steps =
+        members.map(|(_, endpoint)| format!("uninstall raptor from {}", endpoint.destination));
+    let last = format!("forget the cluster {cluster} on this computer\n");
+    steps.chain([last]).collect::<Vec<_>>().join("\n")
+}
+
+async fn uninstall_host(
+    globals: &GlobalOptions,
+    found: HostState,
+    endpoint: SshEndpoint,
+) -> MachineResult {
+    let why = match found {
+        HostState::Nothing => None,
+        HostState::Unknown(why) => Some(why),
+        HostState::Member => match ssh_tunnel::host(globals, &endpoint).await {
+            Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo).await {
+                Ok(()) => None,
+                Err(UninstallError::Raptor(why)) => Some(why),
+                Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
+            },
+            Err(why) => Some(why),
+        },
+    };
+    let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine";
+    MachineResult {
+        machine: endpoint.destination.to_string(),
+        step: if why.is_none() { "nothing is left" } else { "uninstall raptor" }.to_owned(),
+        hint: why.is_some().then(|| hint.to_owned()),
+        error: why,
+        ..MachineResult::default()
+    }
+}
+
+fn forget_cluster(globals: &GlobalOptions, cluster: &Name) -> Result<(), CliError> {
+    let mut contexts = agent::read_contexts(globals)?;
+    contexts.remove(cluster);
+    PendingCluster::forget(&Home::new(&globals.home), cluster);
+    contexts.save(&globals.home).map_err(CliError::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_is_stopped_only_if_its_own_place_lists_no_running_one() {
+        let request_id = RequestId::from_bytes([1; 10]);
+        let record: MachineRecord = serde_json::from_value(serde_json::json!({
+            "name": "a", "compute_type": "docker", "server_type": "headless",
+            "created_at": "2026-11-21T07:30:00Z", "driver_scope": "here",
+        }))
+        .unwrap();
+        let listed = |scope: &str, running: &[RequestId]| Listed {
+            scope: scope.to_owned(),
+            running: running.iter().copied().collect(),
+        };
+        assert!(is_stopped(&listed("here", &[]), request_id, &record));
+        assert!(!is_stopped(&listed("here", &[request_id]), request_id, &record));
+        assert!(!is_stopped(&listed("elsewhere", &[]), request_id, &record));
     }
 }

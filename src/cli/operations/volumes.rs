@@ -1,5 +1,6 @@
 //! Reads and replaces the content of volumes on their members, as archives of `tar`.
 
+use raptor_api::deploy::records;
 use raptor_api::{ApiClient, VolumeDriver, VolumeReport};
 use raptor_model::{AppRecords, Name};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
@@ -8,8 +9,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
-use crate::cli::operations::apps::records;
-use crate::cli::output::mesh::bytes;
+use crate::cli::output::bytes;
 use crate::cli::terminal::session;
 
 /// Where the volume is in the container that reads it, and what begins the names in such an archive.
@@ -23,17 +23,12 @@ const HEADER_NAME_LENGTH: usize = 100;
 
 /// Runs programs on the member that has a volume.
 pub struct VolumeMember<'c> {
-    /// The agent.
     pub client: &'c ApiClient,
-    /// The member.
     pub node: Name,
 }
 
 impl VolumeMember<'_> {
     /// All files of a volume with their owners and modes.
-    ///
-    /// # Errors
-    /// The member does not answer, or the volume cannot be read.
     pub async fn read(&self, volume: &VolumeReport) -> Result<Zeroizing<Vec<u8>>, CliError> {
         if volume.size_bytes.is_some_and(|size| size > ARCHIVE_SIZE_MAX) {
             return Err(too_large(&volume.name));
@@ -59,9 +54,6 @@ impl VolumeMember<'_> {
     }
 
     /// Replaces all files of a volume. The member must have it.
-    ///
-    /// # Errors
-    /// The member does not answer, a container uses the volume, or it cannot be written.
     pub async fn replace(&self, volume: &VolumeReport, content: &[u8]) -> Result<(), CliError> {
         // Volumes of the two drivers have different archives, and each can take both.
         let header = &content[..content.len().min(HEADER_NAME_LENGTH)];

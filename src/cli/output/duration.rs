@@ -3,9 +3,6 @@
 use std::time::Duration;
 
 /// Reads `90s`, `10m`, `2h`, `1day 3h`.
-///
-/// # Errors
-/// The text says which forms are accepted.
 pub fn parse(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(Duration::ZERO) => Err("the time must be longer than 0".to_owned()),

@@ -8,7 +8,7 @@ use raptor_api::{ExecEvent, ExecStream};
 use raptor_model::Name;
 use serde_json::json;
 
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::ExitStatus;
 
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
@@ -20,9 +20,7 @@ const KEPT_LENGTH_MAX: usize = 16 * 1024 * 1024;
 /// The text to write after an event.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OutputText {
-    /// For standard output.
     pub stdout: Vec<u8>,
-    /// For standard error.
     pub stderr: Vec<u8>,
 }
 
@@ -65,7 +63,6 @@ pub struct ExecPrinter {
 }
 
 impl ExecPrinter {
-    /// Creates a printer for lines or for JSON objects.
     pub fn new(as_json: bool) -> Self {
         Self { as_json, targets: BTreeMap::new() }
     }

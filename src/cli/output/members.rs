@@ -1,24 +1,26 @@
 //! Prints the table of members.
 
 use raptor_model::{Member, Timestamp};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
 
-use crate::cli::error::CliError;
 use crate::cli::output::table::Table;
-use crate::cli::output::{OutputFormat, duration, print, print_json};
+use crate::cli::output::{Report, Text, duration};
 
-/// Prints the members, sorted by name.
-///
-/// # Errors
-/// Standard output is closed.
-pub fn print_members(
-    format: OutputFormat,
-    mut members: Vec<Member>,
-    now: Timestamp,
-) -> Result<(), CliError> {
-    members.sort_by(|one, other| (&one.name, one.id).cmp(&(&other.name, other.id)));
-    match format {
-        OutputFormat::Json => print_json(&members),
-        _ => print(&table(&members, format == OutputFormat::Wide, now)),
+/// The members, sorted by name.
+#[derive(Debug, Serialize)]
+pub struct Members(Vec<Member>);
+
+impl Members {
+    pub fn new(mut members: Vec<Member>) -> Self {
+        members.sort_by(|one, other| (&one.name, one.id).cmp(&(&other.name, other.id)));
+        Self(members)
+    }
+}
+
+impl Report for Members {
+    fn text(&self, text: &mut Text) {
+        text.push(table(&self.0, text.is_wide(), wall_clock()));
     }
 }
 

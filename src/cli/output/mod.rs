@@ -3,21 +3,20 @@
 use std::io::{self, Write};
 
 use clap::ValueEnum;
+use raptor_api::WriteRequest;
 use serde::Serialize;
 
-use crate::cli::error::{CliError, ErrorKind};
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 
 pub mod duration;
 pub mod exec;
 pub mod members;
-pub mod mesh;
 pub mod progress;
 pub mod table;
 
 pub use exec::{ExecPrinter, OutputText};
 pub use table::Table;
 
-/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum OutputFormat {
     /// For people
@@ -36,37 +35,238 @@ impl OutputFormat {
     }
 }
 
+/// How the user wants results to be printed.
+#[derive(Debug, Clone, Copy)]
+pub struct Style {
+    pub format: OutputFormat,
+    pub quiet: bool,
+}
+
+/// The result or the plan of a command. Programs get its JSON, whose keys are a contract; people get its
+/// text.
+pub trait Report: Serialize {
+    /// True if the keys of the values inside it are printed in alphabetical order, not as they are declared.
+    const SORTS_KEYS: bool = false;
+
+    /// False if programs get no document, because the command has streamed theirs.
+    const HAS_JSON: bool = true;
+
+    fn text(&self, text: &mut Text);
+
+    /// What follows on standard error in every format.
+    fn remarks(&self, _text: &mut Text) {}
+
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::DONE
+    }
+}
+
+/// A [`Report`] of any type.
+pub trait AnyReport {
+    fn render(&self, style: Style) -> (Text, ExitStatus);
+}
+
+impl<R: Report> AnyReport for R {
+    fn render(&self, style: Style) -> (Text, ExitStatus) {
+        let mut text = Text { style, parts: Vec::new() };
+        match (style.format.is_json(), R::SORTS_KEYS) {
+            (true, _) if !R::HAS_JSON => {}
+            (true, true) => text.sorted_json(self),
+            (true, false) => text.json(self),
+            (false, _) => self.text(&mut text),
+        }
+        self.remarks(&mut text);
+        (text, self.exit_status())
+    }
+}
+
+/// A value that people read as JSON, too.
+#[derive(Debug, Serialize)]
+pub struct AlwaysJson<T>(pub T);
+
+impl<T: Serialize> Report for AlwaysJson<T> {
+    fn text(&self, text: &mut Text) {
+        text.json(&self.0);
+    }
+}
+
+/// The plan of a command that only writes to the document.
+impl Report for WriteRequest {
+    fn text(&self, text: &mut Text) {
+        text.line(&self.note);
+    }
+}
+
+/// What is to be printed, in its order.
+#[derive(Debug)]
+pub struct Text {
+    style: Style,
+    parts: Vec<Part>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Part {
+    Stdout(String),
+    StderrLine(String),
+    Failure(CliError),
+}
+
+impl Text {
+    pub fn is_wide(&self) -> bool {
+        self.style.format == OutputFormat::Wide
+    }
+
+    pub fn is_quiet(&self) -> bool {
+        self.style.quiet
+    }
+
+    /// Adds to standard output.
+    pub fn push(&mut self, text: impl Into<String>) {
+        self.parts.push(Part::Stdout(text.into()));
+    }
+
+    /// Adds a line to standard output.
+    pub fn line(&mut self, line: impl std::fmt::Display) {
+        self.push(format!("{line}\n"));
+    }
+
+    /// Adds a line to standard error.
+    pub fn message(&mut self, line: impl Into<String>) {
+        self.parts.push(Part::StderrLine(line.into()));
+    }
+
+    /// Adds a line to standard error, unless `-q` was given.
+    pub fn note(&mut self, line: impl Into<String>) {
+        if !self.style.quiet {
+            self.message(line);
+        }
+    }
+
+    /// Ends the text with an error, for a failure that programs read from the JSON.
+    pub fn fail(&mut self, error: CliError) {
+        self.parts.push(Part::Failure(error));
+    }
+
+    pub fn json(&mut self, value: &impl Serialize) {
+        match serde_json::to_string_pretty(value) {
+            Ok(json) => self.line(json),
+            Err(error) => self.fail(no_json(&error)),
+        }
+    }
+
+    /// Like [`Self::json`], with all keys in alphabetical order.
+    pub fn sorted_json(&mut self, value: &impl Serialize) {
+        match serde_json::to_value(value) {
+            Ok(sorted) => self.json(&sorted),
+            Err(error) => self.fail(no_json(&error)),
+        }
+    }
+
+    fn print(self) -> Result<(), CliError> {
+        for part in self.parts {
+            match part {
+                Part::Stdout(text) => print(&text)?,
+                Part::StderrLine(line) => print_message(&line),
+                Part::Failure(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn no_json(error: &serde_json::Error) -> CliError {
+    CliError::bug(format!("the result cannot be written as JSON: {error}"))
+}
+
+/// Prints the result of a command, and returns its exit status, which also holds if nobody reads the output.
+pub fn print_report(report: &dyn AnyReport, style: Style) -> Result<ExitStatus, CliError> {
+    let (text, status) = report.render(style);
+    unless_closed(text.print())?;
+    Ok(status)
+}
+
+/// Prints one item of a stream: its text, or its JSON in one line.
+pub fn print_line(item: &impl Report, style: Style) -> Result<(), CliError> {
+    if style.format.is_json() {
+        let json = serde_json::to_string(item).map_err(|error| no_json(&error))?;
+        return print(&(json + "\n"));
+    }
+    item.render(style).0.print()
+}
+
+/// A number of bytes in a readable unit.
+pub fn bytes(bytes: u64) -> String {
+    const UNITS: [(&str, u64); 4] =
+        [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match UNITS.iter().find(|(_, size)| bytes >= *size) {
+        None => format!("{bytes} B"),
+        Some((unit, size)) => {
+            let (whole, tenths) = (bytes / size, bytes % size * 10 / size);
+            format!("{whole}.{tenths} {unit}")
+        }
+    }
+}
+
 /// Writes a line to standard error. Ignores errors, because nobody could read them.
 pub fn print_message(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Ignores that the reader is gone, where the exit status tells more than the output.
-///
-/// # Errors
-/// Printing failed for another reason.
+/// Ignores that the reader is gone, where the exit status says more than the output.
 pub fn unless_closed(printed: Result<(), CliError>) -> Result<(), CliError> {
     printed.or_else(|error| if error.kind() == ErrorKind::ClosedPipe { Ok(()) } else { Err(error) })
 }
 
-/// Prints one JSON document.
-///
-/// # Errors
-/// Standard output is closed.
-pub fn print_json(value: &impl Serialize) -> Result<(), CliError> {
-    let mut text = serde_json::to_string_pretty(value)
-        .map_err(|error| CliError::bug(format!("the result cannot be written as JSON: {error}")))?;
-    text.push('\n');
-    print(&text)
-}
-
-/// Prints text without changes.
-///
-/// # Errors
-/// Standard output is closed.
+/// Writes to standard output what has no other format, such as a script or a secret.
 pub fn print(text: &str) -> Result<(), CliError> {
     let mut output = io::stdout().lock();
     output.write_all(text.as_bytes())?;
     output.flush()?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Serialize)]
+    struct Partial {
+        z: u8,
+        a: u8,
+    }
+
+    impl Report for Partial {
+        const SORTS_KEYS: bool = true;
+
+        fn text(&self, text: &mut Text) {
+            text.line("out");
+            text.note("note");
+        }
+
+        fn remarks(&self, text: &mut Text) {
+            text.message("remark");
+        }
+
+        fn exit_status(&self) -> ExitStatus {
+            ExitStatus::PARTIAL
+        }
+    }
+
+    #[test]
+    fn format_chooses_the_output_but_not_remarks_or_exit_status() {
+        let out = |text: &str| Part::Stdout(text.to_owned());
+        let err = |text: &str| Part::StderrLine(text.to_owned());
+        for (format, quiet, expected) in [
+            (OutputFormat::Table, false, vec![out("out\n"), err("note"), err("remark")]),
+            (OutputFormat::Table, true, vec![out("out\n"), err("remark")]),
+            (
+                OutputFormat::Json,
+                false,
+                vec![out("{\n  \"a\": 2,\n  \"z\": 1\n}\n"), err("remark")],
+            ),
+        ] {
+            let (text, status) = Partial { z: 1, a: 2 }.render(Style { format, quiet });
+            assert_eq!((text.parts, status), (expected, ExitStatus::PARTIAL));
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Prints aligned columns.
 
-use std::fmt::Write as _;
+use unicode_width::UnicodeWidthStr as _;
 
 /// Spaces between columns.
 const GAP: &str = "  ";
@@ -12,7 +12,6 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table with these headings.
     pub fn new<S: Into<String>>(headings: impl IntoIterator<Item = S>) -> Self {
         Self { rows: vec![headings.into_iter().map(Into::into).collect()] }
     }
@@ -23,19 +22,19 @@ impl Table {
         self.rows.push(cells.into_iter().map(|cell| dash(printable(&cell.into()))).collect());
     }
 
-    /// The table as text, one line per row, without trailing spaces.
+    /// One line per row, without trailing spaces. Widths are cells of a terminal, not characters.
     pub fn render(&self) -> String {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or_default();
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(|cell| cell.chars().count()).max().unwrap_or_default()
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
+        let mut widths = vec![0; self.rows.iter().map(Vec::len).max().unwrap_or_default()];
+        for row in &self.rows {
+            for (cell, width) in row.iter().zip(&mut widths) {
+                *width = cell.width().max(*width);
+            }
+        }
         let mut text = String::new();
         for row in &self.rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
-                let _ = write!(line, "{cell:width$}{GAP}");
+                line.extend([cell.as_str(), &" ".repeat(width - cell.width()), GAP]);
             }
             text.push_str(line.trim_end());
             text.push('\n');
@@ -46,10 +45,10 @@ impl Table {
 
 /// Text from another machine on one line, without control characters for the terminal.
 pub fn printable(text: &str) -> String {
-    let shown = |letter: char| match letter {
+    let shown = |character: char| match character {
         '\n' | '\t' => ' ',
-        letter if letter.is_control() => '\u{fffd}',
-        letter => letter,
+        character if character.is_control() => '\u{fffd}',
+        character => character,
     };
     text.trim_end().replace('\r', "").chars().map(shown).collect()
 }
@@ -64,6 +63,14 @@ mod tests {
         table.push(["web-1", "alive"]);
         table.push(["ü", ""]);
         assert_eq!(table.render(), "Node   Status\nweb-1  alive\nü      -\n");
+    }
+
+    #[test]
+    fn wide_and_combining_characters_do_not_shift_columns() {
+        let mut table = Table::new(["Note", "N"]);
+        table.push(["日本語", "1"]);
+        table.push(["e\u{301}", "2"]);
+        assert_eq!(table.render(), "Note    N\n日本語  1\ne\u{301}       2\n");
     }
 
     #[test]

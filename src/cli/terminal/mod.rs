@@ -1,7 +1,6 @@
 //! The user's terminal: raw mode, hidden input, and sessions on other machines.
 
-pub mod password;
-pub mod raw;
+pub mod input;
 pub mod session;
 pub mod ssh_login;
 

@@ -9,9 +9,8 @@ use raptor_api::{
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::error::{CliError, OTHER_VERSION};
-use crate::cli::exit_status::ExitStatus;
-use crate::cli::terminal::raw::TerminalModeGuard;
+use crate::cli::error::{CliError, ExitStatus, OTHER_VERSION};
+use crate::cli::terminal::input::TerminalModeGuard;
 
 /// Maximum number of bytes per read.
 const READ_LENGTH: usize = 16 * 1024;
@@ -20,9 +19,6 @@ const READ_LENGTH: usize = 16 * 1024;
 ///
 /// If standard input or standard output is not a terminal, the remote program gets plain pipes: the
 /// request then asks for 0 rows.
-///
-/// # Errors
-/// The agent refuses, or the connection broke.
 pub async fn run(
     client: &ApiClient,
     node: &str,
@@ -50,9 +46,6 @@ pub async fn run(
 }
 
 /// Runs a program on `node` with this input, and collects what it writes. Returns its exit status.
-///
-/// # Errors
-/// The agent refuses, or the connection broke.
 pub async fn run_with(
     client: &ApiClient,
     node: &str,
@@ -112,8 +105,9 @@ async fn receive(
     mut errors: impl AsyncWrite + Unpin,
 ) -> Result<i32, CliError> {
     let broken = |why: &str| {
-        CliError::remote(format!("{node}: the session was interrupted{why}"))
-            .with_hint(format!("check the member with `raptor members` or `raptor ping {node}`"))
+        CliError::remote(format!("{node}: the session was interrupted{why}")).with_hint(format!(
+            "check the member with `raptor members` or `raptor net ping {node}`"
+        ))
     };
     let mut decoder = FrameDecoder::default();
     let mut buffer = vec![0; READ_LENGTH];

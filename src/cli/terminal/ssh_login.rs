@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::ExitStatus;
 
 /// The exit status of `ssh` after an error of its own. A remote command can end with it, too.
 const FAILED: i32 = 255;
@@ -53,9 +53,6 @@ impl LoginMarker {
 }
 
 /// Runs the program `words[0]`, an `ssh`, with `options` before the other words.
-///
-/// # Errors
-/// The program does not start.
 pub async fn run(words: &[String], options: &[String]) -> io::Result<SshResult> {
     let (program, rest) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mark = LoginMarker::new()?;

@@ -21,7 +21,6 @@ const CONNECTIONS_MAX: usize = 512;
 /// Pause after a connection could not be accepted: too many files are open, and some may close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// An open local port.
 #[derive(Debug)]
 pub struct LocalListener {
     listener: TcpListener,
@@ -31,9 +30,6 @@ pub struct LocalListener {
 
 impl LocalListener {
     /// Opens the port, and warns if other computers can reach it.
-    ///
-    /// # Errors
-    /// The port is in use, or this user may not open it.
     pub async fn open(globals: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CliError> {
         let listener = TcpListener::bind(wanted).await.map_err(|error| refusal(wanted, &error))?;
         let local = listener.local_addr().map_err(|error| refusal(wanted, &error))?;

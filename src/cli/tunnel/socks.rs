@@ -65,15 +65,12 @@ pub enum SocksError {
 /// The login that clients need.
 #[derive(Debug, Clone)]
 pub struct SocksLogin {
-    /// User name.
     pub user: String,
     pub password: Zeroizing<String>,
 }
 
 /// Greets a client and reads its destination. With a `login`, the client must log in.
-///
-/// # Errors
-/// [`SocksError`]: close the connection. The client was told the reason, if possible.
+/// After an error the client has got the reason, if possible; close the connection.
 pub async fn greet<S>(
     stream: &mut S,
     login: Option<&SocksLogin>,
@@ -161,9 +158,6 @@ where
 }
 
 /// Answers a request. After [`SocksReply::Done`] the bytes of the connection follow.
-///
-/// # Errors
-/// The client is gone.
 pub async fn reply(stream: &mut (impl AsyncWrite + Unpin), reply: SocksReply) -> io::Result<()> {
     // Zeros are allowed here: clients do not need the proxy's own address.
     let nowhere = [0u8; 6];
@@ -186,7 +180,7 @@ mod tests {
     use super::*;
 
     /// The result for a client that sends `bytes` and then closes, and the proxy's answer.
-    fn said(
+    fn exchange(
         bytes: &[u8],
         login: Option<&SocksLogin>,
     ) -> (Result<(SocksHost, u16), SocksError>, Vec<u8>) {
@@ -203,16 +197,17 @@ mod tests {
     #[test]
     fn socks_request_can_contain_a_name_or_an_ipv4_or_ipv6_address() {
         let name = b"\x05\x01\x00\x05\x01\x00\x03\x0cweb-1.raptor\x00\x50";
-        let (outcome, answer) = said(name, None);
+        let (outcome, answer) = exchange(name, None);
         assert_eq!(outcome.unwrap(), (SocksHost::Name("web-1.raptor".to_owned()), 80));
         assert_eq!(answer, [5, 0]);
-        let (outcome, _) = said(b"\x05\x02\x02\x00\x05\x01\x00\x01\x7f\x00\x00\x01\x00\x16", None);
+        let (outcome, _) =
+            exchange(b"\x05\x02\x02\x00\x05\x01\x00\x01\x7f\x00\x00\x01\x00\x16", None);
         assert_eq!(outcome.unwrap(), (SocksHost::Address("127.0.0.1".parse().unwrap()), 22));
         let mut long = b"\x05\x01\x00\x05\x01\x00\x04".to_vec();
         long.extend_from_slice(&"fc00::1".parse::<Ipv6Addr>().unwrap().octets());
         long.extend_from_slice(&[0, 22]);
         assert_eq!(
-            said(&long, None).0.unwrap(),
+            exchange(&long, None).0.unwrap(),
             (SocksHost::Address("fc00::1".parse().unwrap()), 22)
         );
     }
@@ -221,7 +216,8 @@ mod tests {
     fn socks_proxy_with_a_login_refuses_wrong_credentials() {
         let login = login();
         let request = b"\x05\x01\x00\x01\x7f\x00\x00\x01\x00\x16";
-        let with = |words: &[u8]| said(&[b"\x05\x01\x02", words, request].concat(), Some(&login));
+        let with =
+            |words: &[u8]| exchange(&[b"\x05\x01\x02", words, request].concat(), Some(&login));
         let (outcome, answer) = with(b"\x01\x03ann\x06secret");
         assert!(outcome.is_ok(), "{outcome:?}");
         assert_eq!(answer, [5, 2, 1, 0]);
@@ -230,7 +226,7 @@ mod tests {
             assert!(matches!(outcome, Err(SocksError::WrongLogin)), "{outcome:?}");
             assert_eq!(answer, [5, 2, 1, 1]);
         }
-        let (outcome, answer) = said(&[b"\x05\x01\x00", &request[..]].concat(), Some(&login));
+        let (outcome, answer) = exchange(&[b"\x05\x01\x00", &request[..]].concat(), Some(&login));
         assert!(matches!(outcome, Err(SocksError::NoLogin)), "{outcome:?}");
         assert_eq!(answer, [5, 0xff]);
     }
@@ -242,21 +238,21 @@ mod tests {
             (b"\x05\x01\x00\x02\x7f\x00\x00\x01\x00\x16", 8),
             (b"\x05\x01\x00\x03\x01\xff\x00\x16", 8),
         ] {
-            let (outcome, answer) = said(&[b"\x05\x01\x00", request].concat(), None);
+            let (outcome, answer) = exchange(&[b"\x05\x01\x00", request].concat(), None);
             assert!(matches!(outcome, Err(SocksError::Unsupported)), "{outcome:?}");
             assert_eq!(answer, [5, 0, 5, number, 0, 1, 0, 0, 0, 0, 0, 0]);
         }
-        assert!(matches!(said(b"GET / HTTP/1.1\r\n", None).0, Err(SocksError::OtherVersion)));
-        assert!(matches!(said(b"\x04\x01", None).0, Err(SocksError::OtherVersion)));
+        assert!(matches!(exchange(b"GET / HTTP/1.1\r\n", None).0, Err(SocksError::OtherVersion)));
+        assert!(matches!(exchange(b"\x04\x01", None).0, Err(SocksError::OtherVersion)));
     }
 
     #[test]
     fn socks_request_parser_never_panics() {
         let login = login();
         bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-            let _ = said(bytes, None);
-            let _ = said(bytes, Some(&login));
-            let _ = said(&[b"\x05\x01\x00\x05\x01\x00", bytes].concat(), None);
+            let _ = exchange(bytes, None);
+            let _ = exchange(bytes, Some(&login));
+            let _ = exchange(&[b"\x05\x01\x00\x05\x01\x00", bytes].concat(), None);
         });
     }
 }

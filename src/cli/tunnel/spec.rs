@@ -4,18 +4,18 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
+use serde::Serialize;
+
 /// A local address and port, written `[LOCAL:]PORT`. The default address is loopback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenAddress(pub SocketAddr);
 
 /// A local port and its destination, written `[LOCAL:]PORT:NODE:PORT`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ForwardSpec {
-    /// Local address and port.
     pub local: SocketAddr,
     /// The member, as the user wrote it.
     pub node: String,
-    /// The port on the member.
     pub port: u16,
 }
 
@@ -80,8 +80,8 @@ fn parts(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut start = 0;
     let mut inside = false;
-    for (index, letter) in text.char_indices() {
-        match letter {
+    for (index, character) in text.char_indices() {
+        match character {
             '[' => inside = true,
             ']' => inside = false,
             ':' if !inside => {

@@ -557,7 +557,7 @@ impl RelayCandidate<'_> {
         if !self.is_open.load(Ordering::Relaxed) {
             return None;
         }
-        let mut words = vec!["raptor".to_owned(), "relay".to_owned()];
+        let mut words = ["raptor", "net", "relay"].map(str::to_owned).to_vec();
         if let Some(key) = &self.batch.executor.settings().identity_file {
             words.extend(["-i".to_owned(), key.display().to_string()]);
         }

@@ -51,7 +51,7 @@ fn commands_without_a_cluster_explain_how_to_create_one() {
     refused(&sandbox, &["context", "use", "lab"], 1, unknown);
     let nothing = "error: no agent answers\n  \
                    - unix:/nowhere/agent.sock: No such file or directory (os error 2)\n  \
-                   hint: `raptor start` starts agents that are not running; \
+                   hint: `raptor agent start` starts agents that are not running; \
                    if a member has a new address, use \
                    `raptor --connect USER@ADDRESS members`\n";
     refused(&sandbox, &["--connect", "unix:/nowhere/agent.sock", "members"], 1, nothing);

@@ -31,7 +31,7 @@ fn a_home_that_lost_its_list_of_clusters_finds_its_machines_again() {
         sandbox.raptor(["--home", &home, "agent", "stop"]).success();
     }
     fs::remove_file(&list).unwrap();
-    sandbox.raptor(["spawn"]).run().status(1).stderr_contains("`raptor start`");
+    sandbox.raptor(["spawn"]).run().status(1).stderr_contains("`raptor agent start`");
     sandbox.raptor(["start"]).success();
     assert_eq!(sandbox.wait_for_alive(3).len(), 3);
 }

@@ -1,4 +1,4 @@
-//! `raptor install`: the user's own modules on every member.
+//! `raptor module install`: the user's own modules on every member.
 
 use std::fs;
 use std::path::Path;

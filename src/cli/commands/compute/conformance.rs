@@ -14,13 +14,14 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::{own_public_key, spawned_key_file};
 use raptor_machines::ssh::{Command, Host, KnownHosts, OpenSshHost, SshTarget};
 use raptor_model::{Machine, MachineAccess};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value};
 
-use crate::cli::error::{CliError, with_causes};
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::output::{Table, print, print_json};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text};
 
 /// Time limit until a test machine accepts a login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -55,41 +56,97 @@ fn secret(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// The plug-in does not exist or cannot be tested, or the user declined.
-pub async fn run(
-    globals: &GlobalOptions,
-    arguments: ConformanceArguments,
-) -> Result<ExitStatus, CliError> {
-    let home = Home::new(&globals.home);
-    let plugin = open(globals, &arguments)?;
-    let path = plugin.program().map_err(|error| to_error(&error.into()))?;
-    let machines = conformance::machine_count(true);
-    let plan = format!("create and destroy {machines} machines with {}", path.display());
-    if globals.dry_run {
-        let value = json!({"plugin": path, "machines": machines});
-        globals.print_plan(&format!("{plan}\n"), &value)?;
-        return Ok(ExitStatus::DONE);
-    }
-    confirm(globals, &plan).await?;
-    globals.note(&format!("creating and destroying {machines} machines"));
-    let public_key = own_public_key(&home).await?;
-    let options = ConformanceOptions {
-        authorized_keys: vec![public_key],
-        create_time: None,
-        log_in: Some(Box::new(|machine| log_in(home.clone(), machine))),
-    };
-    let results = conformance::run(&plugin, options, |result| {
-        globals.note(&format!("{}: {}", result.promise, verdict(result)));
-    })
-    .await;
-    report(globals, &path, &results)
+#[derive(Debug, Serialize)]
+struct ConformancePlan {
+    machines: u32,
+    plugin: PathBuf,
 }
 
-fn verdict(result: &CheckResult) -> &'static str {
-    if result.fault.is_none() { "ok" } else { "FAILED" }
+impl ConformancePlan {
+    fn sentence(&self) -> String {
+        format!("create and destroy {} machines with {}", self.machines, self.plugin.display())
+    }
+}
+
+impl Report for ConformancePlan {
+    fn text(&self, text: &mut Text) {
+        text.line(self.sentence());
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Conformance {
+    checks: Vec<CheckRow>,
+    conforms: bool,
+    plugin: PathBuf,
+}
+
+#[derive(Debug, Serialize)]
+struct CheckRow {
+    check: &'static str,
+    passed: bool,
+    problem: Option<String>,
+    took_ms: u64,
+}
+
+impl From<&CheckResult> for CheckRow {
+    fn from(result: &CheckResult) -> Self {
+        Self {
+            check: result.promise,
+            passed: result.fault.is_none(),
+            problem: result.fault.as_ref().map(|fault| with_causes(fault)),
+            took_ms: u64::try_from(result.took.as_millis()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+impl Report for Conformance {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["CHECK", "RESULT", "SECONDS", "PROBLEM"]);
+        for row in &self.checks {
+            let seconds = format!("{:.1}", Duration::from_millis(row.took_ms).as_secs_f64());
+            table.push([
+                row.check,
+                verdict(row.passed),
+                &seconds,
+                row.problem.as_deref().unwrap_or_default(),
+            ]);
+        }
+        text.push(table.render());
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.conforms { ExitStatus::DONE } else { ExitStatus::FAILED }
+    }
+}
+
+fn verdict(passed: bool) -> &'static str {
+    if passed { "ok" } else { "FAILED" }
+}
+
+pub fn run<'a>(globals: &'a GlobalOptions, arguments: &ConformanceArguments) -> CommandResult<'a> {
+    let plugin = open(globals, arguments)?;
+    let path = plugin.program().map_err(|error| to_error(&error.into()))?;
+    let machines = conformance::machine_count(true);
+    let plan = ConformancePlan { machines, plugin: path.clone() };
+    let question = plan.sentence();
+    Ok(Outcome::change(plan, async move {
+        confirm(globals, &question).await?;
+        globals.note(&format!("creating and destroying {machines} machines"));
+        let home = Home::new(&globals.home);
+        let options = ConformanceOptions {
+            authorized_keys: vec![own_public_key(&home).await?],
+            create_time: None,
+            log_in: Some(Box::new(|machine| log_in(home.clone(), machine))),
+        };
+        let results = conformance::run(&plugin, options, |result| {
+            globals.note(&format!("{}: {}", result.promise, verdict(result.fault.is_none())));
+        })
+        .await;
+        let checks: Vec<CheckRow> = results.iter().map(CheckRow::from).collect();
+        let conforms = checks.iter().all(|row| row.passed);
+        Ok(Conformance { checks, conforms, plugin: path }.into())
+    }))
 }
 
 fn open(
@@ -161,38 +218,6 @@ fn log_in(home: Home, machine: Machine) -> BoxFuture<'static, Result<(), String>
             Err(error) => Err(with_causes(&error)),
         }
     })
-}
-
-fn report(
-    globals: &GlobalOptions,
-    path: &Path,
-    results: &[CheckResult],
-) -> Result<ExitStatus, CliError> {
-    let problem = |result: &CheckResult| result.fault.as_ref().map(|fault| with_causes(fault));
-    let conforms = results.iter().all(|result| result.fault.is_none());
-    if globals.format.is_json() {
-        let checks: Vec<Value> = results
-            .iter()
-            .map(|result| {
-                json!({
-                    "check": result.promise,
-                    "passed": result.fault.is_none(),
-                    "took_ms": u64::try_from(result.took.as_millis()).unwrap_or(u64::MAX),
-                    "problem": problem(result),
-                })
-            })
-            .collect();
-        print_json(&json!({"plugin": path, "conforms": conforms, "checks": checks}))?;
-    } else {
-        let mut table = Table::new(["CHECK", "RESULT", "SECONDS", "PROBLEM"]);
-        for result in results {
-            let seconds = format!("{:.1}", result.took.as_secs_f64());
-            let problem = problem(result).unwrap_or_default();
-            table.push([result.promise.to_owned(), verdict(result).to_owned(), seconds, problem]);
-        }
-        print(&table.render())?;
-    }
-    Ok(if conforms { ExitStatus::DONE } else { ExitStatus::FAILED })
 }
 
 #[cfg(test)]

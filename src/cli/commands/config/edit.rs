@@ -13,17 +13,15 @@ use crate::cli::commands::config::{ConfigSource, diff, exact, write};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::print_message;
-use crate::cli::{configuration, private_folder};
+use crate::cli::{configuration, input_file};
 
 /// Opens the layer that changes are written to in an editor, again until the result is valid.
-///
-/// # Errors
-/// The editor failed, the user gave up, somebody else changed the same values, or the write failed.
-pub async fn run(globals: &GlobalOptions, note: Option<String>) -> Result<(), CliError> {
+pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
     let (before, text) = current(globals).await?;
     let parent = std::env::temp_dir();
-    let folder = private_folder::create(&parent)
+    let folder = input_file::private_folder(&parent)
         .map_err(|error| CliError::file("create a folder in", &parent, &error))?;
     let file = folder.path().join("mutable_config.json");
     std::fs::write(&file, &text).map_err(|error| CliError::file("write", &file, &error))?;
@@ -50,9 +48,15 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> Result<(), Cl
                 if is_file {
                     let comments = || changes.is_empty().then(|| "change comments".to_owned());
                     let note = note.or_else(comments);
-                    return write::write_file(globals, &new, &changes, note);
+                    return write::write_file(
+                        globals,
+                        &new,
+                        write::describe(&changes),
+                        &changes,
+                        note,
+                    );
                 }
-                return write::with(globals, sources, changes, note).await;
+                return write::with(globals, sources, changes, note);
             }
             Err(error) if std::io::stdin().is_terminal() => {
                 print_message(error.render(false).trim_end());
@@ -78,25 +82,26 @@ async fn current(globals: &GlobalOptions) -> Result<(Value, String), CliError> {
 
 /// An error if somebody else changed, between `before` and `found`, a value that `changes` would change.
 fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<CliError> {
-    let is_overtaken = |change: &&FieldChange| {
-        let (old, new) = (change.path().find(before), change.path().find(found));
+    let mut error: Option<CliError> = None;
+    for change in changes {
+        let path = change.path();
+        let (old, new) = (path.find(before), path.find(found));
         let wanted = match change {
             FieldChange::Set { value, .. } => Some(value),
             FieldChange::SetExact { .. } | FieldChange::Unset { .. } => None,
         };
-        old != new && new != wanted
-    };
-    let overtaken: Vec<&FieldChange> = changes.iter().filter(is_overtaken).collect();
-    if overtaken.is_empty() {
-        return None;
+        // Nothing is lost if the other person has set the same value.
+        if old == new || new == wanted {
+            continue;
+        }
+        let [old, new] =
+            [old, new].map(|value| value.map_or("not set".to_owned(), Value::to_string));
+        let so_far = error.unwrap_or_else(|| {
+            CliError::user("somebody else changed the same values while you edited them")
+        });
+        error = Some(so_far.with_detail(format!("{path} was {old} and is {new}")));
     }
-    let error = CliError::user("somebody else changed the same values while you edited them");
-    Some(overtaken.into_iter().fold(error, |error, change| {
-        let path = change.path();
-        let shown = |value: Option<&Value>| value.map_or("not set".to_owned(), Value::to_string);
-        let (old, new) = (shown(path.find(before)), shown(path.find(found)));
-        error.with_detail(format!("{path} was {old} and is {new}"))
-    }))
+    error
 }
 
 fn open_editor(file: &Path) -> Result<(), CliError> {

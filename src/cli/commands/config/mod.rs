@@ -1,25 +1,29 @@
-//! `raptor config`
+//! `raptor config`: reads the layers of the configuration and its history; `write` changes it.
+
+mod diff;
+mod edit;
+pub(super) mod write;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use raptor_agent::configuration_problems;
+use raptor_api::DocumentLogLine;
+use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
 use raptor_machines::config::jsonc::inexact;
-use raptor_model::{FieldChange, FieldPath, Json};
-use serde_json::{Value, json};
+use raptor_model::{FieldChange, FieldPath, Json, Name, NodeId, Timestamp};
+use raptor_store::document::{CONFIG, HistoryEntry, RecordedValue};
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::connect::{Connection, agent};
-use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
+use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::InputFile;
-use crate::cli::output::print_json;
-
-mod diff;
-mod edit;
-mod history;
-pub(super) mod write;
+use crate::cli::outcome::CommandResult;
+use crate::cli::output::{AlwaysJson, Report, Table, Text};
 
 /// Read and change the cluster's configuration
 ///
@@ -50,7 +54,6 @@ pub enum ConfigCommand {
     Get {
         /// Path: `a.b.c` or `/a/b/c`
         path: FieldPath,
-        /// The layer to read.
         #[command(flatten)]
         layer: LayerArguments,
     },
@@ -64,7 +67,6 @@ pub enum ConfigCommand {
         /// JSON value; a string needs its quotes
         #[arg(value_name = "JSON", allow_hyphen_values = true)]
         value: String,
-        /// The note for the log.
         #[command(flatten)]
         note: NoteArguments,
     },
@@ -74,7 +76,6 @@ pub enum ConfigCommand {
     Unset {
         /// Path: `a.b.c` or `/a/b/c`
         path: FieldPath,
-        /// The note for the log.
         #[command(flatten)]
         note: NoteArguments,
     },
@@ -89,7 +90,6 @@ pub enum ConfigCommand {
     Apply {
         /// JSON file; `-` for standard input
         file: PathBuf,
-        /// The note for the log.
         #[command(flatten)]
         note: NoteArguments,
     },
@@ -123,7 +123,6 @@ pub enum ConfigCommand {
     Revert {
         /// Id of the change in `raptor config log`, or its first characters
         id: String,
-        /// The note for the log.
         #[command(flatten)]
         note: NoteArguments,
     },
@@ -161,68 +160,65 @@ pub struct NoteArguments {
     note: Option<String>,
 }
 
-/// Runs one of the commands.
-///
-/// # Errors
-/// The configuration is invalid, or the agent refuses.
-pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> Result<ExitStatus, CliError> {
+pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResult<'_> {
     match command {
-        ConfigCommand::Show(layer) => print_json(&read(globals, &layer).await?)?,
-        ConfigCommand::Get { path, layer } => {
-            let tree = read(globals, &layer).await?;
-            let value = path.find(&tree).ok_or_else(|| {
-                CliError::user(format!("nothing is set at {path}"))
-                    .with_hint("`raptor config show` prints all values")
-            })?;
-            print_json(value)?;
-        }
+        ConfigCommand::Show(layer) => Ok(AlwaysJson(read(globals, &layer).await?).into()),
+        ConfigCommand::Get { path, layer } => match path.find(&read(globals, &layer).await?) {
+            Some(value) => Ok(AlwaysJson(value.clone()).into()),
+            None => Err(CliError::user(format!("nothing is set at {path}"))
+                .with_hint("`raptor config show` prints all values")),
+        },
         ConfigCommand::Set { path, value, note } => {
-            let change = set(path, &value)?;
-            write::run(globals, vec![change], note.note).await?;
+            write::run(globals, vec![set(path, &value)?], note.note).await
         }
         ConfigCommand::Unset { path, note } => {
-            write::run(globals, vec![FieldChange::Unset { path }], note.note).await?;
+            write::run(globals, vec![FieldChange::Unset { path }], note.note).await
         }
-        ConfigCommand::Edit(note) => edit::run(globals, note.note).await?,
+        ConfigCommand::Edit(note) => edit::run(globals, note.note).await,
         ConfigCommand::Apply { file, note } => {
             let patch = configuration::read_patch(InputFile::open(&file)?.path())?;
             let note = note.note.unwrap_or_else(|| format!("apply {}", file.display()));
-            write::run(globals, diff::patch(&patch), Some(note)).await?;
+            write::run(globals, diff::patch(&patch), Some(note)).await
         }
         ConfigCommand::Export => {
-            let own = ConfigSource::open(globals).await?;
-            print_json(&exported(globals, &own)?)?;
+            Ok(AlwaysJson(exported(globals, &ConfigSource::open(globals).await?)?).into())
         }
-        ConfigCommand::Log { limit } => history::log(globals, limit).await?,
-        ConfigCommand::Diff { id } => history::diff(globals, id).await?,
-        ConfigCommand::Revert { id, note } => {
-            history::revert(globals, &id, note.note).await?;
-        }
-        ConfigCommand::Check { file } => {
-            match file {
-                Some(file) => {
-                    let file = InputFile::open(&file)?;
-                    let checked = configuration::check_file(globals, file.path());
-                    checked.map_err(|error| {
-                        if file.path().exists() {
-                            return error;
-                        }
-                        error.with_hint(
-                            "without FILE, mutable_config.json of the home folder is checked",
-                        )
-                    })?;
-                }
-                None => drop(configuration::load(globals, None)?),
-            }
-            if globals.format.is_json() {
-                print_json(&json!({ "sound": true }))?;
-            } else {
-                globals.note("the configuration is valid");
-            }
-        }
-        ConfigCommand::Schema => print_json(&configuration::schema())?,
+        ConfigCommand::Log { limit } => Ok(agent::open(globals)
+            .await?
+            .client
+            .call(&GetDocumentLog { limit: Some(limit) })
+            .await?
+            .into()),
+        ConfigCommand::Diff { id } => Ok(difference(globals, id).await?.into()),
+        ConfigCommand::Revert { id, note } => revert(globals, &id, note.note).await,
+        ConfigCommand::Check { file } => Ok(check(globals, file)?.into()),
+        ConfigCommand::Schema => Ok(AlwaysJson(configuration::schema()).into()),
     }
-    Ok(ExitStatus::DONE)
+}
+
+#[derive(Debug, Serialize)]
+struct Checked {
+    sound: bool,
+}
+
+impl Report for Checked {
+    fn text(&self, text: &mut Text) {
+        text.note("the configuration is valid");
+    }
+}
+
+fn check(globals: &GlobalOptions, file: Option<PathBuf>) -> Result<Checked, CliError> {
+    let Some(file) = file else {
+        return configuration::load(globals, None).map(|_| Checked { sound: true });
+    };
+    let file = InputFile::open(&file)?;
+    match configuration::check_file(globals, file.path()) {
+        Ok(_) => Ok(Checked { sound: true }),
+        Err(error) if file.path().exists() => Err(error),
+        Err(error) => {
+            Err(error.with_hint("without FILE, mutable_config.json of the home folder is checked"))
+        }
+    }
 }
 
 /// The layers of the configuration: with the cluster's document, if there is a cluster.
@@ -310,4 +306,171 @@ fn at(change: FieldChange, path: FieldPath) -> FieldChange {
 /// Converts a path in the configuration to a path in the document.
 fn in_document(path: &FieldPath) -> FieldPath {
     path.under(&FieldPath::root().join(DOCUMENT_KEY))
+}
+
+/// Shown characters of an id.
+const ID_LENGTH: usize = 10;
+
+impl Report for Vec<DocumentLogLine> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Id", "Time", "Author", "Note", "Paths"]);
+        for line in self {
+            let author = line.name.as_ref().map_or_else(|| line.author.short(), Name::to_string);
+            let id = line.id.chars().take(ID_LENGTH).collect();
+            table.push([
+                id,
+                line.time.to_string(),
+                author,
+                line.note.clone(),
+                line.paths.join(" "),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+/// A change for programs. A value that is too long for the history has only its length.
+#[derive(Debug, Serialize)]
+struct ShownChange<'a> {
+    path: &'a str,
+    before: Option<Box<RawValue>>,
+    after: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    before_bytes: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    after_bytes: Option<usize>,
+}
+
+#[derive(Debug, Serialize)]
+struct ShownEntry<'a> {
+    id: &'a str,
+    author: NodeId,
+    time: Timestamp,
+    note: &'a str,
+    changes: Vec<ShownChange<'a>>,
+}
+
+impl<'a> From<&'a HistoryEntry> for ShownEntry<'a> {
+    fn from(entry: &'a HistoryEntry) -> Self {
+        let json = |value: &RecordedValue| match value {
+            RecordedValue::Json(text) => RawValue::from_string(text.clone()).ok(),
+            RecordedValue::Nothing | RecordedValue::TooLong(_) => None,
+        };
+        let bytes = |value: &RecordedValue| match value {
+            RecordedValue::TooLong(bytes) => Some(*bytes),
+            RecordedValue::Nothing | RecordedValue::Json(_) => None,
+        };
+        let changes = entry.changes.iter().map(|change| ShownChange {
+            path: &change.path,
+            before: json(&change.before),
+            after: json(&change.after),
+            before_bytes: bytes(&change.before),
+            after_bytes: bytes(&change.after),
+        });
+        Self {
+            id: &entry.id,
+            author: entry.author,
+            time: entry.time,
+            note: &entry.note,
+            changes: changes.collect(),
+        }
+    }
+}
+
+/// The values before and after a change.
+struct Difference(HistoryEntry);
+
+impl Serialize for Difference {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        ShownEntry::from(&self.0).serialize(serializer)
+    }
+}
+
+impl Report for Difference {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{}: {}", self.0.time, self.0.note));
+        for change in &self.0.changes {
+            let path = &change.path;
+            for (sign, value) in [('-', &change.before), ('+', &change.after)] {
+                match value {
+                    RecordedValue::Nothing => {}
+                    RecordedValue::Json(json) => text.line(format!("{sign} {path}: {json}")),
+                    RecordedValue::TooLong(bytes) => {
+                        text.line(format!("{sign} {path}: {bytes} bytes"))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Without `id`, it is about the last change.
+async fn difference(globals: &GlobalOptions, id: Option<String>) -> Result<Difference, CliError> {
+    let id = if let Some(id) = id {
+        id
+    } else {
+        let latest =
+            agent::open(globals).await?.client.call(&GetDocumentLog { limit: Some(1) }).await?;
+        latest.into_iter().next().ok_or_else(|| CliError::user("nothing was changed yet"))?.id
+    };
+    entry(globals, &id).await.map(Difference)
+}
+
+/// Restores the values that a change of the configuration replaced.
+async fn revert<'a>(
+    globals: &'a GlobalOptions,
+    id: &str,
+    note: Option<String>,
+) -> CommandResult<'a> {
+    let entry = entry(globals, id).await?;
+    let changes = entry.revert().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let config = FieldPath::root().join(CONFIG);
+    let inside = |change: FieldChange| {
+        let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
+        Some(at(change, path))
+    };
+    let changes: Option<Vec<FieldChange>> = changes.into_iter().map(inside).collect();
+    let changes = changes.ok_or_else(|| {
+        CliError::user(format!("{id} does not only change the configuration"))
+            .with_hint(format!("`raptor config diff {id}` shows what it changed"))
+    })?;
+    let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
+    write::run(globals, changes, Some(note)).await
+}
+
+async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CliError> {
+    let entry =
+        agent::open(globals).await?.client.call(&GetDocumentEntry { id: id.to_owned() }).await;
+    entry.map_err(|error| CliError::from(error).with_hint("`raptor config log` lists the changes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_store::document::RecordedChange;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn values_of_a_change_are_json_for_programs() {
+        let change = |before, after| RecordedChange { path: "config.a".to_owned(), before, after };
+        let list = RecordedValue::Json("[1,2]".to_owned());
+        let entry = HistoryEntry {
+            id: "a".to_owned(),
+            author: key(0).node_id(),
+            time: Timestamp::default(),
+            note: String::new(),
+            changes: vec![
+                change(list.clone(), RecordedValue::Nothing),
+                change(RecordedValue::TooLong(9_000), list),
+            ],
+        };
+        let shown = serde_json::to_value(ShownEntry::from(&entry)).unwrap();
+        let expected = json!([
+            {"path": "config.a", "before": [1, 2], "after": null},
+            {"path": "config.a", "before": null, "before_bytes": 9_000, "after": [1, 2]},
+        ]);
+        assert_eq!(shown["changes"], expected);
+    }
 }

@@ -11,70 +11,109 @@ use raptor_agent::configuration_problems;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{Problem, jsonc};
 use raptor_model::FieldChange;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value};
 
 use crate::cli::commands::config::{ConfigSource, at, in_document};
 use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::print_json;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text};
 
 /// Number of problems in the document that a write reports; `raptor status` lists all.
 const FAULTS_SHOWN: usize = 5;
 
-/// Validates the resulting configuration, then writes `changes`.
-///
-/// # Errors
-/// The result would be invalid (nothing is written then), or the write failed.
+/// The JSON is the request to the agent, or what would be one.
+#[derive(Debug, Serialize)]
+struct WritePlan {
+    #[serde(flatten)]
+    request: WriteRequest,
+    #[serde(skip)]
+    lines: Vec<String>,
+}
+
+impl Report for WritePlan {
+    fn text(&self, text: &mut Text) {
+        if self.lines.is_empty() {
+            text.note("no changes");
+        }
+        text.push(self.lines.concat());
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Written {
+    /// The note in the log; null if nothing had to be changed.
+    written: Option<String>,
+    #[serde(skip)]
+    message: String,
+}
+
+impl Report for Written {
+    fn text(&self, text: &mut Text) {
+        text.note(&self.message);
+    }
+}
+
+fn unchanged<'a>() -> Outcome<'a> {
+    Written { written: None, message: "no changes".to_owned() }.into()
+}
+
+/// Validates the resulting configuration, then writes `changes`. Nothing is written if it would be invalid.
 pub async fn run(
     globals: &GlobalOptions,
     changes: Vec<FieldChange>,
     note: Option<String>,
-) -> Result<(), CliError> {
+) -> CommandResult<'_> {
     if changes.is_empty() {
-        return report(globals, None, "no changes");
+        return Ok(unchanged());
     }
-    let sources = ConfigSource::open(globals).await?;
-    with(globals, sources, changes, note).await
+    with(globals, ConfigSource::open(globals).await?, changes, note)
 }
 
 /// Like [`run`], with `sources` opened by the caller.
-///
-/// # Errors
-/// Like [`run`].
-pub(in crate::cli::commands) async fn with(
+pub(in crate::cli::commands) fn with(
     globals: &GlobalOptions,
     sources: ConfigSource,
     changes: Vec<FieldChange>,
     note: Option<String>,
-) -> Result<(), CliError> {
-    if let (Some(connection), Some(document)) = (sources.connection, sources.document) {
-        let note = note.unwrap_or_else(|| summary(&changes));
-        let layer = document.get(DOCUMENT_KEY).unwrap_or(&Value::Null);
-        let known = configuration::problems(globals, &document)?;
-        let asked = changes.clone();
-        let changes = unblocked(changes, layer, &known);
-        let after = validate_document(globals, &document, &known, &changes)?;
-        if after == document {
-            return report(globals, None, "no changes");
-        }
-        let request = WriteRequest { note, changes: changes.iter().map(document_change).collect() };
-        if globals.dry_run {
-            return show(globals, &request, &asked);
-        }
+) -> CommandResult<'_> {
+    with_plan(globals, sources, describe(&changes), changes, note)
+}
+
+/// Like [`with`]; people get `lines` as the plan.
+pub(in crate::cli::commands) fn with_plan(
+    globals: &GlobalOptions,
+    sources: ConfigSource,
+    lines: Vec<String>,
+    asked: Vec<FieldChange>,
+    note: Option<String>,
+) -> CommandResult<'_> {
+    let (Some(connection), Some(document)) = (sources.connection, sources.document) else {
+        return write_file(globals, &configuration::file_text(globals)?, lines, &asked, note);
+    };
+    let note = note.unwrap_or_else(|| summary(&asked));
+    let layer = document.get(DOCUMENT_KEY).unwrap_or(&Value::Null);
+    let known = configuration::problems(globals, &document)?;
+    let changes = unblocked(asked.clone(), layer, &known);
+    let after = validate_document(globals, &document, &known, &changes)?;
+    if after == document {
+        return Ok(unchanged());
+    }
+    let request = WriteRequest { note, changes: changes.iter().map(document_change).collect() };
+    Ok(Outcome::change(WritePlan { request: request.clone(), lines }, async move {
         connection.client.write(&request).await?;
         for problem in configuration::problems(globals, &after)?.iter().take(FAULTS_SHOWN) {
             globals.note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
         }
         remind(globals, &asked)?;
         let message = format!("written: {}", request.note);
-        return report(globals, Some(&request.note), &message);
-    }
-    let text = configuration::file_text(globals)?;
-    write_file(globals, &text, &changes, note)
+        Ok(Written { written: Some(request.note), message }.into())
+    }))
 }
 
-/// Tells the user if a removed setting is also in this computer's file.
+/// Warns if a removed setting is also in this computer's file.
 fn remind(globals: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CliError> {
     let file = configuration::layer(globals, ShownLayer::File, None)?;
     let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
@@ -84,15 +123,6 @@ fn remind(globals: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CliErr
             format!("{path} is still set in {}, for commands on this computer", file.display());
         globals.note(&message);
     }
-    Ok(())
-}
-
-/// Reports what was written: a note for people, JSON for programs.
-fn report(globals: &GlobalOptions, written: Option<&str>, message: &str) -> Result<(), CliError> {
-    if globals.format.is_json() {
-        return print_json(&json!({ "written": written }));
-    }
-    globals.note(message);
     Ok(())
 }
 
@@ -112,9 +142,6 @@ fn unblocked(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec
 
 /// Validates the configuration with `changes` in the document, and returns the changed document.
 /// Problems in `known` exist already and are no error.
-///
-/// # Errors
-/// The changes cannot be made, or add a problem.
 pub fn validate_document(
     globals: &GlobalOptions,
     document: &Value,
@@ -171,56 +198,50 @@ fn summary(changes: &[FieldChange]) -> String {
     }
 }
 
-fn show(
-    globals: &GlobalOptions,
-    request: &WriteRequest,
-    changes: &[FieldChange],
-) -> Result<(), CliError> {
+/// One line for each change.
+pub(super) fn describe(changes: &[FieldChange]) -> Vec<String> {
     let line = |change: &FieldChange| match change {
         FieldChange::Set { path, value } => format!("set {path} to {value}\n"),
         FieldChange::SetExact { path, value } => format!("set {path} to {}\n", value.as_str()),
         FieldChange::Unset { path } => format!("unset {path}\n"),
     };
-    globals.print_plan(&changes.iter().map(line).collect::<String>(), request)
+    changes.iter().map(line).collect()
 }
 
 /// Writes to the user's own file, before there is a cluster. `text` is its text or a new one for it, whose
 /// comments and layout stay.
-///
-/// # Errors
-/// Like [`run`].
-pub(in crate::cli::commands) fn write_file(
-    globals: &GlobalOptions,
+pub(super) fn write_file<'a>(
+    globals: &'a GlobalOptions,
     text: &str,
+    lines: Vec<String>,
     changes: &[FieldChange],
     note: Option<String>,
-) -> Result<(), CliError> {
+) -> CommandResult<'a> {
     let note = note.unwrap_or_else(|| summary(changes));
-    let path = globals.mutable_config();
     let mut tree = configuration::layer(globals, ShownLayer::File, None)?;
+    let mut request = WriteRequest { note: note.clone(), changes: Vec::new() };
     for change in changes {
         change.apply(&mut tree).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-    }
-    if globals.dry_run {
-        let full_changes =
-            changes.iter().map(|change| change_at(change, change.path().to_string()));
-        let request = WriteRequest { note, changes: full_changes.collect() };
-        return show(globals, &request, changes);
+        request.changes.push(change_at(change, change.path().to_string()));
     }
     let text = jsonc::update(text, tree.as_object().unwrap_or(&Map::new()));
-    let failed = |error| CliError::file("write", &path, &error);
-    let draft = path.with_extension(format!("json.{}", std::process::id()));
-    let result = write_draft(&draft, &text).map_err(failed).and_then(|()| {
-        // Validated as a file, so that an error names its line; renamed only if valid.
-        let checked = GlobalOptions { config_file: Some(draft.clone()), ..globals.clone() };
-        configuration::load(&checked, None)?;
-        std::fs::rename(&draft, &path).map_err(failed)
-    });
-    if result.is_err() {
-        let _ = std::fs::remove_file(&draft);
-    }
-    result?;
-    report(globals, Some(&note), &format!("written to {}", path.display()))
+    Ok(Outcome::change(WritePlan { request, lines }, async move {
+        let path = globals.mutable_config();
+        let failed = |error| CliError::file("write", &path, &error);
+        let draft = path.with_extension(format!("json.{}", std::process::id()));
+        let result = write_draft(&draft, &text).map_err(failed).and_then(|()| {
+            // Validated as a file, so that an error names its line; renamed only if valid.
+            let checked = GlobalOptions { config_file: Some(draft.clone()), ..globals.clone() };
+            configuration::load(&checked, None)?;
+            std::fs::rename(&draft, &path).map_err(failed)
+        });
+        if result.is_err() {
+            let _ = std::fs::remove_file(&draft);
+        }
+        result?;
+        Ok(Written { written: Some(note), message: format!("written to {}", path.display()) }
+            .into())
+    }))
 }
 
 fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
@@ -236,9 +257,18 @@ fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use serde_json::json;
 
     use super::*;
     use crate::cli::arguments::Arguments;
+
+    async fn run(
+        globals: &GlobalOptions,
+        changes: Vec<FieldChange>,
+        note: Option<String>,
+    ) -> Result<(), CliError> {
+        super::run(globals, changes, note).await?.finish(globals).await.map(drop)
+    }
 
     fn set(path: &str, value: Value) -> FieldChange {
         FieldChange::Set { path: path.parse().unwrap(), value }

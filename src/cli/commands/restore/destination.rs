@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use raptor_agent::backups;
 use raptor_machines::compute::Driver;
-use raptor_model::{Machine, Status};
+use raptor_model::{Machine, Name, Status};
 use raptor_store::backup::ArchiveHeader;
 
 use crate::cli::commands::restore::RestoreArguments;
@@ -23,13 +23,35 @@ const LINES_MAX: usize = 10;
 /// Old machines destroyed in parallel.
 const DESTROYED_AT_ONCE: usize = 8;
 
-/// Where to restore.
 #[derive(Default)]
 pub(super) struct RestoreDestination {
     /// A member of the running cluster; none if a new cluster is to be created.
     pub(super) living: Option<Connection>,
     /// Machines of the old cluster that compute types still list.
     pub(super) old: Vec<(Arc<dyn Driver>, Machine)>,
+    /// True if this home knows the old cluster, and must forget it.
+    is_known: bool,
+}
+
+impl RestoreDestination {
+    /// Gives the old cluster up, after a confirmation if its machines are to be destroyed.
+    pub(super) async fn give_up_old(
+        &self,
+        globals: &GlobalOptions,
+        cluster: &Name,
+        destroys: bool,
+    ) -> Result<(), CliError> {
+        if destroys && !self.old.is_empty() {
+            confirm(globals, &format!("destroy {} machines of the old cluster", self.old.len()))
+                .await?;
+        }
+        if self.is_known {
+            let mut contexts = agent::read_contexts(globals)?;
+            contexts.remove(cluster);
+            contexts.save(&globals.home)?;
+        }
+        Ok(())
+    }
 }
 
 /// Looks for the old cluster. Refuses if anything is left of it, unless the user gives it up.
@@ -43,10 +65,13 @@ pub(super) async fn find(
     if let Ok(Some(connection)) = known {
         let updates = backup.archive.content.document_updates;
         check_living(&connection, head, updates, arguments.force).await?;
-        return Ok(RestoreDestination { living: Some(connection), old: Vec::new() });
+        return Ok(RestoreDestination {
+            living: Some(connection),
+            ..RestoreDestination::default()
+        });
     }
     globals.detail("looking for machines of the old cluster");
-    let survivors = survivors::look(globals, &backup.archive, &backup.key).await;
+    let survivors = survivors::find(globals, &backup.archive, &backup.key).await;
     let (cluster, made_at) = (&head.cluster, head.created_at);
     if !arguments.force {
         for why in shortened(&survivors.unchecked) {
@@ -57,7 +82,7 @@ pub(super) async fn find(
             let error = CliError::user(format!("cluster {cluster} still exists: {count} found"));
             let found = shortened(&survivors.found);
             let is_stopped = survivors.found.iter().any(|machine| machine.contains(" is stopped "));
-            let start = if is_stopped { "`raptor start` may start it; " } else { "" };
+            let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
             return Err(found.into_iter().fold(error, CliError::with_detail).with_hint(format!(
                 "{start}--drill tries the backup and leaves the cluster alone; --force creates a new \
                  cluster without these machines and without what they wrote after {made_at}"
@@ -86,16 +111,7 @@ pub(super) async fn find(
     for why in shortened(&survivors.unchecked) {
         globals.note(&format!("ignored, because it could not be checked: {why}"));
     }
-    if arguments.destroy_old && !survivors.machines.is_empty() && !globals.dry_run {
-        let count = survivors.machines.len();
-        confirm(globals, &format!("destroy {count} machines of the old cluster")).await?;
-    }
-    if known.is_err() && !globals.dry_run {
-        let mut contexts = agent::read_contexts(globals)?;
-        contexts.remove(cluster);
-        contexts.save(&globals.home)?;
-    }
-    Ok(RestoreDestination { living: None, old: survivors.machines })
+    Ok(RestoreDestination { living: None, old: survivors.machines, is_known: known.is_err() })
 }
 
 /// The first lines, and the number of further ones.

@@ -14,9 +14,7 @@ use crate::cli::error::{CliError, ErrorKind, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::duration;
 
-/// The backup to restore.
 pub(super) struct Backup {
-    /// The archive's name.
     pub(super) name: String,
     pub(super) archive: Archive,
     pub(super) key: AgeIdentity,
@@ -105,7 +103,6 @@ fn keys(
     Ok(keys)
 }
 
-/// Describes the backup for people.
 pub(super) fn summary(backup: &Backup) -> String {
     let Archive { head, content } = &backup.archive;
     let age = duration::show(wall_clock().since(head.created_at));

@@ -1,24 +1,27 @@
-//! Pins the images of an app to their digests, and copies images of this computer to the cluster.
+//! The images of an app: builds them here, pins them to their digests, and copies them to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
 
 use futures_util::future::try_join_all;
+use raptor_api::error::chain;
 use raptor_api::request::PutImageFile;
 use raptor_api::transport::file_body;
 use raptor_api::{
     AgentError, ApiClient, ClientError, FindImages, FindLayers, ImageContent, PinImage,
 };
+use raptor_compose::Build;
 use raptor_machines::config::Home;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{AppSpec, ImageReference, Progress, ServiceSpec};
 use raptor_runtime::{DockerImages, Image, ImageFiles};
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::files::create_folder;
 use tempfile::TempDir;
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::progress::progress;
 
 /// The program that manages images on this computer.
 const DOCKER: &str = "docker";
@@ -28,7 +31,6 @@ const DOCKER: &str = "docker";
 pub struct LocalImage {
     /// The reference that services use.
     pub reference: String,
-    /// The image.
     pub image: Image,
 }
 
@@ -37,8 +39,9 @@ struct Pinned {
     reference: String,
     policy: PullPolicy,
     local: Option<Image>,
-    /// The processors for which it exists; empty if that is unknown.
+    /// The architectures for which it exists; empty if that is unknown.
     architectures: BTreeSet<String>,
+    warning: Option<String>,
 }
 
 fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
@@ -65,14 +68,12 @@ fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
 
 /// Gives each image of `app` its digest, so that all members run the same one. Returns the images that come
 /// from this computer. A dry run asks no registry: images stay as in the `last` revision.
-///
-/// # Errors
-/// Nobody has an image.
 pub async fn pin_images(
     globals: &GlobalOptions,
     client: &ApiClient,
     app: &mut AppSpec,
     last: Option<&AppSpec>,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<LocalImage>, CliError> {
     let (before, last) = (last, last_pins(last));
     let mut wanted = BTreeMap::new();
@@ -92,10 +93,11 @@ pub async fn pin_images(
                     policy: *policy,
                     local: None,
                     architectures: BTreeSet::new(),
+                    warning: None,
                 })
             } else {
                 let last = last.map(|(reference, _)| reference.clone());
-                Some(pin(globals, client, docker, &image, policy, last).await?)
+                Some(pin(client, docker, &image, policy, last).await?)
             };
             Ok::<_, CliError>((image, pinned))
         }
@@ -110,15 +112,16 @@ pub async fn pin_images(
     }
     let known = pins.values().flatten().map(|it| (it.reference.as_str(), &it.architectures));
     set_architectures(app, before, &known.collect());
-    let local = pins.into_values().flatten();
-    let local = local.filter_map(|Pinned { reference, local, .. }| {
-        local.map(|image| LocalImage { reference, image })
-    });
-    Ok(local.collect())
+    let mut images = Vec::new();
+    for Pinned { reference, local, warning, .. } in pins.into_values().flatten() {
+        images.extend(local.map(|image| LocalImage { reference, image }));
+        warnings.extend(warning);
+    }
+    Ok(images)
 }
 
-/// Keeps each service away from members that cannot execute its image. `found` has the processors by pinned
-/// reference; where the registry was not asked or did not answer, those of the `last` revision hold.
+/// Keeps each service away from members that cannot execute its image. `found` has the architectures by
+/// pinned reference; where the registry was not asked or did not answer, those of the `last` revision hold.
 fn set_architectures(
     app: &mut AppSpec,
     last: Option<&AppSpec>,
@@ -140,7 +143,6 @@ fn set_architectures(
 }
 
 async fn pin(
-    globals: &GlobalOptions,
     client: &ApiClient,
     docker: &DockerImages,
     image: &str,
@@ -158,7 +160,13 @@ async fn pin(
         let reference = reference.clone();
         let names = here.iter().map(|here| here.architecture.clone());
         let architectures = names.filter(|name| !name.is_empty()).collect();
-        return Ok(Pinned { reference, policy: PullPolicy::Never, local: here, architectures });
+        return Ok(Pinned {
+            reference,
+            policy: PullPolicy::Never,
+            local: here,
+            architectures,
+            warning: None,
+        });
     }
     if policy == PullPolicy::Never {
         return Ok(Pinned {
@@ -166,6 +174,7 @@ async fn pin(
             policy,
             local: None,
             architectures: BTreeSet::new(),
+            warning: None,
         });
     }
     let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
@@ -180,9 +189,10 @@ async fn pin(
         }
         Err(error) => return Err(error.into()),
     };
-    if let (Some(problem), true) = (&pinned.problem, request.last.as_ref() == Some(&pinned.image)) {
-        globals.note(&format!("warning: {image} stays as it was deployed last: {problem}"));
-    }
+    let is_kept = request.last.as_ref() == Some(&pinned.image);
+    let problem = pinned.problem.as_ref().filter(|_| is_kept);
+    let warning =
+        problem.map(|problem| format!("{image} stays as it was deployed last: {problem}"));
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
     let local = here.filter(|_| is_local);
     Ok(Pinned {
@@ -190,36 +200,35 @@ async fn pin(
         policy: PullPolicy::Missing,
         local,
         architectures: pinned.architectures,
+        warning,
     })
 }
 
 /// Copies an image of this computer to the member that `client` talks to. Only layers that are missing there
 /// are sent. Returns the number of bytes.
-///
-/// # Errors
-/// The member has no Docker engine, or the connection breaks.
 pub async fn push_image(
     globals: &GlobalOptions,
     client: &ApiClient,
     local: &LocalImage,
+    progress: &dyn Progress,
 ) -> Result<u64, CliError> {
     let request = FindImages { images: vec![local.reference.clone()] };
     let is_same = |pinned: &str| pinned == local.image.pinned(&local.reference);
     if client.call(&request).await?.iter().any(|report| is_same(&report.pinned)) {
         return Ok(0);
     }
-    let progress = progress(globals);
+
     let name = ImageReference::parse(&local.reference).short();
     let layers = local.image.layers();
     let request = FindLayers { layers: layers.clone(), is_forwarded: false };
     let present = client.call(&request).await?.present.min(layers.len());
     progress.stage(&name, "reading the image");
     let files = save(globals, local, &layers[present..]).await?;
-    let mut sent = files.send(client, local, &*progress, &name).await;
+    let mut sent = files.send(client, local, progress, &name).await;
     // podman and containerd's store need the files of all layers.
     if matches!(sent, Err(ClientError::Refused(AgentError::Refused(_)))) && present > 0 {
         let files = save(globals, local, &layers).await?;
-        sent = files.send(client, local, &*progress, &name).await;
+        sent = files.send(client, local, progress, &name).await;
     }
     match sent {
         Ok(sent_bytes) => {
@@ -291,12 +300,76 @@ impl SavedImage {
     }
 }
 
+/// Digits of an image's id in its tag.
+const TAG_DIGITS: usize = 12;
+
+/// Builds all images. Each gets a tag that names its content, so that a changed image is a changed revision.
+pub async fn build_images(
+    globals: &GlobalOptions,
+    app: &mut AppSpec,
+    builds: &BTreeMap<String, Build>,
+) -> Result<(), CliError> {
+    for (name, build) in builds {
+        let Some(service) = app.services.get_mut(name) else { continue };
+        let Runtime::Docker { image, pull } = &mut service.runtime else { continue };
+        globals.note(&format!("{name}: building {image}"));
+        let id = build_one(globals, name, image, build).await?;
+        let repository = match image.rsplit_once(':') {
+            Some((repository, tag)) if !tag.contains('/') => repository,
+            _ => image.as_str(),
+        };
+        let digits: String = id.trim_start_matches("sha256:").chars().take(TAG_DIGITS).collect();
+        let tagged = format!("{repository}:{digits}");
+        docker_text(name, &["image", "tag", &id, &tagged]).await?;
+        (*image, *pull) = (tagged, PullPolicy::Never);
+    }
+    Ok(())
+}
+
+/// Returns the id of the image.
+async fn build_one(
+    globals: &GlobalOptions,
+    service: &str,
+    image: &str,
+    build: &Build,
+) -> Result<String, CliError> {
+    let mut arguments = vec!["build", "--tag", image];
+    arguments.extend(build.options.iter().map(String::as_str));
+    if build.dockerfile.is_some() {
+        arguments.push("--file=-");
+    }
+    arguments.extend(["--", &build.context]);
+    let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
+    let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());
+    // The progress of the build is no answer of this command.
+    let stderr = if globals.quiet { Stdio::null() } else { Stdio::inherit() };
+    let status = DockerClient::new(DOCKER).run_in_foreground(call, stderr).await;
+    let status = status.map_err(|error| no_docker(&error))?;
+    if !status.success() {
+        return Err(CliError::user(format!("{service}: `docker build` ended with {status}"))
+            .with_hint(format!("its output is above; the folder is {}", build.context)));
+    }
+    docker_text(service, &["image", "inspect", "--format", "{{.Id}}", image]).await
+}
+
+async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, CliError> {
+    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
+        let why = error.refusal().map_or_else(|| chain(&error), str::to_owned);
+        CliError::user(format!("{service}: `docker {}`: {why}", arguments.join(" ")))
+    })
+}
+
+fn no_docker(error: &DockerError) -> CliError {
+    CliError::user(format!("cannot run docker: {}", chain(error)))
+        .with_hint("install Docker here, or build the image elsewhere and write `image:`")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn processors_of_an_image_stay_known_while_its_registry_is_away() {
+    fn architectures_of_an_image_stay_known_while_its_registry_is_away() {
         let app = |image: &str| {
             let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
             let web = ServiceSpec { runtime, ..ServiceSpec::default() };

@@ -1,15 +1,19 @@
-//! Apps: what `deploy`, `run` and `service` have in common.
+//! Apps: what `deploy`, `run`, `service` and `drain` have in common.
 
-pub mod attempt;
-pub mod build;
-pub mod follow;
+pub mod deploy;
 pub mod images;
 pub mod project_files;
 pub mod target;
+pub mod wait;
 
-pub use attempt::{app_path, deploy_changes, person, records};
-pub use build::build_images;
-pub use follow::{DeployOutcome, DeployResult, follow};
-pub use images::{LocalImage, pin_images, push_image};
+pub use images::{LocalImage, build_images, pin_images, push_image};
 pub use project_files::Project;
 pub use target::ServiceSelector;
+pub use wait::{CHANGE_TIMEOUT, Waited, follow, wait_until};
+
+/// Who makes a change, as `USER@COMPUTER`.
+pub fn person() -> String {
+    let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
+    let user = user.unwrap_or_else(|_| "somebody".to_owned());
+    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
+}

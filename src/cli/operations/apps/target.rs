@@ -30,9 +30,6 @@ impl FromStr for ServiceSelector {
 
 impl ServiceSelector {
     /// The app, and the service if one is meant.
-    ///
-    /// # Errors
-    /// There is no such app or service, or several.
     pub fn find<'a>(
         &self,
         apps: &'a [AppStatus],
@@ -67,9 +64,6 @@ impl ServiceSelector {
     }
 
     /// The same, if a service is needed: the only one of an app is meant by the app's name.
-    ///
-    /// # Errors
-    /// See [`Self::find`]; or the app has several services.
     pub fn find_service<'a>(
         &self,
         apps: &'a [AppStatus],

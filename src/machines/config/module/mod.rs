@@ -335,7 +335,7 @@ impl DependencyWalk<'_> {
     }
 }
 
-/// A module inside the configuration; `raptor install` writes it.
+/// A module inside the configuration; `raptor module install` writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]

@@ -34,7 +34,7 @@ pub struct Config {
     pub compute_types: BTreeMap<String, ComputeType>,
     /// What machines can be set up to be, by name.
     pub server_types: BTreeMap<String, ServerType>,
-    /// Modules inside the configuration, by name; `raptor install` writes them.
+    /// Modules inside the configuration, by name; `raptor module install` writes them.
     pub modules: BTreeMap<String, InlineModule>,
     /// Files that all members keep, by name; `raptor artefact add` writes them.
     pub artefacts: BTreeMap<String, Artefact>,

@@ -41,7 +41,7 @@ fn cluster(sandbox: &Sandbox, [a, b]: [Namespace; 2]) -> [Member; 2] {
     [a, b]
 }
 
-/// The only link of a member in the output of `raptor mesh`.
+/// The only link of a member in the output of `raptor net links`.
 fn link(sandbox: &Sandbox, member: &Member) -> Value {
     let mesh = member.raptor(sandbox).args(["mesh", "-o", "json"]).success().stdout_json();
     mesh["links"][0].clone()

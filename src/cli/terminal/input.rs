@@ -1,12 +1,12 @@
-//! Reads secrets that the user types.
+//! The terminal in raw mode, which is always reset, and secrets that the user types.
 
-use std::io::{BufRead, IsTerminal, Read, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use raptor_model::text_decoding::{decode, without_marks};
+use rustix::termios::{LocalModes, OptionalActions, Termios};
 use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
-use crate::cli::terminal::raw::TerminalModeGuard;
 
 /// Maximum length of a typed secret, in bytes.
 const TYPED_LENGTH_MAX: usize = 4096;
@@ -19,9 +19,6 @@ const CTRL_U: u8 = 0x15;
 const DELETE: u8 = 0x7f;
 
 /// Reads one line: hidden from the terminal, or from standard input if there is no terminal.
-///
-/// # Errors
-/// Nothing was entered, Ctrl-C was pressed, or the terminal is gone.
 pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CliError> {
     let mut stdin = std::io::stdin().lock();
     if !stdin.is_terminal() {
@@ -40,9 +37,6 @@ pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CliError> {
 
 /// Reads a text of at most `size_max` bytes: one hidden line from the terminal, or all of standard input
 /// if there is no terminal. Removes the last line break.
-///
-/// # Errors
-/// Like [`ask`], or the text is too long.
 pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CliError> {
     if std::io::stdin().is_terminal() {
         return ask(prompt);
@@ -105,10 +99,44 @@ fn checked(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CliError> {
     Ok(secret)
 }
 
+/// The terminal of standard input in another mode. Dropping this value resets it.
+#[derive(Debug)]
+pub struct TerminalModeGuard {
+    before: Termios,
+}
+
+impl TerminalModeGuard {
+    /// Passes every key through unchanged, for a session on another machine.
+    pub fn raw() -> io::Result<Self> {
+        Self::change(Termios::make_raw)
+    }
+
+    /// Hides the input and reads key by key, for passwords.
+    pub fn hidden() -> io::Result<Self> {
+        let modes = LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG;
+        Self::change(|termios| termios.local_modes.remove(modes))
+    }
+
+    fn change(edit: impl FnOnce(&mut Termios)) -> io::Result<Self> {
+        let before = rustix::termios::tcgetattr(io::stdin())?;
+        let mut after = before.clone();
+        edit(&mut after);
+        rustix::termios::tcsetattr(io::stdin(), OptionalActions::Drain, &after)?;
+        Ok(Self { before })
+    }
+}
+
+impl Drop for TerminalModeGuard {
+    fn drop(&mut self) {
+        // If the terminal is gone, there is nothing to reset.
+        let _ = rustix::termios::tcsetattr(io::stdin(), OptionalActions::Drain, &self.before);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::exit_status::ExitStatus;
+    use crate::cli::error::ExitStatus;
 
     #[test]
     fn password_is_one_line_without_its_newline() {

@@ -1,4 +1,4 @@
-//! `raptor proxy`
+//! `raptor net forward` and `proxy`: local ports that lead to members.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -7,23 +7,103 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_agent::net::dns::answer::DOMAIN;
-use raptor_api::{AgentError, ClientError};
+use raptor_api::{AgentError, ClientError, member_overview};
 use raptor_model::Name;
-use serde_json::json;
+use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::cli::connect::{ReconnectingClient, agent};
+use crate::cli::connect::{Connection, ReconnectingClient, agent};
 use crate::cli::error::CliError;
-use crate::cli::exit_status::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::table::printable;
-use crate::cli::output::{print, print_message};
+use crate::cli::output::{Report, Text, print_line, print_message};
 use crate::cli::tunnel::{
-    ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply, listener, socks,
+    ForwardSpec, ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply, listener, socks,
 };
+
+/// Forward local ports to TCP ports of members
+///
+/// Like `ssh -L`, but through the agents: it works wherever members can reach each other, directly or
+/// not. A connection ends at the member's own port, on its loopback or mesh address. No root is needed.
+/// raptor prints a line for each open port, and runs until Ctrl-C.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net forward 8080:web-1:80                      http://127.0.0.1:8080 is port 80 of web-1
+  raptor net forward 5432:db-1:5432 6379:cache-1:6379   several at once
+  raptor net forward 0:web-1:80                         any free port; raptor prints which
+  raptor net forward '*:8080:web-1:80'                  also open to other computers")]
+pub struct ForwardArguments {
+    /// Local address [default: loopback] and port, then the member and its port
+    #[arg(required = true, value_name = "[LOCAL:]PORT:NODE:PORT")]
+    pub forwards: Vec<ForwardSpec>,
+}
+
+/// Opens all ports, then forwards connections until the program ends.
+/// If one port cannot be opened, none stays open.
+pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    let members = connection.client.members().await?;
+    let mut wanted = Vec::new();
+    for mut forward in arguments.forwards {
+        let member = member_overview::find(&members, &forward.node).map_err(|error| {
+            CliError::user(error.to_string()).with_hint("`raptor members` lists all members")
+        })?;
+        forward.node = member.name.to_string();
+        wanted.push((member.id.to_string(), forward));
+    }
+    let shown: Vec<ForwardSpec> = wanted.iter().map(|(_, forward)| forward.clone()).collect();
+    let plan = async move {
+        for forward in &shown {
+            print_line(forward, globals.style())?;
+        }
+        Ok(Outcome::ENDED)
+    };
+    Ok(Outcome::change_with(plan, serve_forwards(globals, connection, wanted)))
+}
+
+/// `wanted` has the id of each member.
+async fn serve_forwards(
+    globals: &GlobalOptions,
+    connection: Connection,
+    wanted: Vec<(String, ForwardSpec)>,
+) -> CommandResult<'_> {
+    let mut listeners = Vec::new();
+    for (node, mut forward) in wanted {
+        let listener = LocalListener::open(globals, forward.local).await?;
+        forward.local = listener.local;
+        listeners.push((listener, node, forward));
+    }
+    let client = Arc::new(ReconnectingClient::new(globals, connection));
+    let mut serving = JoinSet::new();
+    for (listener, node, forward) in listeners {
+        print_line(&forward, globals.style())?;
+        let client = Arc::clone(&client);
+        let port = forward.port;
+        serving.spawn(
+            listener.serve(move |socket| carry(Arc::clone(&client), node.clone(), port, socket)),
+        );
+    }
+    serving.join_next().await;
+    Err(CliError::bug("a listener closed unexpectedly"))
+}
+
+impl Report for ForwardSpec {
+    fn text(&self, text: &mut Text) {
+        text.line(self);
+    }
+}
+
+async fn carry(client: Arc<ReconnectingClient>, node: String, port: u16, socket: TcpStream) {
+    match client.connect(&node, port).await {
+        Ok(far) => listener::join(socket, far).await,
+        Err(error) => listener::turn_away(&socket, &error),
+    }
+}
 
 /// Time limit for a client to send its request.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,11 +121,11 @@ const MESH_PREFIX: u8 = 0xfc;
 /// --direct is given. No root is needed. raptor runs until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor proxy 1080
+  raptor net proxy 1080
   curl --socks5-hostname 127.0.0.1:1080 http://web-1.raptor/
   ssh -o ProxyCommand='nc -X 5 -x 127.0.0.1:1080 %h %p' web-1.raptor
-  raptor proxy 1080 --direct                         also allow other destinations, for a browser
-  raptor proxy '*:1080' --login-file proxy-login     open to other computers, with a login")]
+  raptor net proxy 1080 --direct                     also allow other destinations, for a browser
+  raptor net proxy '*:1080' --login-file proxy-login open to other computers, with a login")]
 pub struct ProxyArguments {
     /// Local address [default: loopback] and port
     #[arg(value_name = "[LOCAL:]PORT")]
@@ -60,7 +140,6 @@ pub struct ProxyArguments {
     pub login_file: Option<PathBuf>,
 }
 
-/// State shared by all connections.
 struct Proxy {
     client: ReconnectingClient,
     cluster: Name,
@@ -80,13 +159,7 @@ enum ProxyDestination {
 }
 
 /// Opens the port, then serves connections until the program ends.
-///
-/// # Errors
-/// No agent answers, or the port cannot be opened.
-pub async fn run(
-    globals: &GlobalOptions,
-    arguments: ProxyArguments,
-) -> Result<ExitStatus, CliError> {
+pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> CommandResult<'_> {
     let ListenAddress(wanted) = arguments.local;
     let login = arguments.login_file.as_deref().map(read_login).transpose()?;
     if login.is_none() && !wanted.ip().is_loopback() {
@@ -97,25 +170,30 @@ pub async fn run(
     }
     let connection = agent::open(globals).await?;
     let cluster = connection.status.cluster.clone();
-    if globals.dry_run {
-        return print_address(globals, wanted, &cluster).map(|()| ExitStatus::DONE);
-    }
-    let listener = LocalListener::open(globals, wanted).await?;
-    print_address(globals, listener.local, &cluster)?;
-    let client = ReconnectingClient::new(globals, connection);
-    let proxy = Arc::new(Proxy { client, cluster, direct: arguments.direct, login });
-    listener.serve(move |socket| Arc::clone(&proxy).serve(socket)).await
+    let planned = ProxyAddress { cluster: cluster.clone(), local: wanted };
+    let plan = async move { print_line(&planned, globals.style()).map(|()| Outcome::ENDED) };
+    Ok(Outcome::change_with(plan, async move {
+        let listener = LocalListener::open(globals, wanted).await?;
+        print_line(
+            &ProxyAddress { cluster: cluster.clone(), local: listener.local },
+            globals.style(),
+        )?;
+        let client = ReconnectingClient::new(globals, connection);
+        let proxy = Arc::new(Proxy { client, cluster, direct: arguments.direct, login });
+        listener.serve(move |socket| Arc::clone(&proxy).serve(socket)).await
+    }))
 }
 
-fn print_address(
-    globals: &GlobalOptions,
+#[derive(Debug, Serialize)]
+struct ProxyAddress {
+    cluster: Name,
     local: std::net::SocketAddr,
-    cluster: &Name,
-) -> Result<(), CliError> {
-    if globals.format.is_json() {
-        return print(&format!("{}\n", json!({ "local": local, "cluster": cluster })));
+}
+
+impl Report for ProxyAddress {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} -> *.{DOMAIN}, *.{}.{DOMAIN}", self.local, self.cluster));
     }
-    print(&format!("{local} -> *.{DOMAIN}, *.{cluster}.{DOMAIN}\n"))
 }
 
 fn read_login(path: &Path) -> Result<SocksLogin, CliError> {
@@ -142,14 +220,14 @@ impl Proxy {
         };
         let refused = match destination(&host, &self.cluster) {
             ProxyDestination::Member(node) => match self.client.connect(&node, port).await {
-                Ok(far) => return join(socket, far).await,
+                Ok(far) => return connect_both(socket, far).await,
                 Err(error) => {
                     print_message(&error.to_string());
                     reply_to(&error)
                 }
             },
             ProxyDestination::Outside if self.direct => match direct(&host, port).await {
-                Ok(far) => return join(socket, far).await,
+                Ok(far) => return connect_both(socket, far).await,
                 Err(reply) => reply,
             },
             ProxyDestination::Outside => {
@@ -170,8 +248,8 @@ impl Proxy {
     }
 }
 
-/// Tells the client that its connection is open, and forwards it.
-async fn join(mut socket: TcpStream, far: impl AsyncRead + AsyncWrite + Unpin) {
+/// Notifies the client that its connection is open, and forwards it.
+async fn connect_both(mut socket: TcpStream, far: impl AsyncRead + AsyncWrite + Unpin) {
     if socks::reply(&mut socket, SocksReply::Done).await.is_ok() {
         listener::join(socket, far).await;
     }

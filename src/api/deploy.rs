@@ -1,0 +1,275 @@
+//! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
+
+use raptor_model::service::Replicas;
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, Member, NodeId, Revision,
+};
+use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_store::document::APPS;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::{AppState, AppStatus, DocumentChange, VolumeDriver, VolumeReport};
+
+/// The apps in `document`. Leaves out those that cannot be read.
+pub fn records(document: &Value) -> AppRecords {
+    let apps = document.get(APPS).and_then(Value::as_object);
+    let record = |(name, value): (&String, &Value)| {
+        let record: AppRecord = serde_json::from_value(value.clone()).ok()?;
+        (!record.desired.is_empty()).then(|| (name.clone(), record))
+    };
+    apps.into_iter().flatten().filter_map(record).collect()
+}
+
+/// The path of a part of an app's record.
+pub fn app_path(app: &str, keys: &[&str]) -> String {
+    let root = FieldPath::root().join(APPS).join(app);
+    keys.iter().fold(root, |path, key| path.join(*key)).to_string()
+}
+
+/// The name of another attempt: the revision, or `REVISION.N` if it has failed before.
+pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt {
+    let has_failed = |name: &Attempt| record.is_some_and(|record| record.failed.contains_key(name));
+    let mut names = (1..=1_000).map(|number| Attempt::new(revision, number));
+    names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
+}
+
+/// The changes that make `attempt` the desired one. Its revision is in the document already.
+pub fn desire(app: &str, attempt: &Attempt, deploy: &Deploy) -> [DocumentChange; 2] {
+    [set(app, &["deploys", attempt], json!(deploy)), set(app, &["desired"], json!(attempt))]
+}
+
+/// The changes that make `spec` the desired revision, and the name of the attempt. `node` runs a new app.
+pub fn deploy_changes(
+    record: Option<&AppRecord>,
+    spec: &AppSpec,
+    node: NodeId,
+    deploy: &Deploy,
+) -> (Attempt, Vec<DocumentChange>) {
+    let (app, revision) = (spec.name.as_str(), spec.revision());
+    let attempt = attempt_name(record, &revision);
+    let mut changes = vec![set(app, &["revisions", &revision], json!(spec.to_canonical_json()))];
+    changes.extend(desire(app, &attempt, deploy));
+    if record.is_none_or(|record| record.node != Some(node)) {
+        changes.push(set(app, &["node"], json!(node)));
+    }
+    // A number in the file counts more than one that was set by hand before.
+    for name in record.into_iter().flat_map(|record| record.scale.keys()) {
+        if spec.services.get(name).is_none_or(|service| service.replicas != Replicas::Unset) {
+            changes.push(DocumentChange::Unset { path: app_path(app, &["scale", name]) });
+        }
+    }
+    (attempt, changes)
+}
+
+/// The change that sets a part of an app's record.
+pub fn set(app: &str, keys: &[&str], value: Value) -> DocumentChange {
+    DocumentChange::Set { path: app_path(app, keys), value }
+}
+
+/// The revision that runs now.
+pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
+    record.spec(record.last_good.as_ref().unwrap_or(record.desired.revision()))
+}
+
+/// The app if only the services in `only` are taken from `new`; all are if it is empty. The error is a name
+/// that `new` lacks.
+pub fn choose_services<'n>(
+    old: Option<&AppSpec>,
+    new: &AppSpec,
+    only: &'n [String],
+) -> Result<AppSpec, &'n str> {
+    if only.is_empty() {
+        return Ok(new.clone());
+    }
+    let mut spec =
+        old.cloned().unwrap_or_else(|| AppSpec { name: new.name.clone(), ..AppSpec::default() });
+    for name in only {
+        let service = new.services.get(name).ok_or(name.as_str())?;
+        spec.services.insert(name.clone(), service.clone());
+    }
+    spec.volumes.extend(new.volumes.clone());
+    spec.networks.extend(new.networks.clone());
+    Ok(spec)
+}
+
+/// The volumes of `spec` whose member the app's record does not name.
+pub fn unplaced_volumes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<AppVolume> {
+    let next = AppRecord {
+        desired: Attempt::new(&spec.revision(), 1),
+        revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
+        volumes: record.map(|record| record.volumes.clone()).unwrap_or_default(),
+        ..AppRecord::default()
+    };
+    let mut volumes = app_volumes(&[(spec.name.clone(), next)].into());
+    volumes.retain(|volume| volume.node.is_none());
+    volumes
+}
+
+/// The changes that name the member of each `unplaced` volume which exists, so that services start where
+/// their data is; and warnings. `service rm` has left such a volume, `volume create` has made it, or another
+/// app uses it.
+pub fn place_volumes(
+    spec: &AppSpec,
+    unplaced: &[AppVolume],
+    existing: &[VolumeReport],
+    members: &[Member],
+) -> (Vec<DocumentChange>, Vec<String>) {
+    let (mut changes, mut warnings) = (Vec::new(), Vec::new());
+    for volume in unplaced {
+        let found: Vec<_> =
+            existing.iter().filter(|report| can_serve(report, volume, spec)).collect();
+        // One that is in use has the data that counts; of the others, the largest probably has.
+        let best = found.iter().max_by_key(|report| (!report.apps.is_empty(), report.size_bytes));
+        let node = best.and_then(|best| best.node.as_ref());
+        let Some(member) = members.iter().find(|member| Some(&member.name) == node) else {
+            continue;
+        };
+        if found.len() > 1 {
+            warnings.push(format!(
+                "several members have the volume {}; the app uses that of {}. `x-machines` in the file \
+                 chooses another",
+                volume.name, member.name
+            ));
+        }
+        changes.push(set(&spec.name, &["volumes", &volume.name], json!(member.id)));
+    }
+    (changes, warnings)
+}
+
+/// True if `report` is this volume, on a member where all its services may run.
+fn can_serve(report: &VolumeReport, volume: &AppVolume, spec: &AppSpec) -> bool {
+    let Some(node) = &report.node else { return false };
+    report.name == volume.name
+        && (report.driver == VolumeDriver::Docker) == volume.is_container
+        && volume.services.iter().all(|service| {
+            let allowed = &spec.services[service].placement.members;
+            allowed.is_empty() || allowed.contains(node.as_str())
+        })
+}
+
+/// How a deploy ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeployResult {
+    /// All tasks are ready.
+    Deployed,
+    /// They were before.
+    AlreadyDeployed,
+    /// The new revision did not become ready; the old one runs.
+    RolledBack,
+    /// The first revision did not become ready.
+    NotReady,
+    /// All tasks are ready, but a port is open on no member.
+    PortTaken,
+    /// Somebody deployed something else meanwhile.
+    Superseded,
+    /// Nobody waited for it.
+    Started,
+}
+
+impl DeployResult {
+    pub fn is_success(self) -> bool {
+        matches!(self, Self::Deployed | Self::AlreadyDeployed | Self::Started)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct DeployOutcome {
+    pub result: DeployResult,
+    /// The app's last state.
+    pub status: Option<AppStatus>,
+    /// Why it is not ready.
+    pub error: Option<String>,
+}
+
+impl DeployOutcome {
+    /// How `attempt` has ended; none while it goes on.
+    pub fn of(status: Option<&AppStatus>, attempt: &Attempt) -> Option<Self> {
+        let Some(status) = status.filter(|status| status.state != AppState::Removing) else {
+            let error = Some("the app was removed meanwhile".to_owned());
+            return Some(Self { result: DeployResult::Superseded, status: None, error });
+        };
+        if status.desired != *attempt {
+            let by = status.by.as_deref().unwrap_or("somebody");
+            let error = Some(format!("superseded by {} of {by}", status.desired.revision()));
+            return Some(Self {
+                result: DeployResult::Superseded,
+                status: Some(status.clone()),
+                error,
+            });
+        }
+        let result = match status.state {
+            AppState::Ready => DeployResult::Deployed,
+            // A service that the deploy did not change fails as before.
+            AppState::Degraded if status.is_settled => DeployResult::Deployed,
+            AppState::RolledBack => DeployResult::RolledBack,
+            AppState::Failed => DeployResult::NotReady,
+            _ => return None,
+        };
+        Some(Self { result, status: Some(status.clone()), error: status.error.clone() })
+    }
+
+    /// Turns a success into a failure if a port is open on no member.
+    pub fn checking_ports(self) -> Self {
+        let mut services = self.status.iter().flat_map(|status| &status.services);
+        match services
+            .find(|service| service.published.is_empty() && !service.unpublished.is_empty())
+        {
+            Some(closed) if self.error.is_none() => {
+                let error = Some(format!("{}: {}", closed.service, closed.unpublished.join("; ")));
+                Self { result: DeployResult::PortTaken, error, ..self }
+            }
+            _ => self,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    #[test]
+    fn services_that_are_not_chosen_stay_as_they_are() {
+        let app = |count| {
+            let service = raptor_model::ServiceSpec {
+                replicas: Replicas::Count(count),
+                ..Default::default()
+            };
+            let services = ["web", "db"].map(|name| (name.to_owned(), service.clone()));
+            AppSpec { services: services.into(), ..AppSpec::default() }
+        };
+        let chosen = choose_services(Some(&app(1)), &app(2), &["web".to_owned()]).unwrap();
+        assert_eq!(chosen.services["web"].replicas, Replicas::Count(2));
+        assert_eq!(chosen.services["db"].replicas, Replicas::Count(1));
+        assert_eq!(choose_services(None, &app(2), &["wbe".to_owned()]).err(), Some("wbe"));
+    }
+
+    #[test]
+    fn failed_revision_gets_another_attempt() {
+        let mut record = AppRecord::default();
+        assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a");
+        record.failed = [("a".into(), String::new()), ("a.2".into(), String::new())].into();
+        assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a.3");
+        assert_eq!(attempt_name(None, &"a".into()).as_str(), "a");
+    }
+
+    #[test]
+    fn number_in_the_file_replaces_the_one_set_by_hand() {
+        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        spec.services.insert("web".to_owned(), raptor_model::ServiceSpec::default());
+        let node = key(1).node_id();
+        let scale = [("web".to_owned(), 3)].into();
+        let record = AppRecord { node: Some(node), scale, ..AppRecord::default() };
+        let unset = |spec: &AppSpec| {
+            let deploy = Deploy { by: String::new(), at: raptor_model::Timestamp::default() };
+            let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
+            changes.iter().any(|change| matches!(change, DocumentChange::Unset { .. }))
+        };
+        assert!(!unset(&spec));
+        spec.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
+        assert!(unset(&spec));
+    }
+}

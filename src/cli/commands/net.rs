@@ -1,0 +1,494 @@
+//! `raptor net`, and its commands that inspect the mesh: `links`, `ping` and `trace`.
+
+use std::fmt::Write as _;
+use std::net::Ipv6Addr;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use raptor_api::request::GetMesh;
+use raptor_api::{EchoReport, EchoRequest, LinkView, MeshView, RouteView};
+use raptor_model::{LinkMode, Member, Name, Timestamp};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+
+use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
+use crate::cli::commands::relay::RelayArguments;
+use crate::cli::connect::{Connection, agent};
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::table::{Table, printable};
+use crate::cli::output::{Report, Text, bytes, duration, print_line, unless_closed};
+
+/// Inspect and use the network between members: links, ping, trace, forward, proxy, relay
+#[derive(Debug, Subcommand)]
+#[command(after_long_help = "Examples:
+  raptor net links
+  raptor net ping web-1
+  raptor net forward 8080:web-1:80")]
+pub enum NetCommand {
+    Links(LinksArguments),
+    Ping(PingArguments),
+    Trace(TraceArguments),
+    Forward(ForwardArguments),
+    Proxy(ProxyArguments),
+    Relay(RelayArguments),
+}
+
+/// Show the links and routes between members
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net links                    as the local agent sees it
+  raptor net links --node web-1       as web-1 sees it
+  raptor net links -o wide            with bytes, packets and costs
+  raptor net links -o json")]
+pub struct LinksArguments {
+    /// Show the mesh as this member sees it
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+}
+
+pub async fn links(globals: &GlobalOptions, arguments: LinksArguments) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    Ok(connection.client.call(&GetMesh { node: arguments.node }).await?.into())
+}
+
+impl Report for MeshView {
+    fn text(&self, text: &mut Text) {
+        text.push(mesh_text(self, text.is_wide(), wall_clock()));
+    }
+}
+
+pub fn mesh_text(view: &MeshView, wide: bool, now: Timestamp) -> String {
+    let mut text = String::new();
+    let endpoints: Vec<String> = view.endpoints.iter().map(ToString::to_string).collect();
+    let _ = writeln!(text, "{} ({}) at {}", view.node, view.address, endpoints.join(", "));
+    if let Some(nat) = &view.nat {
+        let _ = writeln!(text, "address translation: {}", printable(nat));
+    }
+    match (view.link_mode, &view.parent) {
+        (LinkMode::Full, _) => {}
+        (reach, None) => drop(writeln!(text, "link mode: {reach}")),
+        (reach, Some(parent)) => drop(writeln!(text, "link mode: {reach}, through {parent}")),
+    }
+    text.push('\n');
+    if view.links.is_empty() {
+        text.push_str("no links to other members\n");
+    } else {
+        text.push_str(&link_table(&view.links, wide, now));
+    }
+    if !view.routes.is_empty() {
+        text.push('\n');
+        text.push_str(&route_table(&view.routes, wide));
+    }
+    text
+}
+
+fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
+    let narrow = ["Link", "Endpoint", "MTU", "RTT", "Loss", "Sent", "Received", "Up"];
+    let rest: &[&str] = if wide { &["Packets", "Wanted"] } else { &[] };
+    let mut table = Table::new(narrow.iter().chain(rest).copied());
+    for link in links {
+        let mut cells = vec![
+            link.node.to_string(),
+            link.endpoint.to_string(),
+            link.mtu.to_string(),
+            millis(link.rtt_ms),
+            link.loss.map(|loss| format!("{:.1} %", loss * 100.0)).unwrap_or_default(),
+            bytes(link.bytes_sent),
+            bytes(link.bytes_received),
+            duration::show(now.since(link.since)),
+        ];
+        if wide {
+            cells.push(format!("{}/{}", link.packets_sent, link.packets_received));
+            cells.push(if link.wanted { "yes" } else { "no" }.to_owned());
+        }
+        table.push(cells);
+    }
+    table.render()
+}
+
+fn route_table(routes: &[RouteView], wide: bool) -> String {
+    let narrow = ["Node", "Via", "Hops", "RTT"];
+    let rest: &[&str] = if wide { &["Cost", "NAT", "Reach", "Address", "Why"] } else { &["Why"] };
+    let mut table = Table::new(narrow.iter().chain(rest).copied());
+    for route in routes {
+        let mut cells = vec![
+            route.node.to_string(),
+            route.via.as_ref().map(ToString::to_string).unwrap_or_default(),
+            route.hops.map(|hops| hops.to_string()).unwrap_or_default(),
+            millis(route.rtt_ms),
+        ];
+        if wide {
+            cells.extend([millis(route.cost_ms), route.nat.to_string()]);
+            cells.extend([route.link_mode.to_string(), route.address.to_string()]);
+        }
+        cells.push(route.reason.clone());
+        table.push(cells);
+    }
+    table.render()
+}
+
+/// Milliseconds; empty if unknown.
+pub fn millis(millis: Option<f64>) -> String {
+    millis.map(|millis| format!("{millis:.2} ms")).unwrap_or_default()
+}
+
+/// Shortest interval between pings: a member answers a limited number of them.
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+/// Longest timeout.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// Check whether a member answers, and how fast
+///
+/// The ping goes through the mesh from agent to agent, over other members if needed. Each answer proves
+/// which member sent it. No root is needed. The exit status is 1 if no answer came, and 130 after Ctrl-C.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net ping web-1
+  raptor net ping web-1 -n 100 -i 200ms
+  raptor net ping web-1 -n 0             until Ctrl-C
+  raptor net ping web-1 -q -n 1 && echo it answers
+  raptor net ping web-1 -o json          one object per line, the summary last")]
+pub struct PingArguments {
+    /// Member: name, id or unique prefix of an id
+    pub node: String,
+
+    /// Number of pings; 0 for no limit
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 4)]
+    pub count: u64,
+
+    /// Interval between pings, at least 20ms
+    #[arg(short, long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+    pub interval: Duration,
+
+    /// Time to wait for an answer, at most 1m
+    #[arg(short, long, value_name = "TIME", default_value = "2s", value_parser = timeout)]
+    pub timeout: Duration,
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    let interval = duration::parse(text)?;
+    let shortest = INTERVAL_MIN.as_millis();
+    let message = format!("expected at least {shortest}ms");
+    if interval >= INTERVAL_MIN { Ok(interval) } else { Err(message) }
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let timeout = duration::parse(text)?;
+    if timeout <= TIMEOUT_MAX { Ok(timeout) } else { Err("expected at most 1m".to_owned()) }
+}
+
+#[derive(Debug, Serialize)]
+struct PingAnswer<'a> {
+    address: Ipv6Addr,
+    error: Option<String>,
+    hops: Option<u8>,
+    node: &'a Name,
+    rtt_ms: Option<f64>,
+    sequence: u64,
+}
+
+impl Report for PingAnswer<'_> {
+    fn text(&self, text: &mut Text) {
+        let what = match (self.rtt_ms.zip(self.hops), &self.error) {
+            (Some((rtt_ms, 1)), _) => format!("{rtt_ms:.2} ms over 1 link"),
+            (Some((rtt_ms, hops)), _) => format!("{rtt_ms:.2} ms over {hops} links"),
+            (None, Some(error)) => printable(error),
+            (None, None) => "no answer".to_owned(),
+        };
+        if !text.is_quiet() {
+            text.line(format!("{} ({}): {}: {what}", self.node, self.address, self.sequence));
+        }
+    }
+}
+
+/// The last line of the stream.
+#[derive(Debug, Serialize)]
+struct PingEnd {
+    summary: PingSummary,
+}
+
+#[derive(Debug, Serialize)]
+struct PingSummary {
+    /// From 0 to 1.
+    loss: f64,
+    node: Name,
+    received: u64,
+    rtt_max_ms: Option<f64>,
+    rtt_mean_ms: Option<f64>,
+    rtt_min_ms: Option<f64>,
+    sent: u64,
+}
+
+impl PingSummary {
+    #[allow(clippy::cast_precision_loss)] // Counts of pings are far below 2^53.
+    fn new(node: Name, sent: u64, rtts_ms: &[f64]) -> Self {
+        let received = rtts_ms.len() as u64;
+        let rtts_ms = || rtts_ms.iter().copied();
+        Self {
+            loss: (sent - received) as f64 / sent.max(1) as f64,
+            node,
+            received,
+            rtt_max_ms: rtts_ms().reduce(f64::max),
+            rtt_mean_ms: (received > 0).then(|| rtts_ms().sum::<f64>() / received as f64),
+            rtt_min_ms: rtts_ms().reduce(f64::min),
+            sent,
+        }
+    }
+}
+
+impl Report for PingEnd {
+    fn text(&self, text: &mut Text) {
+        let PingSummary { node, received, sent, .. } = &self.summary;
+        let lost = ((sent - received) * 100).checked_div(*sent).unwrap_or_default();
+        let mut line = format!("{node}: {received} of {sent} answered, {lost} % lost");
+        if let PingSummary {
+            rtt_min_ms: Some(min),
+            rtt_mean_ms: Some(mean),
+            rtt_max_ms: Some(max),
+            ..
+        } = self.summary
+        {
+            let _ = write!(line, "; min {min:.2} ms, mean {mean:.2} ms, max {max:.2} ms");
+        }
+        text.line(line);
+    }
+}
+
+pub async fn ping(
+    globals: &GlobalOptions,
+    arguments: PingArguments,
+    mut interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    let member = connection.member(&arguments.node).await?;
+    let request = EchoRequest {
+        node: member.id.to_string(),
+        ttl: None,
+        timeout_ms: u64::try_from(arguments.timeout.as_millis()).unwrap_or(u64::MAX),
+    };
+    let (mut sent, mut rtts_ms) = (0, Vec::new());
+    loop {
+        let began = Instant::now();
+        let asking = connection.client.call(&request);
+        let EchoReport { answer, error, .. } = tokio::select! {
+            report = asking => report?,
+            () = interrupt.raised() => break,
+        };
+        sent += 1;
+        let (rtt_ms, hops) = answer.map(|answer| (answer.rtt_ms, answer.hops)).unzip();
+        rtts_ms.extend(rtt_ms);
+        let (node, address) = (&member.name, member.address);
+        print_line(
+            &PingAnswer { address, error, hops, node, rtt_ms, sequence: sent },
+            globals.style(),
+        )?;
+        if sent == arguments.count {
+            break;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(arguments.interval.saturating_sub(began.elapsed())) => {}
+            () = interrupt.raised() => break,
+        }
+    }
+    let summary = PingSummary::new(member.name, sent, &rtts_ms);
+    unless_closed(print_line(&PingEnd { summary }, globals.style()))?;
+    if interrupt.is_raised() {
+        return Ok(Outcome::Ended(ExitStatus::INTERRUPTED));
+    }
+    Ok(Outcome::Ended(if rtts_ms.is_empty() { ExitStatus::FAILED } else { ExitStatus::DONE }))
+}
+
+/// Time limit for a hop to answer, in milliseconds.
+const ANSWER_TIMEOUT_MS: u64 = 1_000;
+
+/// Silent hops in a row that end the trace.
+const SILENT_MAX: usize = 3;
+
+/// Show the route to a member, and the time to each hop
+///
+/// Like traceroute, for members. Each answer proves which member sent it. The exit status is 1 if the
+/// member itself does not answer.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net trace web-1
+  raptor net trace web-1 -n 10 -o json")]
+pub struct TraceArguments {
+    /// Member: name, id or unique prefix of an id
+    pub node: String,
+
+    /// Number of probes per hop
+    #[arg(
+        short = 'n',
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u8).range(1..=20)
+    )]
+    pub count: u8,
+
+    /// Maximum number of hops
+    #[arg(
+        short,
+        long,
+        value_name = "N",
+        default_value_t = 32,
+        value_parser = clap::value_parser!(u8).range(1..=32)
+    )]
+    pub max_hops: u8,
+}
+
+/// One member at one distance. The field names are part of the JSON output.
+#[derive(Debug, PartialEq, Serialize)]
+struct TraceHop {
+    /// Number of links from here.
+    #[serde(rename = "hop")]
+    distance: u8,
+    /// Name of the member that answered; null if none did.
+    node: Option<String>,
+    /// Its mesh address.
+    address: Option<std::net::Ipv6Addr>,
+    /// Round-trip time of each probe in milliseconds; null if no answer came.
+    rtts_ms: Vec<Option<f64>>,
+    /// True for the member that is the target of the trace.
+    is_end: bool,
+    /// Why no probe could be sent.
+    error: Option<String>,
+}
+
+/// Probes hop by hop.
+pub async fn trace(globals: &GlobalOptions, arguments: TraceArguments) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    let member = connection.member(&arguments.node).await?;
+    let mut hops = Vec::new();
+    let mut silent = 0;
+    for distance in 1..=arguments.max_hops {
+        let found = probe(&connection, &member, distance, arguments.count).await?;
+        let is_over = found.iter().any(|hop| hop.is_end || hop.error.is_some());
+        silent = if found.iter().all(|hop| hop.node.is_none()) { silent + 1 } else { 0 };
+        hops.extend(found);
+        if is_over || silent == SILENT_MAX {
+            break;
+        }
+    }
+    Ok(hops.into())
+}
+
+impl Report for Vec<TraceHop> {
+    fn text(&self, text: &mut Text) {
+        text.push(hop_table(self));
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.iter().any(|hop| hop.is_end) { ExitStatus::DONE } else { ExitStatus::FAILED }
+    }
+}
+
+/// All members that answer at one distance; one row without a name if none does.
+async fn probe(
+    connection: &Connection,
+    member: &Member,
+    distance: u8,
+    count: u8,
+) -> Result<Vec<TraceHop>, CliError> {
+    let request = EchoRequest {
+        node: member.id.to_string(),
+        ttl: Some(distance),
+        timeout_ms: ANSWER_TIMEOUT_MS,
+    };
+    let mut hops: Vec<TraceHop> = Vec::new();
+    let mut lost = 0;
+    for _ in 0..count {
+        let report = connection.client.call(&request).await?;
+        if let Some(error) = report.error {
+            return Ok(vec![TraceHop { error: Some(error), ..silent_hop(distance) }]);
+        }
+        let Some(answer) = report.answer else {
+            lost += 1;
+            continue;
+        };
+        let name = answer.node.map_or_else(|| answer.address.to_string(), |name| name.to_string());
+        // The route may change meanwhile, so another member may answer.
+        let known = hops.iter_mut().find(|hop| hop.address == Some(answer.address));
+        match known {
+            Some(hop) => hop.rtts_ms.push(Some(answer.rtt_ms)),
+            None => hops.push(TraceHop {
+                distance: answer.hops,
+                node: Some(name),
+                address: Some(answer.address),
+                rtts_ms: vec![Some(answer.rtt_ms)],
+                is_end: answer.is_end,
+                error: None,
+            }),
+        }
+    }
+    if hops.is_empty() {
+        hops.push(silent_hop(distance));
+    }
+    if let Some(first) = hops.first_mut() {
+        first.rtts_ms.extend(std::iter::repeat_n(None, lost));
+    }
+    Ok(hops)
+}
+
+fn silent_hop(distance: u8) -> TraceHop {
+    TraceHop {
+        distance,
+        node: None,
+        address: None,
+        rtts_ms: Vec::new(),
+        is_end: false,
+        error: None,
+    }
+}
+
+fn hop_table(hops: &[TraceHop]) -> String {
+    let mut table = Table::new(["Hop", "Node", "Address", "RTT"]);
+    for hop in hops {
+        let shown = |rtt: &Option<f64>| rtt.map_or("*".to_owned(), |rtt| format!("{rtt:.2} ms"));
+        let rtts: Vec<String> = hop.rtts_ms.iter().map(shown).collect();
+        table.push([
+            hop.distance.to_string(),
+            hop.node.clone().unwrap_or_else(|| "*".to_owned()),
+            hop.address.map(|address| address.to_string()).unwrap_or_default(),
+            hop.error.clone().unwrap_or_else(|| rtts.join("  ")),
+        ]);
+    }
+    table.render()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_counts_are_shown_in_binary_units() {
+        for (count, shown) in [
+            (0, "0 B"),
+            (1_023, "1023 B"),
+            (1_536, "1.5 KiB"),
+            (5 << 30, "5.0 GiB"),
+            (u64::MAX, "16777215.9 TiB"),
+        ] {
+            assert_eq!(bytes(count), shown);
+        }
+    }
+
+    #[test]
+    fn trace_shows_hops_with_and_without_an_answer() {
+        let answered = TraceHop {
+            node: Some("web-1".to_owned()),
+            address: Some("fc00::1".parse().unwrap()),
+            rtts_ms: vec![Some(0.5), None],
+            ..silent_hop(1)
+        };
+        let silent = TraceHop { rtts_ms: vec![None, None], ..silent_hop(2) };
+        assert_eq!(
+            hop_table(&[answered, silent]),
+            "Hop  Node   Address  RTT\n1    web-1  fc00::1  0.50 ms  *\n2    *      -        *  *\n"
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! `raptor evict`, `destroy` and `prune`: take machines out of the cluster.
+
+use clap::Args;
+use raptor_api::request::GetSshInfo;
+use raptor_model::Name;
+use raptor_planner::machines::remove::DestroyRequest;
+use serde::Serialize;
+
+use crate::cli::connect::agent;
+use crate::cli::connect::reconnect_members::warn_if_cut_off;
+use crate::cli::error::{CliError, ErrorKind};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::compute_types::destroy_leftovers;
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::machines;
+use crate::cli::operations::removal::{self, Removal};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::progress::progress;
+use crate::cli::output::{Report, Text};
+
+/// Remove a member from the cluster, but keep its machine
+///
+/// The other members stop accepting it. To destroy the machine, too, use `raptor destroy`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor evict web-1
+  raptor evict 7fqk2 --yes")]
+pub struct EvictArguments {
+    /// Member: name, id or unique prefix of an id
+    pub node: String,
+}
+
+#[derive(Debug, Serialize)]
+struct EvictPlan {
+    cluster: Name,
+    evict: String,
+}
+
+impl Report for EvictPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("evict {} from {}", self.evict, self.cluster));
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Evicted {
+    evicted: String,
+}
+
+impl Report for Evicted {
+    fn text(&self, text: &mut Text) {
+        let node = &self.evicted;
+        text.note(format!(
+            "{node} is evicted: the other members refuse it. Its machine still exists (and may cost money): \
+             `raptor destroy {node}` removes it"
+        ));
+    }
+}
+
+pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> CommandResult<'_> {
+    let node = arguments.node;
+    let connection = agent::open(globals).await?;
+    // Check the name before asking for confirmation.
+    let _ = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
+    if connection.client.members().await?.len() == 1 {
+        return Err(CliError::user(format!("{node} is the last member of the cluster"))
+            .with_hint("`raptor destroy --all` destroys the cluster"));
+    }
+    let plan = EvictPlan { cluster: connection.status.cluster.clone(), evict: node.clone() };
+    Ok(Outcome::change(plan, async move {
+        warn_if_cut_off(globals, &connection);
+        confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
+        connection.client.evict(&node).await?;
+        Ok(Evicted { evicted: node }.into())
+    }))
+}
+
+/// Remove machines from the cluster and destroy them
+///
+/// A machine that you added with `raptor slave` is not destroyed. raptor is uninstalled from it over
+/// SSH, and what modules installed stays. If SSH does not work, run `raptor clean` on that machine.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor destroy web-1 web-2
+  raptor destroy --all --yes
+  raptor destroy --all --dry-run")]
+pub struct DestroyArguments {
+    /// Members: names, ids or unique prefixes of ids
+    #[arg(value_name = "NODE", required_unless_present = "all", conflicts_with = "all")]
+    pub nodes: Vec<String>,
+
+    /// Destroy all machines of the cluster
+    #[arg(long)]
+    pub all: bool,
+}
+
+pub async fn destroy(
+    globals: &GlobalOptions,
+    arguments: DestroyArguments,
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let is_all = arguments.all;
+    // An earlier `destroy --all` may have been interrupted: remove what it left.
+    let clear_remains = async move |error: CliError| {
+        if is_all && error.kind() == ErrorKind::Remote {
+            return removal::uninstall_remains(globals, error).await;
+        }
+        Err(error)
+    };
+    let request = if is_all { DestroyRequest::All } else { DestroyRequest::Named(arguments.nodes) };
+    let (removal, plan) = match Removal::destroy(globals, &request).await {
+        Ok(planned) => planned,
+        Err(error) => return clear_remains(error).await,
+    };
+    Ok(machines::change(globals, plan, async move |plan| {
+        match removal.perform(globals, &plan, interrupt).await {
+            Ok(report) => Ok(report.into()),
+            Err(error) => clear_remains(error).await,
+        }
+    }))
+}
+
+/// Remove failed and departed members, and machines that are not needed any more
+///
+/// Members that were shut down have ten minutes to return (fleet.replace_stopped_after_ms).
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor prune --dry-run
+  raptor prune --yes
+  raptor prune web-1            at once, even if it may be restarting
+  raptor prune --force web-1    even if the other members may be the ones that are cut off")]
+pub struct PruneArguments {
+    /// Members or machines to remove: names, ids or unique prefixes of ids [default: all that are dead]
+    #[arg(value_name = "NODE")]
+    pub nodes: Vec<String>,
+
+    /// Also remove members that may return; if they still run, the cluster refuses them then
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// Shows the plan, asks for confirmation, then removes.
+pub async fn prune(
+    globals: &GlobalOptions,
+    arguments: PruneArguments,
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let left = destroy_leftovers(globals, progress(globals), interrupt.clone()).await?;
+    if left > 0 {
+        let done = if globals.dry_run { "would destroy" } else { "destroyed" };
+        globals.note(&format!("{done} {left} machines that interrupted image builds left behind"));
+        if agent::read_contexts(globals)?.contexts.is_empty() {
+            return Ok(Outcome::ENDED);
+        }
+    }
+    let (removal, plan) = Removal::prune(globals, arguments.nodes, arguments.force).await?;
+    Ok(machines::change(globals, plan, async move |plan| {
+        Ok(removal.perform(globals, &plan, interrupt).await?.into())
+    }))
+}

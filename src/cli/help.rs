@@ -1,0 +1,277 @@
+//! Help with the command line: the layout of `--help`, and suggestions for unknown commands. A command that
+//! removes something is never suggested, because people copy suggestions without reading them.
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Arg, Command};
+
+/// The headings of `raptor --help`. Every visible command is under exactly one.
+const GROUPS: [(&str, &str); 5] = [
+    ("Machines", "spawn slave join members ssh exec scale drain evict destroy prune clean"),
+    ("Apps", "deploy run services logs service volume image"),
+    ("Cluster", "status plan config secret backup restore"),
+    ("Network", "net"),
+    ("Setup", "rule ticket context module compute artefact agent completion version"),
+];
+
+/// Columns of the list of commands, and of the names in it.
+const WIDTH: usize = 100;
+const NAME_WIDTH: usize = 12;
+
+/// The commands whose long help ends with [`COMPARISON`].
+const COMPARED: [&str; 5] = ["drain", "evict", "destroy", "prune", "clean"];
+
+const COMPARISON: &str = "Five commands take something away:
+  drain NODE     moves its services to other members; it stays a member, and --undo ends it
+  evict NODE     takes it out of the cluster; its machine and its data stay, and may cost money
+  destroy NODE   evicts it and destroys its machine; one added with `slave` only loses raptor
+  prune          finds the members that failed or left, and removes them and their machines
+  clean          removes raptor from the machine where you type it; the other members go on";
+
+/// Lays out the help of `root`. Man pages and completions are made without this, so they have every option.
+pub fn lay_out(root: Command) -> Command {
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}Global options:\n{{options}}{{after-help}}",
+        list(&root)
+    );
+    // clap copies a global option only into commands that lack it, so these hidden copies take its place.
+    let globals = root.get_arguments().filter(|argument| argument.is_global_set());
+    let hidden: Vec<Arg> = globals.map(|argument| argument.clone().hide(true)).collect();
+    root.help_template(template).mut_subcommands(|command| compare(command.args(&hidden)))
+}
+
+fn compare(command: Command) -> Command {
+    if !COMPARED.contains(&command.get_name()) {
+        return command;
+    }
+    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    command.after_long_help(format!("{examples}\n\n{COMPARISON}"))
+}
+
+fn list(root: &Command) -> String {
+    let style = root.get_styles().get_header();
+    let mut text = String::new();
+    for (heading, names) in GROUPS {
+        let _ = writeln!(text, "{style}{heading}:{style:#}");
+        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
+            text.push_str(&entry(command));
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// The name of a command and its summary. clap does not wrap the text of a template.
+fn entry(command: &Command) -> String {
+    let mut about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    for alias in command.get_visible_aliases() {
+        let _ = write!(about, " [alias: {alias}]");
+    }
+    let mut text = String::new();
+    let mut line = format!("  {:1$}", command.get_name(), NAME_WIDTH - 1);
+    for word in about.split(' ') {
+        if line.len() + word.len() >= WIDTH {
+            let _ = writeln!(text, "{line}");
+            line = " ".repeat(NAME_WIDTH + 1);
+        }
+        line.extend([" ", word]);
+    }
+    text + &line + "\n"
+}
+
+/// Commands of other programs, and the same command here.
+const SYNONYMS: [(&str, &str); 36] = [
+    ("attach", "ssh"),
+    ("connect", "ssh"),
+    ("create", "spawn"),
+    ("diagnose", "status"),
+    ("doctor", "status"),
+    ("drivers", "compute"),
+    ("health", "status"),
+    ("images", "image"),
+    ("info", "status"),
+    ("init", "spawn"),
+    ("inspect", "members"),
+    ("launch", "spawn"),
+    ("list", "members"),
+    ("login", "ssh"),
+    ("ls", "members"),
+    ("machines", "members"),
+    ("modules", "module"),
+    ("new", "spawn"),
+    ("node", "members"),
+    ("nodes", "members"),
+    ("peers", "members"),
+    ("port-forward", "net forward"),
+    ("providers", "compute"),
+    ("ps", "members"),
+    ("reboot", "agent start"),
+    ("recover", "restore"),
+    ("restart", "agent start"),
+    ("resume", "agent start"),
+    ("revive", "agent start"),
+    ("secrets", "secret"),
+    ("shell", "ssh"),
+    ("socks", "net proxy"),
+    ("token", "ticket"),
+    ("traceroute", "net trace"),
+    ("tunnel", "net forward"),
+    ("up", "deploy"),
+];
+
+/// Commands that remove something.
+const REMOVING: [&str; 7] = ["clean", "destroy", "evict", "prune", "rm", "revoke", "unset"];
+
+/// Minimum similarity of a suggestion (Jaro-Winkler).
+const ALIKE: f64 = 0.8;
+
+/// Replaces clap's suggestions in `error` with better ones, if one of the `words` is an unknown command.
+pub fn improve(error: &mut clap::Error, command: &Command, words: &[OsString]) {
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
+        return;
+    };
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return;
+    }
+    let word = word.clone();
+    let offered = match error.get(ContextKind::SuggestedSubcommand) {
+        Some(ContextValue::Strings(words)) => words.clone(),
+        Some(ContextValue::String(word)) => vec![word.clone()],
+        _ => Vec::new(),
+    };
+    // Only top-level commands have synonyms. In `raptor config ls`, a command comes before the word.
+    let before = words.iter().skip(1).take_while(|one| **one != *word);
+    let is_inner = before.into_iter().any(|word| command.find_subcommand(word).is_some());
+    let suggestion = if is_inner { harmless(offered) } else { suggest(&word, command) };
+    error.remove(ContextKind::SuggestedSubcommand);
+    if let Some(suggestion) = suggestion {
+        let suggestion = ContextValue::Strings(vec![suggestion]);
+        error.insert(ContextKind::SuggestedSubcommand, suggestion);
+    }
+}
+
+fn harmless(offered: Vec<String>) -> Option<String> {
+    offered.into_iter().find(|word| !REMOVING.contains(&word.as_str()))
+}
+
+fn suggest(word: &str, command: &Command) -> Option<String> {
+    let word = word.to_ascii_lowercase();
+    if let Some((_, meant)) = SYNONYMS.iter().find(|(synonym, _)| *synonym == word) {
+        return Some((*meant).to_owned());
+    }
+    // The hidden short forms count too: `pign` means `ping`.
+    let commands = command.get_subcommands().filter(|one| one.get_name() != "connect-stream");
+    let names = commands.flat_map(|one| one.get_name_and_visible_aliases());
+    let alike = names.map(|name| (strsim::jaro_winkler(name, &word), name));
+    let nearest = alike.max_by(|left, right| left.0.total_cmp(&right.0))?;
+    // Whoever means a command that removes something knows its name.
+    let is_help = nearest.0 >= ALIKE && !REMOVING.contains(&nearest.1);
+    is_help.then(|| nearest.1.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::arguments::Arguments;
+
+    fn help(words: &str) -> String {
+        let parsed = lay_out(Arguments::command()).try_get_matches_from(words.split(' '));
+        parsed.unwrap_err().render().to_string()
+    }
+
+    #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let root = Arguments::command();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
+        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|group| group.1.split(' ')).collect();
+        visible.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, visible);
+    }
+
+    #[test]
+    fn line_of_net_names_its_subcommands() {
+        let root = Arguments::command();
+        let net = root.find_subcommand("net").unwrap();
+        for command in net.get_subcommands() {
+            assert!(entry(net).contains(command.get_name()), "{}", entry(net));
+        }
+    }
+
+    #[test]
+    fn global_options_are_listed_only_at_the_top() {
+        lay_out(Arguments::command()).debug_assert();
+        let top = help("raptor --help");
+        assert!(top.contains("\nMachines:\n  spawn ") && top.contains("--ask-sudo-pass"), "{top}");
+        for words in ["raptor members --help", "raptor net ping -h", "raptor help agent start"] {
+            assert!(!help(words).contains("--ask-sudo-pass"), "{}", help(words));
+        }
+    }
+
+    #[test]
+    fn hidden_global_options_work_at_every_level() {
+        for words in ["-y net links", "net -y links", "net links -y", "members -y"] {
+            let words = ["raptor"].into_iter().chain(words.split(' '));
+            assert!(lay_out(Arguments::command()).get_matches_from(words).get_flag("yes"));
+        }
+    }
+
+    #[test]
+    fn commands_that_take_something_away_are_compared() {
+        for name in COMPARED {
+            assert!(COMPARISON.contains(&format!("\n  {name} ")));
+            assert!(help(&format!("raptor {name} --help")).contains(COMPARISON), "{name}");
+        }
+    }
+
+    fn message(words: &str) -> String {
+        let command = Arguments::command();
+        let words: Vec<OsString> = words.split(' ').map(Into::into).collect();
+        let mut error = command.clone().try_get_matches_from(&words).unwrap_err();
+        improve(&mut error, &command, &words);
+        error.render().to_string()
+    }
+
+    #[test]
+    fn unknown_command_suggests_the_intended_one() {
+        for (word, meant) in [
+            ("ls", "members"),
+            ("restart", "agent start"),
+            ("nodes", "members"),
+            ("membres", "members"),
+            ("spwan", "spawn"),
+            ("up", "deploy"),
+        ] {
+            let text = message(&format!("raptor {word}"));
+            assert!(text.contains(&format!("'{meant}'")), "{text}");
+        }
+    }
+
+    #[test]
+    fn destructive_commands_are_never_suggested() {
+        let words = ["restart", "destruct", "list", "rm", "remove", "delete", "destory", "prnue"];
+        let inner = ["config uset", "config unst", "secret rn", "context r", "ticket revoce"];
+        for word in words.iter().chain(&inner) {
+            let text = message(&format!("raptor {word}"));
+            // The first line repeats what was typed.
+            let tip: Vec<&str> = text.lines().skip(1).collect();
+            let removes = |line: &&str| REMOVING.iter().any(|it| line.contains(&format!("'{it}'")));
+            assert!(!tip.iter().any(removes), "{text}");
+        }
+    }
+
+    #[test]
+    fn synonyms_suggest_existing_commands() {
+        let command = Arguments::command();
+        for (synonym, meant) in SYNONYMS {
+            let found = meant.split(' ').try_fold(&command, Command::find_subcommand);
+            assert!(found.is_some_and(|found| !found.is_hide_set()), "{meant}");
+            assert!(command.find_subcommand(synonym).is_none(), "{synonym} is a command");
+        }
+    }
+}

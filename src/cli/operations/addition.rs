@@ -1,0 +1,422 @@
+//! Adds machines to a cluster, or founds one: `spawn`, `slave` and the first machine of `restore`. Then it
+//! stores how to reach them, and runs their hooks here, where the command was given.
+//!
+//! A router may give the address of one member to another, and a member has several. `slave ADDRESS` means
+//! the member that answers there.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use raptor_agent::exec::{HookOutcome, hooks};
+use raptor_machines::config::Home;
+use raptor_machines::executor::job::{self, machine_jobs};
+use raptor_machines::executor::{BatchReport, ExecutorSettings, MachineOutcome, PendingCluster};
+use raptor_model::{
+    Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
+    NodeId, Plan, RequestId, SshDestination, Status,
+};
+use raptor_planner::machines::ClusterState;
+use raptor_planner::machines::slave::{self, SlaveRequest, SlaveTarget, taken_over_at};
+use raptor_planner::machines::spawn::{self, SpawnRequest};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::file_lock::{self, FileLock};
+use serde_json::json;
+
+use crate::cli::connect::{Connection, Contexts, Endpoint, SshEndpoint, agent, endpoint_cache};
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::cluster_snapshot::{self, ClusterSnapshot};
+use crate::cli::operations::machines::{self, MachineResult, RunReport};
+use crate::cli::operations::restart_agents::restart_agents;
+use crate::cli::operations::{check_known, initial_settings, user};
+
+/// Maximum number of machines per `spawn`.
+const SPAWN_COUNT_MAX: usize = 1000;
+
+/// The cluster as it was read once, for the plan and for the run.
+pub struct Addition {
+    pub known: ClusterSnapshot,
+    pub settings: ExecutorSettings,
+    /// Taken before the cluster is read, and held until the new one is in the contexts. So of two commands
+    /// that would found a cluster, the second finds that of the first.
+    founding: Option<FileLock>,
+}
+
+impl Addition {
+    pub async fn for_spawn(globals: &GlobalOptions) -> Result<Self, CliError> {
+        let founding = founding_lock(globals).await?;
+        Self::read(globals, agent::open_if_known(globals).await?, founding).await
+    }
+
+    /// If no member answers, it starts the agents of those `targets` that are members.
+    pub async fn for_slave(
+        globals: &GlobalOptions,
+        targets: &[SlaveTarget],
+        identity_file: Option<PathBuf>,
+    ) -> Result<Self, CliError> {
+        let founding = founding_lock(globals).await?;
+        let connection = match agent::open_if_known(globals).await {
+            Err(error) if !globals.dry_run => {
+                restart_agents(globals, targets, identity_file.as_deref(), error).await?
+            }
+            opened => opened?,
+        };
+        let mut addition = Self::read(globals, connection, founding).await?;
+        addition.settings.identity_file = identity_file;
+        Ok(addition)
+    }
+
+    async fn read(
+        globals: &GlobalOptions,
+        connection: Option<Connection>,
+        founding: Option<FileLock>,
+    ) -> Result<Self, CliError> {
+        let known = match connection {
+            Some(connection) => ClusterSnapshot::ask(globals, connection).await?,
+            None => ClusterSnapshot::nothing(globals)?,
+        };
+        Ok(Self { settings: machines::settings(globals, &known), known, founding })
+    }
+
+    /// The request for one machine. Missing types come from the configuration.
+    pub fn spawn_request(
+        &self,
+        compute_type: Option<String>,
+        server_type: Option<String>,
+    ) -> SpawnRequest {
+        let config = &self.known.config;
+        SpawnRequest {
+            compute_type: compute_type.unwrap_or_else(|| config.default_compute_type.clone()),
+            server_type: server_type.unwrap_or_else(|| config.default_server_type.clone()),
+            count: 1,
+            count_max: SPAWN_COUNT_MAX,
+            name: None,
+            labels: Labels::new(),
+            ttl_ms: None,
+            provision: true,
+            join: true,
+            cluster: self.known.cluster.clone(),
+        }
+    }
+
+    pub fn plan_spawn(
+        &self,
+        globals: &GlobalOptions,
+        request: &SpawnRequest,
+    ) -> Result<Plan, CliError> {
+        let known = &self.known;
+        let unfulfilled = self.unfulfilled_requests(&globals.home, &request.compute_type)?;
+        check_known("compute type", &request.compute_type, known.config.compute_types.keys())?;
+        check_known("server type", &request.server_type, known.config.server_types.keys())?;
+        let mut request_ids = unfulfilled.into_iter().chain(new_request_ids());
+        let plan = spawn::plan_spawn(request, &known.world, &mut request_ids)
+            .map_err(|error| user(&error))?;
+        initial_settings::announce(globals, &plan)?;
+        Ok(plan)
+    }
+
+    pub async fn plan_slave(
+        &self,
+        globals: &GlobalOptions,
+        request: &SlaveRequest,
+    ) -> Result<Plan, CliError> {
+        let identity_file = self.settings.identity_file.as_deref();
+        let world =
+            with_current_addresses(globals, &self.known, &request.targets, identity_file).await;
+        for name in request.targets.iter().filter_map(|target| target.server_type.as_ref()) {
+            check_known("server type", name, self.known.config.server_types.keys())?;
+        }
+        let plan = slave::plan_slave(request, &world, &mut new_request_ids())
+            .map_err(|error| user(&error))?;
+        initial_settings::announce(globals, &plan)?;
+        Ok(plan)
+    }
+
+    /// The machine requests of an interrupted founding. With the same requests, the next try finds the
+    /// machines that exist already.
+    fn unfulfilled_requests(
+        &self,
+        home: &Path,
+        compute_type: &str,
+    ) -> Result<Vec<RequestId>, CliError> {
+        if self.known.connection.is_some() {
+            return Ok(Vec::new());
+        }
+        let earlier = PendingCluster::load(&Home::new(home), &self.known.cluster)?;
+        let mut requests: Vec<_> =
+            earlier.into_iter().flat_map(|earlier| earlier.machines).collect();
+        requests.retain(|(_, record)| record.compute_type == compute_type);
+        requests.sort_by(|left, right| left.1.name.cmp(&right.1.name));
+        Ok(requests.into_iter().map(|(request_id, _)| request_id).collect())
+    }
+
+    /// Fails only if nothing was started.
+    pub async fn perform(
+        self,
+        globals: &GlobalOptions,
+        plan: &Plan,
+        shows_members: bool,
+        interrupt: Interrupt,
+    ) -> Result<RunReport, CliError> {
+        let Self { known, settings, founding } = self;
+        let executor = machines::executor(globals, &known, settings, interrupt)?;
+        let jobs = machine_jobs(plan, &known.world.machines, wall_clock());
+        let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
+        let built = executor
+            .build(jobs, known.connection.as_ref().map(|connection| connection.client.clone()))
+            .await?;
+        for note in &built.notes {
+            globals.note(note);
+        }
+        save_endpoints(globals, &built, known.connection.as_ref());
+        // For a restored cluster, the user has the key already, and the backup contains the settings.
+        if known.connection.is_none() && globals.assumed_document.is_none() {
+            initial_settings::write(globals, built.client.as_ref()).await;
+            print_recovery_key(globals, &built);
+        }
+        let (hooks, members) = (&known.config.hooks, built.members);
+        run_hooks(globals, hooks, &records, &built.outcomes, members.as_deref()).await;
+        drop(founding);
+        let outcomes: Vec<MachineResult> = built.outcomes.into_iter().map(Into::into).collect();
+        let report = RunReport::from(outcomes);
+        Ok(if shows_members { report.with_members(globals, members).await } else { report })
+    }
+}
+
+fn new_request_ids() -> impl Iterator<Item = RequestId> {
+    std::iter::from_fn(|| clock::random().ok().map(RequestId::from_bytes))
+}
+
+/// Nobody waits if a cluster is known already, and a dry run creates no home to lock.
+async fn founding_lock(globals: &GlobalOptions) -> Result<Option<FileLock>, CliError> {
+    if globals.dry_run {
+        return Ok(None);
+    }
+    let contexts = agent::read_contexts(globals)?;
+    let wanted = globals.cluster.as_ref().or(contexts.current.as_ref());
+    if globals.connect.is_some() || wanted.is_some_and(|name| contexts.contexts.contains_key(name))
+    {
+        return Ok(None);
+    }
+    lock_folder(globals.home.clone()).await.map(Some)
+}
+
+/// Creates and locks a folder. Waits while another command has the lock.
+pub async fn lock_folder(folder: PathBuf) -> Result<FileLock, CliError> {
+    tokio::task::spawn_blocking(move || file_lock::wait_for_folder(&folder))
+        .await
+        .map_err(|error| CliError::bug(format!("cannot wait for another command: {error}")))?
+        .map_err(|error| user(&error))
+}
+
+/// The state of `known`, with corrected addresses where `targets` name one that belongs to another member
+/// now.
+pub(super) async fn with_current_addresses(
+    globals: &GlobalOptions,
+    known: &ClusterSnapshot,
+    targets: &[SlaveTarget],
+    identity_file: Option<&Path>,
+) -> ClusterState {
+    let mut world = known.world.clone();
+    let Some(connection) = &known.connection else { return world };
+    let Ok(members) = connection.client.members().await else { return world };
+    for target in targets {
+        let place = &target.destination;
+        let taken_over = taken_over_at(&world, place, target.via.as_ref());
+        let before = taken_over.and_then(|(_, record)| record.node);
+        let is_unsure = match (taken_over, place.host.parse()) {
+            (None, _) => is_members(&members, &addresses(place).await),
+            (_, Ok(address)) => before.is_some_and(|it| may_have_moved(&members, it, address)),
+            _ => false,
+        };
+        if !is_unsure {
+            continue;
+        }
+        let endpoint = Endpoint::Ssh(SshEndpoint {
+            destination: place.clone(),
+            via: target.via.clone(),
+            identity_file: identity_file.map(Path::to_owned),
+        });
+        // If no member answers, adding the machine reports why.
+        let there = match agent::open_at(globals, &endpoint, &known.cluster).await {
+            Ok(there) if Some(there.status.node) != before => there.status,
+            _ => continue,
+        };
+        if let Some((request_id, record)) = taken_over {
+            let (now, before) = (&there.name, &record.name);
+            globals.note(&format!("{place} now belongs to {now}, not to {before}"));
+            if let Some(record) = world.machines.get_mut(&request_id) {
+                record.access = None;
+            }
+        }
+        move_to(&mut world, there.node, target);
+    }
+    world
+}
+
+/// The addresses of a host; none if its name only exists in the user's `ssh_config`.
+async fn addresses(place: &SshDestination) -> Vec<IpAddr> {
+    let found = tokio::net::lookup_host((place.host.as_str(), 0)).await;
+    found.map_or_else(|_| Vec::new(), |found| found.map(|it| it.ip().to_canonical()).collect())
+}
+
+/// Whether a member reports one of these addresses.
+fn is_members(members: &[Member], addresses: &[IpAddr]) -> bool {
+    let mut endpoints = members.iter().flat_map(|member| &member.endpoints);
+    endpoints.any(|endpoint| addresses.contains(&endpoint.ip().to_canonical()))
+}
+
+/// Whether `node` reports other addresses than `address`, or another member reports this one.
+fn may_have_moved(members: &[Member], node: NodeId, address: IpAddr) -> bool {
+    let has = |member: &Member| {
+        member.endpoints.iter().any(|endpoint| endpoint.ip().to_canonical() == address)
+    };
+    members.iter().any(|member| {
+        if member.id == node {
+            member.status == Status::Alive && !member.endpoints.is_empty() && !has(member)
+        } else {
+            has(member)
+        }
+    })
+}
+
+fn move_to(world: &mut ClusterState, node: NodeId, target: &SlaveTarget) {
+    let record = world.machines.values_mut().find(|record| record.node == Some(node));
+    if let Some(MachineAccess::Ssh { destination, via, .. }) =
+        record.and_then(|record| record.access.as_mut())
+    {
+        destination.clone_from(&target.destination);
+        via.clone_from(&target.via);
+    }
+}
+
+/// Stores the endpoints of the new members, so that any of them can be asked later.
+pub(super) fn save_endpoints(
+    globals: &GlobalOptions,
+    built: &BatchReport,
+    asked: Option<&Connection>,
+) {
+    let Some(genesis) = &built.genesis else { return };
+    let asked = asked.map(|connection| &connection.endpoint);
+    let accesses = built.outcomes.iter().filter(|outcome| outcome.node.is_some());
+    let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
+    endpoint_cache::keep_keys(globals, genesis.cluster_id(), accesses, true);
+    let kept = agent::read_contexts(globals).and_then(|mut contexts| {
+        remember_endpoints(&mut contexts, genesis, &built.outcomes, asked);
+        contexts.forget_gone();
+        contexts.save(&globals.home).map_err(CliError::from)
+    });
+    if let Err(error) = kept {
+        globals.note(&error.render(false));
+    }
+}
+
+/// The member that was asked is tried first, otherwise the first member of the cluster. It knows all the
+/// others, which may not know each other yet.
+fn remember_endpoints(
+    contexts: &mut Contexts,
+    genesis: &Genesis,
+    outcomes: &[job::MachineOutcome],
+    asked: Option<&Endpoint>,
+) {
+    let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
+    let founder = founder.and_then(cluster_snapshot::endpoint);
+    let endpoints: Vec<_> = outcomes.iter().filter_map(cluster_snapshot::endpoint).collect();
+    for endpoint in endpoints.iter().rev().chain(&founder).chain(asked) {
+        contexts.remember(&genesis.name, Some(genesis), endpoint);
+    }
+}
+
+/// Prints where the recovery key of a new cluster is.
+pub(super) fn print_recovery_key(globals: &GlobalOptions, built: &BatchReport) {
+    let Some(genesis) = &built.genesis else { return };
+    let path = Home::new(&globals.home).recovery_file(genesis.cluster_id());
+    if path.exists() {
+        let path = path.display();
+        globals.note(&format!(
+            "the recovery key is {path}: keep a private copy outside this computer"
+        ));
+    }
+}
+
+/// Runs the hooks for every machine that was created or added. `members` are the members afterwards.
+/// Reports hooks that fail.
+pub(super) async fn run_hooks(
+    globals: &GlobalOptions,
+    all: &Hooks,
+    records: &MachineRecords,
+    outcomes: &[MachineOutcome],
+    members: Option<&[Member]>,
+) {
+    let home = Home::new(&globals.home);
+    for outcome in outcomes.iter().filter(|outcome| outcome.failure.is_none()) {
+        let made =
+            outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
+        let machine =
+            made.map(|(request_id, record)| hooks::machine(request_id, &as_it_is(record, outcome)));
+        for event in
+            [HookEvent::AfterStartInstance, HookEvent::AfterSlave, HookEvent::AfterAssimilate]
+        {
+            let happened = match event {
+                HookEvent::AfterStartInstance => !outcome.is_adopted,
+                HookEvent::AfterAssimilate => outcome.node.is_some(),
+                _ => true,
+            };
+            if !happened {
+                continue;
+            }
+            // This computer is not a member.
+            let payload =
+                json!({"event": event, "node": null, "machine": machine, "members": members});
+            for run in hooks::run_all(all, event, &payload, &home).await {
+                if let HookOutcome::Failed { why } = run.outcome {
+                    globals.note(&format!("hook {}: {why}", run.hook));
+                }
+            }
+        }
+    }
+}
+
+/// The record with the result: the machine's name in the cluster, its key and its endpoint.
+fn as_it_is(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
+    let name = outcome.machine.parse::<Name>().unwrap_or_else(|_| record.name.clone());
+    let (node, access) = (outcome.node, outcome.access.clone());
+    MachineRecord { name, access, node, ..record.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{MachineAccess, Name};
+
+    use super::*;
+
+    #[test]
+    fn founding_member_is_contacted_before_the_other_new_members() {
+        let name: Name = "lab".parse().unwrap();
+        let genesis = Genesis { founder: key(2).node_id(), nonce: 1, name: name.clone() };
+        let outcome = |number| job::MachineOutcome {
+            machine: format!("local-{number}"),
+            request_id: None,
+            is_adopted: false,
+            node: Some(key(number).node_id()),
+            access: Some(MachineAccess::Local { home: format!("/{number}").into() }),
+            summary: "joined".to_owned(),
+            notes: Vec::new(),
+            failure: None,
+        };
+        let outcomes: Vec<_> = (1..4).map(outcome).collect();
+        let learnt = |asked: Option<&Endpoint>| {
+            let mut contexts = Contexts::default();
+            remember_endpoints(&mut contexts, &genesis, &outcomes, asked);
+            contexts.contexts[&name].connections.clone()
+        };
+        let endpoint = |number: u8| Endpoint::Unix(format!("/{number}/agent/agent.sock").into());
+        assert_eq!(learnt(None), [endpoint(2), endpoint(1), endpoint(3)]);
+        assert_eq!(
+            learnt(Some(&endpoint(9))),
+            [endpoint(9), endpoint(2), endpoint(1), endpoint(3)]
+        );
+    }
+}

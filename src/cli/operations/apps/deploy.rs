@@ -1,0 +1,283 @@
+//! Deploys an app: prepares a revision, plans it or performs it. The rules are in [`raptor_api::deploy`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use raptor_api::deploy::{self, DeployOutcome, DeployResult};
+use raptor_api::request::{ListVolumes, PutArtefact};
+use raptor_api::{AppState, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
+use raptor_compose::{Content, Reading};
+use raptor_model::{AppRecord, AppSpec, Attempt, Deploy, Name, Progress, Revision, SecretRecord};
+use raptor_planner::services::{ServiceChange, Step, changes};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::cli::connect::Connection;
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::{LocalImage, follow, person, pin_images, push_image};
+use crate::cli::operations::secrets;
+use crate::cli::secret_decryption;
+
+/// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
+const VERSIONS_MAX: u32 = 100;
+
+/// A revision that is ready to be deployed. Nothing of it is in the cluster yet.
+pub struct Deployment {
+    connection: Connection,
+    started: Instant,
+    record: Option<AppRecord>,
+    spec: AppSpec,
+    attempt: Attempt,
+    writes: Vec<DocumentChange>,
+    /// The files that travel with the revision, by their SHA-256.
+    contents: BTreeMap<String, Content>,
+    images: Vec<LocalImage>,
+    /// True if `writes` change nothing but who wanted the revision.
+    is_same: bool,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct DeployPlan {
+    pub app: String,
+    pub revision: Revision,
+    pub changes: Vec<ServiceChange>,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Deployed {
+    pub app: String,
+    pub revision: Revision,
+    pub result: DeployResult,
+    pub seconds: f64,
+    pub published: Vec<String>,
+    pub services: Vec<ServiceReport>,
+    pub error: Option<DeployFailure>,
+    /// The revision that runs, which is another one after a rollback.
+    #[serde(skip)]
+    pub running: Revision,
+}
+
+#[derive(Debug, Serialize)]
+pub struct DeployFailure {
+    pub kind: FailureKind,
+    pub message: String,
+    /// The last lines of the task that failed.
+    pub log: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureKind {
+    Superseded,
+    PortTaken,
+    NoNodes,
+    NotReady,
+}
+
+impl Deployment {
+    /// With names in `only`, the other services stay as they are.
+    pub async fn prepare(
+        globals: &GlobalOptions,
+        connection: Connection,
+        mut reading: Reading,
+        only: &[String],
+    ) -> Result<Self, CliError> {
+        let started = Instant::now();
+        let client = &connection.client;
+        let document = client.document().await?;
+        let record = deploy::records(&document).remove(&reading.app.name);
+        let old = record.as_ref().and_then(deploy::running_spec);
+        let mut writes =
+            file_secrets(globals, &connection, &document, record.as_ref(), &mut reading).await?;
+        let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
+            let known = reading.app.services.keys().map(String::as_str);
+            CliError::unknown("service", name, known, "the file lists them")
+        })?;
+        let mut warnings = Vec::new();
+        let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
+
+        // Folders of the machine are on the member that the first deploy talked to.
+        let members = client.members().await?;
+        let first = record.as_ref().and_then(|record| record.node);
+        let first = first.filter(|node| members.iter().any(|member| member.id == *node));
+        let node = first.unwrap_or(connection.status.node);
+        let by = Deploy { by: person(), at: wall_clock() };
+        let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
+        // A removal is a change: a number that was set by hand ends with a file that names one.
+        let is_same = writes.is_empty()
+            && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
+        writes.extend(own);
+        let contents = reading.contents;
+        Ok(Self {
+            connection,
+            started,
+            record,
+            spec,
+            attempt,
+            writes,
+            contents,
+            images,
+            is_same,
+            warnings,
+        })
+    }
+
+    /// The result, if this revision runs and is ready.
+    pub async fn already_deployed(&self) -> Result<Option<Deployed>, CliError> {
+        let status = self.connection.client.apps().await?.into_iter().find(|status| {
+            status.app == self.spec.name
+                && status.state == AppState::Ready
+                && status.revision == *self.attempt.revision()
+        });
+        let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
+        Ok((self.is_same && outcome.status.is_some()).then(|| self.result(outcome, false)))
+    }
+
+    /// The plan without its steps, which only the members know.
+    pub fn summary(&self) -> DeployPlan {
+        DeployPlan {
+            app: self.spec.name.clone(),
+            revision: self.attempt.revision().clone(),
+            changes: changes(self.record.as_ref().and_then(deploy::running_spec), &self.spec),
+            steps: Vec::new(),
+        }
+    }
+
+    pub async fn plan(&self) -> Result<DeployPlan, CliError> {
+        let plan = PlanRequest {
+            app: self.spec.name.clone(),
+            revision: self.spec.revision(),
+            json: self.spec.to_canonical_json(),
+        };
+        let steps = self.connection.client.call(&plan).await?;
+        Ok(DeployPlan { steps, ..self.summary() })
+    }
+
+    /// Finds volumes that are older than the app. Returns the changes for [`Self::perform`], and warnings.
+    pub async fn place_volumes(&self) -> Result<(Vec<DocumentChange>, Vec<String>), CliError> {
+        let unplaced = deploy::unplaced_volumes(self.record.as_ref(), &self.spec);
+        if unplaced.is_empty() {
+            return Ok((Vec::new(), Vec::new()));
+        }
+        let client = &self.connection.client;
+        let (existing, members) = tokio::try_join!(client.call(&ListVolumes), client.members())?;
+        Ok(deploy::place_volumes(&self.spec, &unplaced, &existing, &members))
+    }
+
+    /// Copies files and images to the cluster, writes the revision, and follows it unless `detach` is set.
+    pub async fn perform(
+        &self,
+        globals: &GlobalOptions,
+        volumes: Vec<DocumentChange>,
+        detach: bool,
+        progress: &dyn Progress,
+        interrupt: &Interrupt,
+    ) -> Result<Deployed, CliError> {
+        let (client, app) = (&self.connection.client, &self.spec.name);
+        for (sha256, content) in &self.contents {
+            let bytes = match content {
+                Content::Inline(bytes) => bytes.clone(),
+                Content::File(path) => std::fs::read(path)
+                    .map_err(|error| CliError::file("read", path.as_ref(), &error))?,
+            };
+            client.upload(&PutArtefact { digest: sha256.clone() }, bytes).await?;
+        }
+        for image in &self.images {
+            push_image(globals, client, image, progress).await?;
+        }
+        let note = format!("deploy {app} {}", self.attempt.revision());
+        let request = WriteRequest { note, changes: [self.writes.clone(), volumes].concat() };
+        client.write(&request).await?;
+        if detach {
+            return Ok(self.result(
+                DeployOutcome { result: DeployResult::Started, status: None, error: None },
+                false,
+            ));
+        }
+        let outcome = follow(client, app, &self.attempt, progress, interrupt).await?;
+        // A plan assumes that every task works, so it fails only if no member can run one.
+        let has_no_member =
+            matches!(outcome.result, DeployResult::NotReady | DeployResult::RolledBack)
+                && self.plan().await.is_ok_and(|plan| {
+                    plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
+                });
+        Ok(self.result(outcome, has_no_member))
+    }
+
+    fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
+        let DeployOutcome { result, status, error } = outcome.checking_ports();
+        let (mut services, mut log, mut running) = (Vec::new(), Vec::new(), Revision::default());
+        if let Some(mut status) = status {
+            self.connection.name_places(&mut status);
+            (services, log, running) = (status.services, status.log, status.revision);
+        }
+        let kind = match result {
+            DeployResult::Superseded => FailureKind::Superseded,
+            DeployResult::PortTaken => FailureKind::PortTaken,
+            _ if has_no_member => FailureKind::NoNodes,
+            _ => FailureKind::NotReady,
+        };
+        Deployed {
+            app: self.spec.name.clone(),
+            revision: self.attempt.revision().clone(),
+            result,
+            seconds: self.started.elapsed().as_secs_f64(),
+            published: services.iter().flat_map(|service| service.published.clone()).collect(),
+            services,
+            error: error.map(|message| DeployFailure { kind, message, log }),
+            running,
+        }
+    }
+}
+
+/// The changes for values that the cluster does not have. Gives the app in `reading` the names that hold its
+/// values.
+///
+/// A new value gets a name that no revision of the app uses: `APP-NAME`, `APP-NAME-v2` and so on. So it makes
+/// a new revision, and a rollback finds the old value.
+async fn file_secrets(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    document: &Value,
+    record: Option<&AppRecord>,
+    reading: &mut Reading,
+) -> Result<Vec<DocumentChange>, CliError> {
+    let mut changes = Vec::new();
+    if reading.secrets.is_empty() {
+        return Ok(changes);
+    }
+    let open = secret_decryption::open(globals, document, connection.status.cluster_id)?;
+    let kept = record.into_iter().flat_map(AppRecord::all_specs);
+    let in_use: BTreeSet<&str> = kept.flat_map(AppSpec::secrets).collect();
+    for new in &reading.secrets {
+        let first = new.name.parse::<Name>().map_err(|error| CliError::usage(error.to_string()))?;
+        // A name that is as long as names can be has no other form.
+        let later = (2..=VERSIONS_MAX)
+            .filter_map(|number| format!("{first}-v{number}").parse::<Name>().ok());
+        let later =
+            later.filter(|name| reading.secrets.iter().all(|other| other.name != name.as_str()));
+        let names: Vec<Name> = std::iter::once(first.clone()).chain(later).collect();
+        let has_value = |name: &&Name| open(name.as_str()).is_ok_and(|value| value == new.value);
+        let stored = names.iter().find(has_value);
+        let name = stored
+            .or_else(|| names.iter().find(|name| !in_use.contains(name.as_str())))
+            .unwrap_or(&first);
+        let mounts = reading.app.services.values_mut().flat_map(|service| &mut service.secrets);
+        for mount in mounts.filter(|mount| mount.secret == new.name) {
+            mount.secret = name.to_string();
+        }
+        if stored.is_none() {
+            let note = secrets::note_of_app(&reading.app.name);
+            let record = SecretRecord { note, ..SecretRecord::default() };
+            let value = || Ok(new.value.clone());
+            changes
+                .push(secrets::sealed(globals, connection, document, name, record, value).await?);
+        }
+    }
+    Ok(changes)
+}

@@ -1,0 +1,184 @@
+//! Queries the configured compute types, and creates images of their machines.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use raptor_machines::compute::catalog::Catalog;
+use raptor_machines::compute::error::ComputeError;
+use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
+use raptor_machines::executor::{
+    ExecutorContext, ExecutorSettings, MachineExecutor, driver_settings,
+};
+use raptor_model::Progress;
+use raptor_sys::files::OWN_PROGRAM;
+use serde::Serialize;
+
+use crate::cli::connect::agent;
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::{check_known, user};
+use crate::cli::{configuration, secret_decryption};
+
+#[derive(Debug, Serialize)]
+pub struct ComputeTypeSummary {
+    pub name: String,
+    pub driver: String,
+    pub description: String,
+    /// True if `spawn` uses it by default.
+    pub is_default: bool,
+}
+
+/// All configured compute types, by name.
+pub async fn configured(globals: &GlobalOptions) -> Result<Vec<ComputeTypeSummary>, CliError> {
+    let (LoadedConfig { config, .. }, _) = config_and_secrets(globals).await?;
+    let usable = config.compute_types.iter().filter(|(_, it)| it.available);
+    Ok(usable
+        .map(|(name, compute_type)| ComputeTypeSummary {
+            name: name.clone(),
+            driver: compute_type.driver.clone(),
+            description: compute_type.description.clone(),
+            is_default: *name == config.default_compute_type,
+        })
+        .collect())
+}
+
+/// Checks whether a compute type, or the default one, can create machines. Returns its name, and a
+/// summary of what would create them.
+pub async fn check_available(
+    globals: &GlobalOptions,
+    compute_type: Option<String>,
+) -> Result<(String, String), CliError> {
+    let driver = open(globals, compute_type).await?;
+    let available = driver.check().await.map_err(|error| to_error(&error))?;
+    Ok((driver.name().to_owned(), available.summary))
+}
+
+/// The name of a compute type, and its catalog if it has one.
+pub async fn catalog(
+    globals: &GlobalOptions,
+    compute_type: Option<String>,
+) -> Result<(String, Option<Catalog>), CliError> {
+    let driver = open(globals, compute_type).await?;
+    let catalog = driver.catalog().await.map_err(|error| to_error(&error))?;
+    Ok((driver.name().to_owned(), catalog))
+}
+
+async fn open(
+    globals: &GlobalOptions,
+    compute_type: Option<String>,
+) -> Result<Box<dyn Driver>, CliError> {
+    let (LoadedConfig { config, .. }, secrets) = config_and_secrets(globals).await?;
+    let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
+    let folder = Home::new(&globals.home).machines_folder();
+    let settings = driver_settings(&config, &name)?;
+    compute::open_with(&name, &settings, &folder, secrets).map_err(|error| to_error(&error))
+}
+
+/// The configuration and the secrets: those of the cluster, if there is one, and those of this home.
+pub(super) async fn config_and_secrets(
+    globals: &GlobalOptions,
+) -> Result<(LoadedConfig, SecretLookup), CliError> {
+    let Some(connection) = agent::open_if_any(globals).await? else {
+        return Ok((configuration::loaded(globals, None)?, compute::no_secrets()));
+    };
+    let document = connection.client.document().await?;
+    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id)?;
+    Ok((configuration::loaded(globals, Some(&document))?, secrets))
+}
+
+fn to_error(error: &ComputeError) -> CliError {
+    user(error).with_hint(error.hint())
+}
+
+/// An image that can be created.
+pub struct ImageBuild {
+    pub compute_type: String,
+    server_type: String,
+    pub image: String,
+    loaded: (Config, Modules),
+    secrets: SecretLookup,
+}
+
+impl ImageBuild {
+    /// Missing values come from the configuration.
+    pub async fn prepare(
+        globals: &GlobalOptions,
+        compute_type: Option<String>,
+        server_type: Option<String>,
+        image: Option<String>,
+    ) -> Result<Self, CliError> {
+        let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals).await?;
+        let compute_type = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
+        let server_type = server_type.unwrap_or_else(|| config.default_server_type.clone());
+        check_known("compute type", &compute_type, config.compute_types.keys())?;
+        check_known("server type", &server_type, config.server_types.keys())?;
+        let image = image.unwrap_or_else(|| format!("raptor-{server_type}"));
+        let driver = configuration::open_driver(globals, &config, &compute_type, secrets.clone())?;
+        if !driver.has_images() {
+            let error =
+                CliError::user(format!("the compute type {compute_type} does not support images"));
+            return Err(error.with_hint("choose a Docker compute type with --compute-type"));
+        }
+        Ok(Self { compute_type, server_type, image, loaded: (config, modules), secrets })
+    }
+
+    pub async fn perform(
+        self,
+        globals: &GlobalOptions,
+        progress: Arc<dyn Progress>,
+        interrupt: Interrupt,
+    ) -> Result<(), CliError> {
+        let executor = executor(globals, self.loaded, self.secrets, progress, interrupt);
+        Box::pin(executor.create_image(&self.compute_type, &self.server_type, &self.image)).await?;
+        Ok(())
+    }
+}
+
+/// Destroys the machines that interrupted image builds left, after a confirmation. Returns how many
+/// there were. With `--dry-run`, it only counts them.
+pub async fn destroy_leftovers(
+    globals: &GlobalOptions,
+    progress: Arc<dyn Progress>,
+    interrupt: Interrupt,
+) -> Result<usize, CliError> {
+    if !Home::new(&globals.home).temporary_machines_folder().exists() {
+        return Ok(0);
+    }
+    let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals).await?;
+    let executor = executor(globals, (config, modules), secrets, progress, interrupt);
+    let count = executor.count_leftovers();
+    if globals.dry_run || count == 0 {
+        return Ok(count);
+    }
+    confirm(globals, &format!("destroy {count} machines left by interrupted image builds")).await?;
+    Ok(executor.destroy_leftovers().await?)
+}
+
+fn executor(
+    globals: &GlobalOptions,
+    (config, modules): (Config, Modules),
+    secrets: SecretLookup,
+    progress: Arc<dyn Progress>,
+    interrupt: Interrupt,
+) -> MachineExecutor {
+    MachineExecutor::new(ExecutorContext {
+        home: Home::new(&globals.home),
+        cluster: config.cluster.name.clone(),
+        config,
+        modules,
+        secrets,
+        settings: ExecutorSettings {
+            concurrent: 1,
+            identity_file: None,
+            sudo_password: None,
+            force: false,
+            binary: PathBuf::from(OWN_PROGRAM),
+            member: None,
+        },
+        progress,
+        interrupt: interrupt.into_watch(),
+    })
+}

@@ -1,0 +1,146 @@
+//! Encrypts a secret for the members that may read it, and finds the apps and settings that need one.
+
+use raptor_api::DocumentChange;
+use raptor_api::deploy::records;
+use raptor_machines::recovery_key;
+use raptor_model::{AppRecord, FieldPath, Member, Name, NodeId, Role, SecretRecord, Selector};
+use raptor_planner::machines::RecipientCandidate;
+use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
+use raptor_store::secrets::AgeRecipient;
+use raptor_store::secrets::envelope_encryption::seal;
+use raptor_sys::clock::{self, wall_clock};
+use serde_json::{Value, json};
+
+use crate::cli::connect::Connection;
+use crate::cli::error::{CliError, ErrorKind};
+use crate::cli::global_options::GlobalOptions;
+
+/// The change that stores `text` as the only value of the secret `record`.
+pub async fn sealed(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    document: &Value,
+    name: &Name,
+    mut record: SecretRecord,
+    text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CliError>,
+) -> Result<DocumentChange, CliError> {
+    let members = connection.client.members().await?;
+    let holders = holders(document, &members, &record.select);
+    let recovery = recipients(document)?;
+    if holders.is_empty() && recovery.is_empty() {
+        return Err(CliError::user("no member can read it, and there is no recovery key")
+            .with_hint(
+                "choose labels that `raptor members -o wide` shows, or create a recovery key: \
+                 `raptor secret recovery --new`",
+            ));
+    }
+    if holders.is_empty() {
+        globals.note("no member can read it yet, only the recovery key");
+    }
+    let text = text()?;
+    let random = |error| CliError::caused(ErrorKind::User, &error);
+    let seed = zeroize::Zeroizing::new(clock::random::<32>().map_err(random)?);
+    let value = seal(&text, holders, &recovery, wall_clock(), &seed)
+        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let id = clock::value_id().map_err(random)?;
+    record.values = [(id, value)].into();
+    let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
+    Ok(DocumentChange::Set { path, value: json!(record) })
+}
+
+/// The members that may read a secret with this selector, as far as is known.
+fn holders(document: &Value, members: &[Member], select: &Selector) -> Vec<NodeId> {
+    let mut holders = Vec::new();
+    for member in members {
+        let role = &document[MEMBERS][member.id.to_string()]["role"];
+        let role = serde_json::from_value::<Role>(role.clone()).unwrap_or_default();
+        let candidate = RecipientCandidate { name: &member.name, role, seen: Some(member) };
+        if candidate.may_hold(select) == Some(true) {
+            holders.push(member.id);
+        }
+    }
+    holders
+}
+
+/// The public halves of the recovery keys in the document.
+pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CliError> {
+    recovery_key::recipients(document).map_err(|error| {
+        CliError::caused(ErrorKind::User, &error)
+            .with_hint("`raptor secret recovery --new` creates a new one")
+    })
+}
+
+/// What the keys of settings that name a secret end with.
+const KEYS: [&str; 2] = ["secret", "sealed_with"];
+
+/// The apps and settings that need the secret `name`.
+pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
+    let apps = records(document).into_iter().filter(|(_, record)| needs(record, name));
+    let mut users: Vec<String> = apps.map(|(app, _)| format!("the app {app}")).collect();
+    if let Some(config) = document.get(CONFIG) {
+        search(config, &FieldPath::root(), name, &mut users);
+    }
+    users
+}
+
+/// The note of the secrets that a deploy of `app` stores.
+pub fn note_of_app(app: &str) -> String {
+    format!("of the app {app}")
+}
+
+/// The paths of the secrets that deploys of `app` have stored, and that nothing else needs.
+pub fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
+    let (note, user) = (note_of_app(app), format!("the app {app}"));
+    let secrets = document.get(SECRETS).and_then(Value::as_object).into_iter().flatten();
+    let own = secrets.filter(|(_, record)| record["note"] == note);
+    own.filter_map(|(name, _)| name.parse::<Name>().ok())
+        .filter(|name| users_of(document, name).iter().all(|other| *other == user))
+        .map(|name| FieldPath::root().join(SECRETS).join(name.as_str()))
+        .collect()
+}
+
+/// True if the revision that runs, or the one that must run, needs it.
+fn needs(record: &AppRecord, name: &Name) -> bool {
+    record.current_specs().any(|spec| spec.secrets().contains(name.as_str()))
+}
+
+fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>) {
+    let Value::Object(fields) = value else {
+        let items = value.as_array().into_iter().flatten().enumerate();
+        return items.for_each(|(index, item)| {
+            search(item, &path.join(index.to_string()), name, found);
+        });
+    };
+    for (key, value) in fields {
+        let path = path.join(key);
+        if KEYS.iter().any(|end| key.ends_with(end)) && value.as_str() == Some(name.as_str()) {
+            found.push(path.to_string());
+        }
+        search(value, &path, name, found);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn apps_and_settings_that_need_a_secret_are_found() {
+        let spec = json!({
+            "name": "shop", "services": {"web": {"environment": {"KEY": "secret://token"}}},
+        });
+        let document = json!({
+            "apps": {"shop": {"desired": "a.2", "revisions": {"a": spec.to_string()}}},
+            "config": {
+                "artefacts": {"data": {"sealed_with": "token"}, "other": {"sealed_with": "vault"}},
+                "user": {"note": "token"},
+            },
+        });
+        let users = |name: &str| users_of(&document, &name.parse().unwrap());
+        assert_eq!(users("token"), ["the app shop", "artefacts.data.sealed_with"]);
+        assert_eq!(users("vault"), ["artefacts.other.sealed_with"]);
+        assert!(users("unused").is_empty());
+    }
+}

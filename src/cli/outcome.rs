@@ -1,0 +1,80 @@
+//! What a command returns, and the one place that acts on it: it honours `--dry-run`, prints the result and
+//! chooses the exit status.
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::output::{AnyReport, Report, print_report};
+
+pub type CommandResult<'a> = Result<Outcome<'a>, CliError>;
+
+pub enum Outcome<'a> {
+    Done(Box<dyn AnyReport>),
+    /// Something is to be changed. Only one of the two is ever polled, so a command that returns this
+    /// cannot forget `--dry-run`.
+    Change {
+        plan: LocalBoxFuture<'a, CommandResult<'a>>,
+        perform: LocalBoxFuture<'a, CommandResult<'a>>,
+    },
+    /// The command has no result: it has streamed its output, or has none.
+    Ended(ExitStatus),
+}
+
+impl<R: Report + 'static> From<R> for Outcome<'_> {
+    fn from(report: R) -> Self {
+        Self::Done(Box::new(report))
+    }
+}
+
+impl<'a> Outcome<'a> {
+    pub const ENDED: Self = Self::Ended(ExitStatus::DONE);
+
+    /// `--dry-run` prints `plan`; otherwise `perform` runs.
+    pub fn change(
+        plan: impl Report + 'static,
+        perform: impl Future<Output = CommandResult<'a>> + 'a,
+    ) -> Self {
+        Self::change_with(async { Ok(plan.into()) }, perform)
+    }
+
+    /// Like [`Self::change`], for a plan that costs requests which the run does not need.
+    pub fn change_with(
+        plan: impl Future<Output = CommandResult<'a>> + 'a,
+        perform: impl Future<Output = CommandResult<'a>> + 'a,
+    ) -> Self {
+        Self::Change { plan: Box::pin(plan), perform: Box::pin(perform) }
+    }
+
+    /// Performs the change unless this is a dry run, and prints the result.
+    pub async fn finish(mut self, globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+        loop {
+            self = match self {
+                Self::Done(report) => return print_report(report.as_ref(), globals.style()),
+                Self::Ended(status) => return Ok(status),
+                Self::Change { plan, .. } if globals.dry_run => plan.await?,
+                Self::Change { perform, .. } => perform.await?,
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::arguments::Arguments;
+
+    #[tokio::test]
+    async fn dry_run_shows_the_plan_and_performs_nothing() {
+        for (option, expected) in [("--dry-run", ExitStatus::DONE), ("--yes", ExitStatus::PARTIAL)]
+        {
+            let words = ["raptor", "--home", "/h", option, "members"];
+            let globals = GlobalOptions::new(Arguments::parse_from(words).global).unwrap();
+            let perform = async { Ok(Outcome::Ended(ExitStatus::PARTIAL)) };
+            let outcome = Outcome::change_with(async { Ok(Outcome::ENDED) }, perform);
+            assert_eq!(outcome.finish(&globals).await, Ok(expected));
+        }
+    }
+}
