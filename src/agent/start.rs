@@ -77,7 +77,7 @@ pub struct StartedAgent {
     genesis: Genesis,
     controller: ControllerHandle,
     queue: ControllerQueue,
-    pub services: AgentContext,
+    pub context: AgentContext,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +139,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone());
     let (controller, queue) = ControllerHandle::new(Vault::new(vec![Decryptor::member(&key)]));
-    let (services, peers, fetcher) = serve(&home, &key, &handle, client, &controller, &peer_table);
+    let (context, peers, fetcher) = serve(&home, &key, &handle, client, &controller, &peer_table);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
     let parts = CoreParts {
@@ -184,7 +184,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         genesis,
         controller,
         queue,
-        services,
+        context,
     })
 }
 
@@ -215,7 +215,7 @@ fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
     Ok(genesis)
 }
 
-/// The server for other members, the API's services, and the artefact fetcher.
+/// The server for other members, the context of the API, and the artefact fetcher.
 fn serve(
     home: &Home,
     key: &SecretKey,
@@ -238,8 +238,8 @@ fn serve(
         &home.socket_file(),
         controller.apps.service_ports.clone(),
     );
-    let services = AgentContext::new(me, handle.clone(), client, controller.clone(), images, home);
-    (services, peers, fetcher)
+    let context = AgentContext::new(me, handle.clone(), client, controller.clone(), images, home);
+    (context, peers, fetcher)
 }
 
 /// The last endpoints of the other members. The members that were named when this machine joined are first: a
@@ -277,21 +277,21 @@ impl StartedAgent {
     /// Everything is on disk afterwards. Returns the lock: nobody else can start in the home until it is
     /// dropped.
     pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<(), AgentFailure>) {
-        let handle = self.services.handle().clone();
+        let handle = self.context.handle().clone();
         let (home, genesis, queue) = (self.home.clone(), self.genesis, self.queue);
         let (cluster, me) = (genesis.cluster_id(), self.core.me());
         let retired = self.controller.apps.clone();
-        let services = self.services.clone();
-        let apps = AppController::new(home.clone(), cluster, me, services, &self.controller);
+        let context = self.context.clone();
+        let apps = AppController::new(home.clone(), cluster, me, context, &self.controller);
         // The sets abort their tasks also if this future is dropped.
         let (mut background, mut fleet) = (JoinSet::new(), JoinSet::new());
         background.spawn(apps.run());
-        background.spawn(self.services.images().clone().clean());
+        background.spawn(self.context.images().clone().clean());
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
         background.spawn(certificates.run());
         if controls_fleet {
-            let client = self.services.api_of(me);
+            let client = self.context.api_of(me);
             let fleet_controller =
                 FleetController::new(home, genesis, handle, client, self.controller, queue);
             fleet.spawn(fleet_controller.run());

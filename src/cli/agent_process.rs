@@ -50,8 +50,8 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let listener =
         server::listen(&home).map_err(|error| CliError::file("listen on", &path, &error))?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let services = started.services.clone();
-    let serving = tokio::spawn(server::serve(listener, services, async {
+    let context = started.context.clone();
+    let serving = tokio::spawn(server::serve(listener, context, async {
         // If the sender is dropped, that also means: stop.
         let _ = stopped.await;
     }));

@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 struct Machine {
     folder: tempfile::TempDir,
     node: NodeId,
-    services: Option<AgentContext>,
+    context: Option<AgentContext>,
     task: Option<JoinHandle<Result<(), AgentFailure>>>,
 }
 
@@ -61,7 +61,7 @@ impl Machine {
         };
         let home = Home::new(folder.path());
         let node = initialise::initialise(&home, &request).unwrap().node_id;
-        Self { folder, node, services: None, task: None }
+        Self { folder, node, context: None, task: None }
     }
 
     fn home(&self) -> Home {
@@ -74,19 +74,19 @@ impl Machine {
 
     async fn start_with(&mut self, settings: AgentSettings) {
         let started = start(self.home(), settings).await.unwrap();
-        self.services = Some(started.services.clone());
+        self.context = Some(started.context.clone());
         self.task = Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1 }));
     }
 
     /// Serves the API, as the agent's process does.
     fn serve(&self) -> ApiClient {
-        let (listener, agent) = (server::listen(&self.home()).unwrap(), self.services.clone());
+        let (listener, agent) = (server::listen(&self.home()).unwrap(), self.context.clone());
         tokio::spawn(server::serve(listener, agent.unwrap(), std::future::pending()));
         ApiClient::new(&self.home().socket_file()).unwrap()
     }
 
     fn handle(&self) -> &AgentHandle {
-        self.services.as_ref().unwrap().handle()
+        self.context.as_ref().unwrap().handle()
     }
 
     /// Like a power failure: without goodbyes and without finishing any work.
@@ -269,7 +269,7 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
     machines[2].crash().await;
     let copied = std::process::Command::new("cp").arg("-a").arg(disk).arg(folder.path()).status();
     assert!(copied.unwrap().success());
-    let mut copy = Machine { folder, node: machines[2].node, services: None, task: None };
+    let mut copy = Machine { folder, node: machines[2].node, context: None, task: None };
     // The members only talk to one of the two at a time. The other one must notice soon.
     let mut short_timers = AgentSettings::default();
     short_timers.mesh.ping_interval = Duration::from_millis(100);
@@ -331,7 +331,7 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
 async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_process() {
     let machines = cluster(2).await;
     let node = machines[0].node;
-    let [own, other] = [0, 1].map(|index| machines[index].services.as_ref().unwrap());
+    let [own, other] = [0, 1].map(|index| machines[index].context.as_ref().unwrap());
     for client in [machines[0].serve(), own.api_of(node), other.api_of(node)] {
         assert_eq!(client.status().await.unwrap().node, node);
         assert_eq!(client.call(&GetDocumentLog { limit: Some(1) }).await.unwrap().len(), 1);
