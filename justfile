@@ -13,9 +13,17 @@ ci:
 test *arguments:
     ./runtests.sh {{arguments}}
 
+# the tests with emulated processors, which `just test` leaves out; a release needs them
+hypervisors:
+    ./runtests.sh --hypervisors
+
+# format and lints
+lint:
+    .ci/lint
+
 # format the sources
 fmt:
-    cargo fmt
+    cargo fmt --all
 
 # the files of a release, in dist/: archive, Debian package, installer and checksums
 dist target="":
@@ -29,5 +37,5 @@ bench name="":
 simulate seeds="100000":
     RAPTOR_SIM_SEEDS={{seeds}} cargo test --locked --profile simulation --test it -- \
         sim::the_fleet_comes_back_and_keeps_its_secrets_after_random_faults
-    RAPTOR_DOCUMENT_HISTORIES={{seeds}} cargo test --locked --profile simulation --lib -- document::convergence_tests
+    RAPTOR_DOCUMENT_HISTORIES={{seeds}} cargo test --locked --profile simulation -p raptor-store -- document::convergence_tests
     cargo bench --locked --profile simulation --bench members

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # All tests of raptor.
 #
-#   ./runtests.sh              everything, the slow end-to-end part included
-#   ./runtests.sh -1           once, without the end-to-end part
-#   ./runtests.sh [-1] NAME    only tests whose name contains NAME
-#   ./runtests.sh [-1] ARG...  any arguments of the test runner that may follow its `--`
+#   ./runtests.sh                unit tests and end-to-end tests
+#   ./runtests.sh -1             without the end-to-end tests
+#   ./runtests.sh --hypervisors  only the tests with emulated processors, which the others leave out
+#   ./runtests.sh [-1] NAME      only tests whose name contains NAME
+#   ./runtests.sh [-1] ARG...    any arguments of the test runner that may follow its `--`
 #
 # What the tests need and this computer lacks is installed (Debian, Ubuntu; as root or through a
 # sudo that asks nothing). What cannot be had is left out by name and listed at the end. Only what
@@ -13,21 +14,45 @@ set -euo pipefail
 cd "$(dirname "$0")"
 PATH=$PATH:/usr/sbin:/sbin
 
-END_TO_END=yes
-if [ "${1:-}" = -1 ]; then
-    END_TO_END=no
-    shift
-fi
+SCOPE=all
+case ${1:-} in
+-1) SCOPE=unit && shift ;;
+--hypervisors) SCOPE=hypervisors && shift ;;
+esac
 
 RAPTOR_TEST_RUN=run-$$-$(date +%s)
 export RAPTOR_TEST_RUN
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-auto}
 
-LINT_RUST=1.95 # the release under which the sources are kept free of lints
-LEFT_OUT=()    # one line each: what, and why
-FAULTS=()      # of the sources: one line each
-SKIPPED=()     # arguments of the test runner
-STATE_FILE=    # of the Docker engine, when it was asked for
+LEFT_OUT=()          # one line each: what, and why
+FILTER=()            # arguments of the test runner
+TARGETS=(--locked --workspace --lib --bins --tests)
+BUILD_PID=           # of the compiler, while it runs in the background
+STATE_FILE=          # of the Docker engine, when it was asked for
+ENGINE_WAS_THERE=yes # so it is not ours to stop
+
+# What the end-to-end tests run: PROGRAM PACKAGE TESTS...
+PROGRAMS=(
+    "ssh openssh-client e2e::loopback:: e2e::hosts::"
+    "sshd openssh-server e2e::loopback::"
+    "git git e2e::modules::"
+    "ip iproute2 e2e::namespaces::"
+    "yggdrasil yggdrasil e2e::namespaces::external::"
+    "miniupnpd miniupnpd-nftables e2e::namespaces::port_mapping::"
+    "tcpdump tcpdump e2e::namespaces::no_plaintext::"
+    "pebble pebble e2e::namespaces::certificates::"
+    "ping iputils-ping e2e::namespaces::external:: e2e::namespaces::interface::"
+    "nft nftables e2e::namespaces::interface:: e2e::namespaces::topologies:: e2e::namespaces::chaos::
+        e2e::namespaces::path_mtu:: e2e::namespaces::privacy:: e2e::namespaces::nat::
+        e2e::namespaces::port_mapping:: e2e::hosts::relay::"
+    "age age e2e::secrets::age_itself"
+    "curl curl e2e::port_forwarding:: e2e::install::"
+    "wget wget e2e::install::"
+    "dpkg dpkg e2e::install::debian_package"
+    "jq jq e2e::hosts::driver_plugin::"
+    "vagrant vagrant e2e::hosts::vagrant::"
+    "cloud-init cloud-init cloud_init"
+)
 
 say() { printf '== %s\n' "$*" >&2; }
 fail() { say "$@"; exit 1; }
@@ -39,7 +64,7 @@ leave_out() {
     shift
     LEFT_OUT+=("${*:+$*: }$why")
     for pattern in "$@"; do
-        SKIPPED+=(--skip "$pattern")
+        FILTER+=(--skip "$pattern")
     done
 }
 
@@ -63,6 +88,7 @@ need() { have "$1" || { install "$2" && have "$1"; }; }
 stop_what_we_started() {
     local status=$? id
     trap - EXIT INT TERM
+    [ -z "$BUILD_PID" ] || kill "$BUILD_PID" 2>/dev/null || true
     if have docker && [ -n "$STATE_FILE" ]; then
         # A test that was killed could not take its hosts away.
         for id in $(docker ps -aq --filter "label=raptor.test.run=$RAPTOR_TEST_RUN" 2>/dev/null); do
@@ -89,45 +115,20 @@ check_toolchain() {
     fi
 }
 
-# What the end-to-end tests need; each thing that cannot be had takes its tests out.
-prepare_end_to_end() {
-    need ssh openssh-client ||
-        leave_out "no ssh, and no right to install openssh-client" e2e::loopback:: e2e::hosts::
-    need sshd openssh-server ||
-        leave_out "no sshd, and no right to install openssh-server" e2e::loopback::
-    need git git || leave_out "no git, and no right to install it" e2e::modules::
-    need yggdrasil yggdrasil ||
-        leave_out "no yggdrasil, and no right to install it" e2e::namespaces::external::
-    need miniupnpd miniupnpd-nftables ||
-        leave_out "no miniupnpd, and no right to install miniupnpd-nftables" \
-            e2e::namespaces::port_mapping::
-    need tcpdump tcpdump ||
-        leave_out "no tcpdump, and no right to install it" e2e::namespaces::no_plaintext::
-    need pebble pebble ||
-        leave_out "no pebble, and no right to install it" e2e::namespaces::certificates::
-    need ping iputils-ping ||
-        leave_out "no ping, and no right to install iputils-ping" \
-            e2e::namespaces::external:: e2e::namespaces::interface::
-    need nft nftables ||
-        leave_out "no nft, and no right to install nftables" \
-            e2e::namespaces::interface:: e2e::namespaces::topologies:: e2e::namespaces::chaos:: \
-            e2e::namespaces::path_mtu:: e2e::namespaces::privacy:: e2e::hosts::relay::
-    need age age || leave_out "no age, and no right to install it" e2e::secrets::age_itself
-    need curl curl ||
-        leave_out "no curl, and no right to install it" e2e::port_forwarding:: e2e::install::
-    need wget wget || leave_out "no wget, and no right to install it" e2e::install::
-    have dpkg || leave_out "no dpkg" e2e::install::debian_package
-    need jq jq || leave_out "no jq, and no right to install it" e2e::hosts::driver_plugin::
-    need vagrant vagrant ||
-        leave_out "no vagrant, and no right to install it" e2e::hosts::vagrant::
-    need cloud-init cloud-init ||
-        leave_out "no cloud-init, and no right to install it" cloud_init
-    need nft nftables || leave_out "no nft, and no right to install nftables" \
-        e2e::namespaces::nat:: e2e::namespaces::port_mapping:: e2e::namespaces::topologies::traffic e2e::namespaces::topologies::a_chain
-    prepare_moto
-    need ip iproute2 || leave_out "no ip, and no right to install iproute2"
-    prepare_docker
-    prepare_hypervisors
+# Installs the missing programs; each one that cannot be had takes its tests out.
+prepare_programs() {
+    local entry words missing=()
+    for entry in "${PROGRAMS[@]}"; do
+        read -ra words <<<"${entry//$'\n'/ }"
+        have "${words[0]}" || missing+=("${words[1]}")
+    done
+    # All at once is much quicker. If one package is unknown here, that fails, and `need` tries each.
+    [ ${#missing[@]} = 0 ] || install "${missing[@]}" || true
+    for entry in "${PROGRAMS[@]}"; do
+        read -ra words <<<"${entry//$'\n'/ }"
+        need "${words[0]}" "${words[1]}" ||
+            leave_out "no ${words[0]}, and ${words[1]} could not be installed" "${words[@]:2}"
+    done
 }
 
 # An EC2 that others wrote. Where Python has no venv its package is installed.
@@ -149,7 +150,6 @@ prepare_docker() {
         leave_out "no Docker engine answers, and only root may start one" e2e::hosts:: docker
         return
     fi
-    trap stop_what_we_started EXIT INT TERM
     if [ "$ENGINE_WAS_THERE" = yes ]; then
         STATE_FILE=none
     elif ! STATE_FILE=$(as_root tests/support/docker.sh start); then
@@ -172,20 +172,17 @@ prepare_docker() {
     say "Docker engine answers; hosts boot from $RAPTOR_TEST_IMAGE"
 }
 
-# A computer with libvirt and LXC, as a container. Without Docker its tests are left out with all hosts.
+# A computer with libvirt and LXC, as a container. Its tests were asked for, so none is left out.
 prepare_hypervisors() {
-    local image
-    [ -n "${RAPTOR_TEST_IMAGE:-}" ] && [ -z "${RAPTOR_TEST_HYPERVISORS:-}" ] || return 0
-    if ! need mmdebstrap mmdebstrap || ! need strip binutils; then
-        leave_out "no mmdebstrap or strip, and no right to install mmdebstrap and binutils" \
-            e2e::hosts::hypervisors::
-    elif ! image=$(as_root env ${DOCKER_HOST:+DOCKER_HOST="$DOCKER_HOST"} tests/support/hypervisors-image.sh); then
-        leave_out "the image with libvirt and LXC could not be built (see above)" e2e::hosts::hypervisors::
-    else
-        RAPTOR_TEST_HYPERVISORS=$image
+    [ -n "${RAPTOR_TEST_IMAGE:-}" ] || fail "the tests of hypervisors need Docker: ${LEFT_OUT[*]}"
+    need mmdebstrap mmdebstrap || fail "no mmdebstrap: apt-get install mmdebstrap"
+    need strip binutils || fail "no strip: apt-get install binutils"
+    if [ -z "${RAPTOR_TEST_HYPERVISORS:-}" ]; then
+        RAPTOR_TEST_HYPERVISORS=$(as_root env ${DOCKER_HOST:+DOCKER_HOST="$DOCKER_HOST"} \
+            tests/support/hypervisors-image.sh) || fail "the image with libvirt and LXC could not be built"
         export RAPTOR_TEST_HYPERVISORS
-        say "libvirt and LXC come from $image"
     fi
+    say "libvirt and LXC come from $RAPTOR_TEST_HYPERVISORS"
 }
 
 # Known vulnerabilities need cargo-deny and its database; the tests ask it only offline.
@@ -194,33 +191,6 @@ prepare_advisories() {
         leave_out "cargo-deny is not installed: advisories are not checked (licences and duplicates are)"
     elif ! timeout 120 cargo deny fetch db >/dev/null 2>&1 && [ ! -d "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs" ]; then
         leave_out "the advisory database cannot be reached: advisories are not checked"
-    fi
-}
-
-# Format and lints. Faults do not keep the tests from running; they are told and count at the end.
-# Other releases of Rust format and lint otherwise: there faults are told and do not count.
-check_sources() {
-    local counts=no
-    case $(rustc --version) in "rustc $LINT_RUST."*) counts=yes ;; esac
-    if ! cargo fmt --version >/dev/null 2>&1; then
-        leave_out "rustfmt is not installed: rustup component add rustfmt"
-    elif say "cargo fmt --check" && ! cargo fmt --check >&2; then
-        found_fault "$counts" "the sources are not formatted: cargo fmt"
-    fi
-    if ! cargo clippy --version >/dev/null 2>&1; then
-        leave_out "clippy is not installed: rustup component add clippy"
-    elif say "cargo clippy" && ! cargo clippy --locked --all-targets --quiet -- -D warnings >&2; then
-        found_fault "$counts" "clippy found faults (see above)"
-    fi
-}
-
-# found_fault COUNTS WHAT
-found_fault() {
-    if [ "$1" = yes ]; then
-        FAULTS+=("$2")
-        say "$2"
-    else
-        leave_out "$2; not counted: lints are kept under Rust $LINT_RUST"
     fi
 }
 
@@ -234,26 +204,40 @@ insert_list() {
 }
 
 run_tests() {
-    local runner=(cargo test --locked --no-fail-fast)
+    local runner=(cargo test --no-fail-fast) list=''
     if cargo nextest --version >/dev/null 2>&1; then
-        runner=(cargo nextest run --locked --no-fail-fast)
+        runner=(cargo nextest run)
     fi
-    local filter=("${SKIPPED[@]}" "$@")
-    [ "$END_TO_END" = no ] || filter=(--include-ignored "${filter[@]}")
-    local list='' status=0
-    [ ${#FAULTS[@]} = 0 ] || list+=$(printf 'fault: %s\n' "${FAULTS[@]}")
-    [ -z "$list" ] || [ ${#LEFT_OUT[@]} = 0 ] || list+=$'\n'
-    [ ${#LEFT_OUT[@]} = 0 ] || list+=$(printf 'left out: %s\n' "${LEFT_OUT[@]}")
-    say "${runner[*]} --lib --bins --tests -- ${filter[*]}"
+    [ ${#LEFT_OUT[@]} = 0 ] || list=$(printf 'left out: %s\n' "${LEFT_OUT[@]}")
+    say "${runner[*]} ${TARGETS[*]} -- $*"
     [ -z "$list" ] || printf '%s\n' "$list" >&2
-    "${runner[@]}" --lib --bins --tests -- "${filter[@]}" 2>&1 | insert_list "$list" || status=$?
-    [ ${#FAULTS[@]} = 0 ] || [ "$status" != 0 ] || status=1
-    return "$status"
+    "${runner[@]}" "${TARGETS[@]}" -- "$@" 2>&1 | insert_list "$list"
 }
 
-ENGINE_WAS_THERE=yes
+trap stop_what_we_started EXIT INT TERM
 check_toolchain
-[ "$END_TO_END" = no ] || prepare_end_to_end
+# Packages and images mostly wait for the network and the disk, so the compiler works meanwhile.
+say "building the tests"
+cargo test --no-run --quiet "${TARGETS[@]}" >&2 &
+BUILD_PID=$!
+case $SCOPE in
+all)
+    prepare_programs
+    prepare_moto
+    prepare_docker
+    leave_out "they emulate processors and take ten minutes: ./runtests.sh --hypervisors" \
+        e2e::hosts::hypervisors::
+    FILTER+=(--include-ignored)
+    ;;
+hypervisors)
+    need ssh openssh-client || fail "no ssh: apt-get install openssh-client"
+    prepare_docker
+    prepare_hypervisors
+    FILTER+=(--include-ignored e2e::hosts::hypervisors::)
+    ;;
+esac
 prepare_advisories
-check_sources
-run_tests "$@"
+wait "$BUILD_PID" || fail "the tests could not be built (see above)"
+BUILD_PID=
+say "ready after $SECONDS s"
+run_tests "${FILTER[@]}" "$@"

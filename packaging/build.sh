@@ -14,9 +14,9 @@ if [ "$target" != "$host" ]; then
     export "CARGO_TARGET_${variable//-/_}_LINKER=${target/-unknown/}-gcc"
 fi
 
-cargo build --locked --profile dist --target "$target"
+cargo build --locked --release --target "$target"
 rm -rf target/manual
 # The debug profile, because the tests have built most of this already.
 cargo run --locked --quiet --example manual -- target/manual
-packaging/archive.sh "target/$target/dist/raptor" "${target%%-*}" "$version" target/manual dist
+packaging/archive.sh "target/$target/release/raptor" "${target%%-*}" "$version" target/manual dist
 packaging/index.sh dist

@@ -12,6 +12,16 @@ jobs:
   test:
     uses: ./.github/workflows/test.yml
 
+  hypervisors:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest,just
+      - run: just hypervisors
+
   build:
     strategy:
       matrix:
@@ -32,7 +42,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [test, build]
+    needs: [test, hypervisors, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -40,6 +50,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/download-artifact@v7
         with:
+          pattern: ubuntu-*
           path: dist
           merge-multiple: true
       - name: Add the installer and the checksums

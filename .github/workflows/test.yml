@@ -23,7 +23,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     env:
-      # The version whose lints count: see LINT_RUST in runtests.sh.
+      # The version whose lints count: see LINT_RUST in .ci/lint.
       RUSTUP_TOOLCHAIN: "1.95"
     steps:
       - uses: actions/checkout@v6
@@ -32,3 +32,9 @@ jobs:
         with:
           tool: cargo-nextest,cargo-deny
       - run: .ci/run ${{ matrix.arguments }}
+      - name: Keep the time of each test
+        if: always()
+        uses: actions/upload-artifact@v7
+        with:
+          name: junit-${{ matrix.runner }}
+          path: target/nextest/default/junit.xml

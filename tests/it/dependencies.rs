@@ -236,24 +236,37 @@ fn deny_toml_only_skips_duplicates_that_exist() {
 /// An unused dependency takes time to compile, and its faults affect raptor too.
 #[test]
 fn every_dependency_is_used() {
-    let text = fs::read_to_string(source::root().join("Cargo.toml")).unwrap();
-    let table: toml::Table = text.parse().unwrap();
-    for (section, folders) in [
-        ("dependencies", ["src"].as_slice()),
-        ("dev-dependencies", &["src", "tests", "benches", "packaging"]),
-    ] {
-        let code: String = folders
-            .iter()
-            .flat_map(|folder| source::rust_files(folder))
-            .map(|(_, text)| source::Source::parse(&text).code)
-            .collect();
-        let unused: Vec<&String> = table[section]
-            .as_table()
-            .unwrap()
-            .keys()
-            .filter(|name| source::find_words(&code, &name.replace('-', "_")).is_empty())
-            .collect();
-        assert!(unused.is_empty(), "nobody uses these {section}: {unused:?}");
+    let read = |folder: &str| -> toml::Table {
+        fs::read_to_string(source::root().join(folder).join("Cargo.toml")).unwrap().parse().unwrap()
+    };
+    let root = read(".");
+    let members = root["workspace"]["members"].as_array().unwrap();
+    // The tests of the cloud drivers include the simulated clouds of `tests/it/cloud`.
+    let mut packages: Vec<(&str, Vec<&str>)> = members
+        .iter()
+        .map(|member| member.as_str().unwrap())
+        .map(|folder| (folder, vec![folder, "tests/it/cloud"]))
+        .collect();
+    packages.push((".", vec!["src/lib.rs", "src/cli", "tests", "benches", "packaging"]));
+
+    let mut used_anywhere = BTreeSet::new();
+    for (package, folders) in packages {
+        let mut code = String::new();
+        for (_, text) in folders.into_iter().flat_map(source::rust_files) {
+            code += &source::Source::parse(&text).code;
+        }
+        let manifest = read(package);
+        for section in ["dependencies", "dev-dependencies"] {
+            let names = manifest.get(section).and_then(toml::Value::as_table);
+            for name in names.into_iter().flat_map(toml::Table::keys) {
+                let is_used = !source::find_words(&code, &name.replace('-', "_")).is_empty();
+                assert!(is_used, "{package} does not use {name} of its {section}");
+                used_anywhere.insert(name.clone());
+            }
+        }
+    }
+    for name in root["workspace"]["dependencies"].as_table().unwrap().keys() {
+        assert!(used_anywhere.contains(name), "no crate uses {name} of the workspace");
     }
 }
 

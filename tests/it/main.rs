@@ -10,10 +10,10 @@
 mod cloud;
 mod dependencies;
 mod e2e;
-pub(crate) mod layering;
+mod purity;
 mod sim;
 mod source;
-pub(crate) mod style;
+mod style;
 mod support;
 
 use std::fs;

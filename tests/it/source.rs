@@ -197,18 +197,6 @@ pub fn block_end(code: &str, open: usize) -> usize {
     code.len()
 }
 
-/// The positions of inline modules (`mod name { .. }`) in `code`.
-pub fn inline_modules(code: &str) -> Vec<Range<usize>> {
-    find_words(code, "mod")
-        .into_iter()
-        .filter_map(|start| {
-            let rest = &code[start..];
-            let open = rest.find(['{', ';', '=']).filter(|at| rest.as_bytes()[*at] == b'{')?;
-            Some(start..block_end(code, start + open))
-        })
-        .collect()
-}
-
 /// Modules with `#[cfg(test)]`: the positions of inline ones, and the names of those in other files.
 pub fn test_modules(code: &str) -> (Vec<Range<usize>>, BTreeSet<String>) {
     let mut files = BTreeSet::new();

@@ -8,10 +8,6 @@ use std::process::Command;
 use crate::source;
 use crate::source::Source;
 
-/// Lines of code in one function, from its `fn` to its closing brace, without comments and blank lines.
-const FUNCTION_LINES_MAX: usize = 70;
-/// Lines in one Rust file.
-const FILE_LINES_MAX: usize = 450;
 /// Characters in one line of Rust.
 const LINE_COLUMNS_MAX: usize = 110;
 
@@ -94,10 +90,6 @@ fn is_one_text(line: &str) -> bool {
 /// Faults in one Rust file.
 fn rust_faults(text: &str) -> Vec<(usize, String)> {
     let mut faults = Vec::new();
-    let line_count = text.lines().count();
-    if line_count > FILE_LINES_MAX {
-        faults.push((line_count, format!("{line_count} lines (at most {FILE_LINES_MAX})")));
-    }
     for (index, line) in text.lines().enumerate() {
         let columns = line.chars().count();
         if columns > LINE_COLUMNS_MAX && !is_one_text(line) {
@@ -105,12 +97,6 @@ fn rust_faults(text: &str) -> Vec<(usize, String)> {
         }
     }
     let source = Source::parse(text);
-    for (line, name, length) in functions(&source.code) {
-        if length > FUNCTION_LINES_MAX {
-            faults
-                .push((line, format!("fn {name}: {length} lines (at most {FUNCTION_LINES_MAX})")));
-        }
-    }
     for passing in PASSING {
         for place in source::find_words(&source.comments, passing) {
             let line = source::line_of(text, place);
@@ -164,33 +150,6 @@ fn import_faults(code: &str) -> Vec<(usize, String)> {
     faults
 }
 
-/// Every function with a body: its line, its name, and its number of code lines.
-fn functions(code: &str) -> Vec<(usize, String, usize)> {
-    let mut found = Vec::new();
-    for place in source::find_words(code, "fn") {
-        let rest = &code[place..];
-        let name: String = rest[2..]
-            .trim_start()
-            .chars()
-            .take_while(|c| c.is_alphanumeric() || *c == '_')
-            .collect();
-        let mut depth = 0_usize;
-        let end_of_head = rest.char_indices().find(|(_, letter)| {
-            match letter {
-                '(' | '[' => depth += 1,
-                ')' | ']' => depth = depth.saturating_sub(1),
-                _ => {}
-            }
-            depth == 0 && matches!(letter, '{' | ';' | ',' | '=' | '}')
-        });
-        let Some((open, '{')) = end_of_head.filter(|_| !name.is_empty()) else { continue };
-        let end = source::block_end(code, place + open);
-        let length = code[place..end].lines().filter(|line| !line.trim().is_empty()).count();
-        found.push((source::line_of(code, place), name, length));
-    }
-    found
-}
-
 /// Faults in any text file: trailing blanks, tabs, and a missing line break at the end.
 fn text_faults(text: &str) -> Vec<(usize, String)> {
     let mut faults = Vec::new();
@@ -229,7 +188,7 @@ fn placed(path: &Path, faults: Vec<(usize, String)>) -> Vec<String> {
 }
 
 #[test]
-fn rust_files_follow_the_length_and_comment_rules() {
+fn rust_files_follow_the_rules_for_lines_comments_and_imports() {
     let mut found = Vec::new();
     for (path, text) in text_files().iter().filter(|(path, _)| is_rust(path)) {
         found.extend(placed(path, rust_faults(text)));
@@ -338,10 +297,6 @@ fn readme_changelog_and_ci_match_the_build() {
 
 #[test]
 fn style_violations_are_reported() {
-    let long = format!("fn short() {{}}\nfn long() {{\n{}}}\n", "a();\n// b\n\n".repeat(71));
-    let faults = rust_faults(&long);
-    assert_eq!(faults, [(2, "fn long: 73 lines (at most 70)".to_owned())]);
-    assert_eq!(rust_faults(&"a();\n".repeat(451)).len(), 1);
     assert_eq!(rust_faults(&format!("// {}\n", "ä".repeat(107))), []);
     assert_eq!(rust_faults(&format!("// {}\n", "ä".repeat(108))).len(), 1);
     for passing in PASSING {

@@ -1,33 +1,47 @@
 //! Errors: each message says what failed, where, why, and what to do next.
+//!
+//! The tests assert exit statuses, kinds and state. The wording is in `snapshots/`, which
+//! `INSTA_UPDATE=always` rewrites.
 
+use std::fmt::Write as _;
 use std::fs;
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 
+use insta::assert_snapshot;
+use serde_json::Value;
+
 use crate::support::sandbox::Sandbox;
 
-/// Runs `raptor WORDS`, and expects this status and exactly these lines on standard error. `…` matches a part
-/// that changes with the program, such as a list of names.
-#[track_caller]
-fn refused(sandbox: &Sandbox, words: &[&str], status: i32, expected: &str) {
-    let run = sandbox.raptor(words).run().status(status);
-    match expected.split_once('…') {
-        Some((start, end)) => {
-            let said = run.stderr.strip_prefix(start).and_then(|rest| rest.strip_suffix(end));
-            assert!(said.is_some(), "{words:?}: {:?} is not {expected:?}", run.stderr);
-        }
-        None => assert_eq!(run.stderr, expected, "{words:?}"),
+/// Commands that raptor has refused, with what it printed.
+struct Transcript<'a> {
+    sandbox: &'a Sandbox,
+    text: String,
+}
+
+impl<'a> Transcript<'a> {
+    fn new(sandbox: &'a Sandbox) -> Self {
+        Self { sandbox, text: String::new() }
     }
-    assert_eq!(run.stdout, "", "{words:?}");
+
+    /// Runs `raptor WORDS`, and expects this exit status and this kind of error.
+    #[track_caller]
+    fn refused(&mut self, words: &[&str], status: i32, kind: &str) {
+        let json = self.sandbox.raptor(["-o", "json"]).args(words).run().status(status);
+        let error: Value = serde_json::from_str(&json.stderr).unwrap();
+        assert_eq!(error["error"]["kind"], kind, "{words:?}: {error}");
+        let run = self.sandbox.raptor(words).run().status(status).stdout_is("");
+        let entry = format!("$ raptor {}\n{}", words.join(" "), run.stderr);
+        let folder = self.sandbox.path().to_str().unwrap();
+        writeln!(self.text, "{}", entry.replace(folder, "SANDBOX")).unwrap();
+    }
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn commands_without_a_cluster_explain_how_to_create_one() {
     let sandbox = Sandbox::new();
-    let none = "error: there is no cluster yet\n  \
-                hint: `raptor spawn` creates one; `raptor join TICKET` joins an existing one; \
-                `raptor --connect USER@HOST members` finds yours through one of its members\n";
+    let mut transcript = Transcript::new(&sandbox);
     for words in [
         &["members"][..],
         &["status"],
@@ -40,135 +54,66 @@ fn commands_without_a_cluster_explain_how_to_create_one() {
         &["destroy", "--all", "--yes"],
         &["prune", "--yes"],
         &["config", "log"],
+        &["-c", "lab", "members"],
+        &["context", "use", "lab"],
     ] {
-        refused(&sandbox, words, 1, none);
+        transcript.refused(words, 1, "user");
     }
-    let unknown = "error: no cluster named lab is known here\n  \
-                   hint: `raptor -c lab spawn` creates it; `raptor context ls` lists the known ones\n";
-    refused(&sandbox, &["-c", "lab", "members"], 1, unknown);
-    let unknown = "error: no cluster named lab is known here\n  \
-                   hint: `raptor context ls` lists the known ones\n";
-    refused(&sandbox, &["context", "use", "lab"], 1, unknown);
-    let nothing = "error: no agent answers\n  \
-                   - unix:/nowhere/agent.sock: No such file or directory (os error 2)\n  \
-                   hint: `raptor agent start` starts agents that are not running; \
-                   if a member has a new address, use \
-                   `raptor --connect USER@ADDRESS members`\n";
-    refused(&sandbox, &["--connect", "unix:/nowhere/agent.sock", "members"], 1, nothing);
+    transcript.refused(&["--connect", "unix:/nowhere/agent.sock", "members"], 1, "remote");
     let dry = sandbox.raptor(["config", "set", "mesh.rings", "4", "--dry-run"]).success();
     dry.stdout_is("set mesh.rings to 4\n");
     assert!(sandbox.files().is_empty(), "{:?}", sandbox.files());
+    assert_snapshot!("no_cluster", transcript.text);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn error_in_a_config_file_is_reported_with_line_and_key() {
     let sandbox = Sandbox::new();
-    let file = sandbox.home().join("mutable_config.json");
-    let named = file.display();
-    let hint = "\n  hint: `raptor config schema` prints all valid settings\n";
-    for (content, why) in [
-        (
-            "{\n  \"mesh\": {\n    \"rings\": \"many\"\n  }\n}",
-            "3:5: mesh.rings: expected a whole number from 0 to 255, found the string \"many\"",
-        ),
-        (
-            "{\n  \"mesh\": {\n    \"ring\": 3\n  }\n}",
-            "3:5: mesh.ring: unknown key; did you mean \"rings\"? (known: listen, rings, …)",
-        ),
-        ("{\"mesh\":", "1:8: not valid JSON: EOF while parsing a value"),
-        ("[]", "1:1: expected an object"),
+    let mut transcript = Transcript::new(&sandbox);
+    for content in [
+        "{\n  \"mesh\": {\n    \"rings\": \"many\"\n  }\n}",
+        "{\n  \"mesh\": {\n    \"ring\": 3\n  }\n}",
+        "{\"mesh\":",
+        "[]",
     ] {
-        fs::write(&file, content).unwrap();
+        fs::write(sandbox.home().join("mutable_config.json"), content).unwrap();
         for words in [&["spawn"][..], &["members"], &["config", "check"], &["exec", "--", "true"]] {
-            refused(&sandbox, words, 1, &format!("error: {named}:{why}{hint}"));
+            transcript.refused(words, 1, "config");
         }
     }
     assert_eq!(sandbox.files().len(), 1, "{:?}", sandbox.files());
     sandbox.raptor(["version"]).success();
+    assert_snapshot!("config_file", transcript.text);
 }
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn invalid_spawn_options_are_refused_before_any_change() {
     let sandbox = Sandbox::new();
-    let spawn = |option: &str, value: &str, status: i32, expected: &str| {
-        refused(&sandbox, &["spawn", option, value], status, expected);
-    };
-    spawn(
-        "--compute-type",
-        "cloud",
-        1,
-        "error: there is no compute type \"cloud\"\n  hint: choose one of digitalocean, docker, …\n",
-    );
-    spawn(
-        "--server-type",
-        "tail",
-        1,
-        "error: there is no server type \"tail\"\n  hint: choose one of …\n",
-    );
-    spawn(
-        "--count",
-        "0",
-        2,
-        &format!("error: invalid value '0' for '--count <N>': 0 is not in 1..=1000\n{MORE}"),
-    );
-    spawn(
-        "--label",
-        "zone",
-        2,
-        &format!(
-            "error: invalid value 'zone' for '--label <KEY=VALUE>': \"zone\" is not KEY=VALUE\n{MORE}"
-        ),
-    );
+    let mut transcript = Transcript::new(&sandbox);
+    transcript.refused(&["spawn", "--compute-type", "cloud"], 1, "user");
+    transcript.refused(&["spawn", "--server-type", "tail"], 1, "user");
+    transcript.refused(&["spawn", "--count", "0"], 2, "user");
+    transcript.refused(&["spawn", "--label", "zone"], 2, "user");
     assert!(sandbox.files().is_empty(), "{:?}", sandbox.files());
+    assert_snapshot!("spawn_options", transcript.text);
 }
-
-/// The end of clap's message about an invalid argument.
-const MORE: &str = "\nFor more information, try '--help'.\n";
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn unknown_members_and_selectors_are_reported() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
-    let members = "\n  hint: `raptor members` lists all members\n";
-    refused(
-        &sandbox,
-        &["exec", "--on", "zone=home", "--", "true"],
-        1,
-        &format!("error: no member matches \"zone=home\"{members}"),
-    );
-    refused(
-        &sandbox,
-        &["exec", "--on", "=a", "--", "true"],
-        2,
-        &format!(
-            "error: invalid value '=a' for '--on <SELECTOR>': \"=a\" is not a selector: NAME, KEY=VALUE or KEY!=VALUE, joined by commas\n{MORE}"
-        ),
-    );
-    refused(
-        &sandbox,
-        &["exec", "--timeout", "soon", "--", "true"],
-        2,
-        &format!(
-            "error: invalid value 'soon' for '--timeout <TIME>': expected number at 0; write it as 30s, 10m or 2h\n{MORE}"
-        ),
-    );
-    refused(&sandbox, &["evict", "web", "--yes"], 1, &format!("error: no member \"web\"{members}"));
-    refused(&sandbox, &["ssh", "web"], 1, &format!("error: no member \"web\"{members}"));
-    refused(
-        &sandbox,
-        &["destroy", "web", "--yes"],
-        1,
-        &format!("error: no machine or member is called \"web\"{members}"),
-    );
-    refused(
-        &sandbox,
-        &["destroy", "local-2", "--yes"],
-        1,
-        &format!("error: no machine or member is called \"local-2\"; similar: local-1{members}"),
-    );
+    let mut transcript = Transcript::new(&sandbox);
+    transcript.refused(&["exec", "--on", "zone=home", "--", "true"], 1, "user");
+    transcript.refused(&["exec", "--on", "=a", "--", "true"], 2, "user");
+    transcript.refused(&["exec", "--timeout", "soon", "--", "true"], 2, "user");
+    transcript.refused(&["evict", "web", "--yes"], 1, "user");
+    transcript.refused(&["ssh", "web"], 1, "user");
+    transcript.refused(&["destroy", "web", "--yes"], 1, "user");
+    transcript.refused(&["destroy", "local-2", "--yes"], 1, "user");
+    assert_snapshot!("unknown_members", transcript.text);
 }
 
 #[test]
@@ -176,57 +121,17 @@ fn unknown_members_and_selectors_are_reported() {
 fn invalid_settings_and_host_names_are_refused() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
-    refused(
-        &sandbox,
-        &["config", "get", "mesh.moon"],
-        1,
-        "error: nothing is set at mesh.moon\n  hint: `raptor config show` prints all values\n",
-    );
-    refused(
-        &sandbox,
-        &["config", "set", "mesh.rings", "many"],
-        2,
-        "error: \"many\" is not valid JSON: expected value at line 1 column 1\n  hint: a string needs JSON quotes inside the shell's quotes: '\"docker\"'\n",
-    );
-    let schema = "\n  hint: `raptor config schema` prints all valid settings\n";
-    refused(
-        &sandbox,
-        &["config", "set", "mesh.ring", "4"],
-        1,
-        &format!(
-            "error: document: mesh.ring: unknown key; did you mean \"rings\"? (known: listen, rings, …){schema}"
-        ),
-    );
-    refused(
-        &sandbox,
-        &["config", "set", "mesh.rings", "900"],
-        1,
-        &format!(
-            "error: document: mesh.rings: expected a whole number from 0 to 255, found the number 900{schema}"
-        ),
-    );
-    refused(
-        &sandbox,
-        &["join", "a b"],
-        2,
-        "error: \"a b\" is not [USER@]HOST[:PORT]: a part starts with '-' or contains blanks\n",
-    );
+    let mut transcript = Transcript::new(&sandbox);
+    transcript.refused(&["config", "get", "mesh.moon"], 1, "user");
+    transcript.refused(&["config", "set", "mesh.rings", "many"], 2, "user");
+    transcript.refused(&["config", "set", "mesh.ring", "4"], 1, "config");
+    transcript.refused(&["config", "set", "mesh.rings", "900"], 1, "config");
+    transcript.refused(&["join", "a b"], 2, "user");
     let missing = sandbox.path().join("missing.json");
-    sandbox
-        .raptor(["config", "check", missing.to_str().unwrap()])
-        .run()
-        .status(1)
-        .stderr_contains("hint: without FILE, mutable_config.json of the home folder is checked");
-    refused(
-        &sandbox,
-        &["config", "apply", missing.to_str().unwrap()],
-        1,
-        &format!(
-            "error: cannot read {}: No such file or directory (os error 2)\n  hint: check the path and the permissions of the file\n",
-            missing.display()
-        ),
-    );
+    transcript.refused(&["config", "check", missing.to_str().unwrap()], 1, "config");
+    transcript.refused(&["config", "apply", missing.to_str().unwrap()], 1, "config");
     assert_eq!(sandbox.members().len(), 1);
+    assert_snapshot!("invalid_settings", transcript.text);
 }
 
 #[test]

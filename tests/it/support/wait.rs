@@ -4,46 +4,56 @@ use std::fmt::Display;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time between two checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 
-/// Repeats `look` until it returns a value. The last `Err` describes what is wrong if `limit` has passed.
+/// Most checks start a program. Several tests that did so without a break would take the processor from
+/// the agents that they wait for. So a check rests three times as long as it took, but never for more than a
+/// fifth of the wait so far, so that what comes soon is seen soon.
+fn rest(wait_began: Instant, check_began: Instant) {
+    let interval = (check_began.elapsed() * 3).min(wait_began.elapsed() / 5);
+    thread::sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+}
+
+/// Repeats `check` until it returns a value. The last `Err` describes what is wrong if `limit` has passed.
 ///
 /// # Panics If `limit` has passed.
 pub fn wait_until<T, E: Display>(
     limit: Duration,
     what: &str,
-    look: impl FnMut() -> Result<T, E>,
+    check: impl FnMut() -> Result<T, E>,
 ) -> T {
-    try_wait_until(limit, look)
+    try_wait_until(limit, check)
         .unwrap_or_else(|last| panic!("not within {limit:?}: {what}; seen last: {last}"))
 }
 
 /// The same as [`wait_until`], but returns the last `Err`.
 pub fn try_wait_until<T, E>(
     limit: Duration,
-    mut look: impl FnMut() -> Result<T, E>,
+    mut check: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
-    let deadline = Instant::now() + limit;
+    let began = Instant::now();
     loop {
-        match look() {
+        let check_began = Instant::now();
+        match check() {
             Ok(value) => return Ok(value),
-            Err(last) if Instant::now() >= deadline => return Err(last),
-            Err(_) => thread::sleep(POLL_INTERVAL),
+            Err(last) if began.elapsed() >= limit => return Err(last),
+            Err(_) => rest(began, check_began),
         }
     }
 }
 
-/// Repeats `look` for `time`. All calls must succeed.
+/// Repeats `check` for `time`. All calls must succeed.
 ///
 /// # Panics With the first `Err`.
-pub fn stays<E: Display>(time: Duration, what: &str, mut look: impl FnMut() -> Result<(), E>) {
-    let end = Instant::now() + time;
-    while Instant::now() < end {
-        if let Err(seen) = look() {
+pub fn stays<E: Display>(time: Duration, what: &str, mut check: impl FnMut() -> Result<(), E>) {
+    let began = Instant::now();
+    while began.elapsed() < time {
+        let check_began = Instant::now();
+        if let Err(seen) = check() {
             panic!("not for all of {time:?}: {what}; seen: {seen}");
         }
-        thread::sleep(POLL_INTERVAL);
+        rest(began, check_began);
     }
 }
 
@@ -54,10 +64,10 @@ pub fn pass(time: Duration) {
 
 #[test]
 fn wait_until_returns_the_last_result() {
-    let mut looks = 0;
-    let third = wait_until(Duration::from_secs(10), "a third look", || {
-        looks += 1;
-        if looks == 3 { Ok(looks) } else { Err("too early") }
+    let mut checks = 0;
+    let third = wait_until(Duration::from_secs(10), "a third check", || {
+        checks += 1;
+        if checks == 3 { Ok(checks) } else { Err("too early") }
     });
     assert_eq!(third, 3);
     let never: Result<(), &str> = try_wait_until(Duration::ZERO, || Err("never"));
