@@ -10,6 +10,8 @@ pub trait Progress: Send + Sync {
     fn done(&self, machine: &str, summary: &str);
     /// `machine` failed; the full error follows in the report.
     fn failed(&self, machine: &str, summary: &str);
+    /// Something that concerns the whole work. It is shown once, however many machines report it.
+    fn warn(&self, _warning: &str) {}
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -38,5 +40,9 @@ impl Progress for AnnotatedProgress {
 
     fn failed(&self, machine: &str, summary: &str) {
         self.progress.failed(machine, summary);
+    }
+
+    fn warn(&self, warning: &str) {
+        self.progress.warn(warning);
     }
 }

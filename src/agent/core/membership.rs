@@ -589,7 +589,9 @@ impl Core {
             }
         }
         // The members keep the latest facts only, and the other machine has to read this one's answer.
-        if facts.version > self.facts_version || self.instance.answers != answered {
+        // Versions are milliseconds, so both runs can publish the same one. The members then keep whichever
+        // came first, and this run must publish again too.
+        if facts.version >= self.facts_version || self.instance.answers != answered {
             self.facts_version = self.facts_version.max(facts.version);
             self.facts_outdated = true;
             self.refresh_soon();

@@ -4,22 +4,20 @@
 //! The upload takes most of the time, so it starts during the probe. A new machine may have to wait for
 //! cloud-init first, which still runs after the first login.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use raptor_model::{AnnotatedProgress, Name, Progress};
+use raptor_sys::files::OWN_PROGRAM;
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::provision::error::{ProvisionCause, ProvisionError};
-use crate::provision::install::{
-    AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script,
-};
+use crate::provision::install::{AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script};
 use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
-use crate::provision::script::{
-    ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script,
-};
+use crate::provision::script::{ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script};
 use crate::provision::service::{Service, service};
 use crate::provision::steps::{ProvisionStep, steps};
 use crate::provision::{AgentSpec, InitResponse, ProvisionSpec, Provisioned, RaptorBinary};
@@ -156,6 +154,13 @@ impl<'a> ProvisionRun<'a> {
         };
         let uploaded = uploaded.map_err(|error| self.failure("copying raptor", error))?;
         self.uploaded = !uploaded.skipped;
+        // A program from the cluster's artefacts is another build than this one.
+        if self.uploaded && cfg!(debug_assertions) && program.path == Path::new(OWN_PROGRAM) {
+            self.progress.warn(
+                "this is a development build of raptor, which is slow; for real machines, install the \
+                 optimised one with `cargo install --path .`",
+            );
+        }
         Ok(())
     }
 
