@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
@@ -16,6 +16,7 @@ use raptor_model::gateway::{
 };
 use raptor_model::identity::NodeId;
 use raptor_sys::files::{self, FileError};
+use raptor_sys::process::boot_id;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
@@ -454,9 +455,4 @@ fn totals(route: &ActiveRoute, listener: SocketAddr) -> RouteTotals {
         errors,
         seconds: time.as_secs_f64(),
     }
-}
-
-fn boot_id() -> String {
-    let text = fs::read_to_string(Path::new("/proc/sys/kernel/random/boot_id"));
-    text.unwrap_or_default().trim().to_owned()
 }

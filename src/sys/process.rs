@@ -6,6 +6,12 @@ use std::path::Path;
 
 use procfs::process::{FDTarget, Process, Stat};
 
+/// Changes at each start of the computer (random(4)).
+pub fn boot_id() -> String {
+    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    text.unwrap_or_default().trim().to_owned()
+}
+
 /// The needed fields of `/proc/PID/stat` (proc(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {

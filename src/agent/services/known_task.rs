@@ -151,8 +151,7 @@ impl KnownTask {
         self.is_stopping = true;
     }
 
-    /// Takes in what its runtime has said just now. Only this makes the time of an unready task pass: a busy
-    /// engine is silent for seconds, and the task may have become ready meanwhile.
+    /// Takes in what its runtime has said just now.
     pub(super) fn observe(&mut self, now: Moment, status: TaskStatus) {
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
@@ -171,9 +170,18 @@ impl KnownTask {
         if let TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } = &status.phase {
             self.last_exit = Some(exit.clone());
         }
+        if is_ready {
+            self.start_error = None;
+        }
         self.status = Some(status);
+        self.count_unready_time(now);
+    }
+
+    /// Only an answer of the runtime, or its failure, makes the time of an unready task pass: a busy engine
+    /// is silent for seconds, and the task may have become ready meanwhile.
+    pub(super) fn count_unready_time(&mut self, now: Moment) {
         if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
-            let seconds = if is_ready { 0 } else { now.since(self.since).as_secs() };
+            let seconds = if self.is_ready { 0 } else { now.since(self.since).as_secs() };
             self.unready_for = Duration::from_secs(seconds);
         }
     }

@@ -87,6 +87,8 @@ struct ManagedTask {
     runner: task::Id,
     /// The first table in which it is ready, while it is.
     ready_table: Option<u64>,
+    /// See [`TaskRunner::run_premature`].
+    is_premature: bool,
 }
 
 impl TaskManager {
@@ -219,19 +221,24 @@ impl TaskManager {
         }
         let before = std::mem::replace(&mut runtime.seen, Arc::clone(&listing));
         runtime.has_listed |= matches!(*listing, Listing::Listed { .. });
+        let now = self.apps.clock.now();
         let statuses = match &*listing {
             Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
             Listing::Failed { reason, .. } => {
                 if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
                     tracing::warn!(error = %reason, "a runtime does not answer");
                 }
+                // Otherwise an update would wait for ever on a member whose engine has died.
+                for task in self.tasks.values().filter(|task| task.known.borrow().runtime == kind) {
+                    task.known.send_modify(|task| task.count_unready_time(now));
+                }
                 return;
             }
             Listing::Pending => return,
         };
-        let now = self.apps.clock.now();
         for status in statuses {
-            let Some(task) = self.tasks.get(&status.id) else {
+            // A premature task got its id before the runtime's ids were known. The real task takes it back.
+            let Some(task) = self.tasks.get(&status.id).filter(|task| !task.is_premature) else {
                 self.adopt(kind, status);
                 continue;
             };
@@ -264,7 +271,8 @@ impl TaskManager {
         let (known, context) = (watch::Sender::new(task), Arc::clone(&self.context));
         let runner = TaskRunner { id: id.clone(), task: known.clone(), watch, context };
         let runner = self.runners.spawn(run(runner)).id();
-        self.tasks.insert(id, ManagedTask { known, runner, ready_table: None });
+        self.tasks
+            .insert(id, ManagedTask { known, runner, ready_table: None, is_premature: false });
         self.names.check_networks();
     }
 
@@ -358,7 +366,9 @@ impl TaskManager {
         if self.runtimes[&kind].has_listed {
             self.spawn_runner(task, |runner| runner.run_new(app));
         } else {
+            let id = task.id.clone();
             self.spawn_runner(task, TaskRunner::run_premature);
+            self.tasks.entry(id).and_modify(|task| task.is_premature = true);
         }
     }
 

@@ -150,9 +150,20 @@ impl TaskRunner {
         tracing::warn!(task = %self.id, error = %reason, "a task could not be started");
         self.update(|task| (task.is_starting, task.start_error) = (false, Some(reason)));
         self.watch.refresh();
-        self.unless_stopped(async {
+        let next_try = async {
             sleep(START_RETRY_DELAY).await;
             self.watch.unlisted(&self.id).await;
+        };
+        // The engine may have started it although the call failed. Then it is replaced like any other task.
+        let drain = async {
+            self.drain().await;
+            pending::<()>().await;
+        };
+        self.unless_stopped(async {
+            tokio::select! {
+                () = next_try => {}
+                () = drain => {}
+            }
         })
         .await
     }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::error::chain;
-use raptor_model::{TaskId, TaskStatus};
+use raptor_model::{Health, TaskId, TaskStatus};
 use raptor_runtime::{TaskError, TaskRuntime};
+use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -164,14 +165,24 @@ impl RuntimeWatch {
     }
 }
 
+/// The tasks that the agent before saw. After a reboot they still hold their ids and volumes, but are not
+/// known to be ready, and the runtime may have given their addresses to others.
 fn read(file: &Path) -> Vec<TaskStatus> {
-    serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default()
+    let (boot, mut tasks): (String, Vec<TaskStatus>) =
+        serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
+    if boot != boot_id() {
+        for task in &mut tasks {
+            task.health = Health::Starting;
+            task.addresses.clear();
+        }
+    }
+    tasks
 }
 
 /// Does not wait for the disk: after a power failure nothing runs anyway.
 fn write(file: &Path, tasks: &[TaskStatus]) {
     let staging = file.with_extension("new");
-    let written = fs::write(&staging, serde_json::to_vec(tasks).unwrap_or_default());
+    let written = fs::write(&staging, serde_json::to_vec(&(boot_id(), tasks)).unwrap_or_default());
     if let Err(error) = written.and_then(|()| fs::rename(&staging, file)) {
         tracing::debug!(%error, "the next agent must wait for the runtime to know its tasks");
     }
@@ -181,4 +192,33 @@ fn write(file: &Path, tasks: &[TaskStatus]) {
 pub(super) fn explain(error: &TaskError) -> String {
     let (text, hint) = (chain(error), error.hint());
     if hint.is_empty() { text } else { format!("{text}; {hint}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::TaskPhase;
+
+    use super::*;
+
+    #[test]
+    fn tasks_from_before_a_reboot_are_remembered_but_not_ready() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("listing.json");
+        let tasks = [TaskStatus {
+            id: "shop.web.1.1".parse().unwrap(),
+            revision: "".into(),
+            fingerprint: "".into(),
+            phase: TaskPhase::Running,
+            health: Health::Healthy,
+            addresses: [(80, ([127, 0, 0, 1], 80).into())].into(),
+            restarts: 0,
+            started_at: None,
+        }];
+        write(&file, &tasks);
+        assert_eq!(read(&file), tasks);
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace(&boot_id(), "other")).unwrap();
+        let [task] = &read(&file)[..] else { panic!() };
+        assert_eq!((&task.id, task.health), (&tasks[0].id, Health::Starting));
+        assert!(task.addresses.is_empty());
+    }
 }

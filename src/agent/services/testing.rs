@@ -172,7 +172,8 @@ impl TaskRuntime for FakeRuntime {
             .await
     }
 
-    /// The task's `WORD` says how it behaves: `crash` ends at once, and `deaf` is never ready.
+    /// The task's `WORD` says how it behaves: `crash` ends at once, `deaf` is never ready, and `unconfirmed`
+    /// runs although the call fails.
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         let (id, word) = (spec.id.clone(), spec.environment["WORD"].clone());
         self.detached(Call::Start, move |state| {
@@ -189,7 +190,12 @@ impl TaskRuntime for FakeRuntime {
             let running = state.tasks.values().filter(|task| task.phase == TaskPhase::Running);
             state.most_running = state.most_running.max(running.count());
         })
-        .await
+        .await?;
+        if spec.environment["WORD"] == "unconfirmed" {
+            let cause = DockerError::EngineUnreachable { message: "no answer".to_owned() };
+            return Err(TaskError::new(None, "start it")(cause));
+        }
+        Ok(())
     }
 
     async fn stop(&self, id: &TaskId, _grace: Duration) -> Result<(), TaskError> {

@@ -209,6 +209,37 @@ async fn no_container_starts_before_the_engine_has_said_which_it_has() {
     pass(30).await;
     assert_eq!(member.docker.started(), ["one"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+    // The container has a runner again, which stops it before its successor starts.
+    cluster.deploy("shop", db("two"));
+    pass(10).await;
+    assert_eq!(member.docker.tasks(), ["shop.main.1.2"]);
+    assert_eq!(member.docker.most_running(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_whose_start_was_not_confirmed_can_be_replaced() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    for word in ["unconfirmed", "three"] {
+        cluster.deploy("shop", db(word));
+        pass(20).await;
+    }
+    assert!(cluster.is_deployed("shop"));
+    assert_eq!(member.docker.started().last().unwrap(), "three");
+    assert_eq!((member.docker.most_running(), member.docker.tasks().len()), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_fails_in_time_although_the_engine_has_died() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", db("one"));
+    pass(1).await;
+    let owner = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
+    cluster.deploy("shop", db("deaf"));
+    pass(10).await;
+    owner.docker.set_down(true);
+    pass(100).await;
+    assert_eq!(cluster.record("shop").failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Prints the progress of long work on standard error, one line per machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -31,6 +31,7 @@ pub fn progress(globals: &GlobalOptions) -> Arc<dyn Progress> {
 struct LiveProgress {
     screen: MultiProgress,
     lines: Mutex<BTreeMap<String, ProgressBar>>,
+    warnings: Mutex<BTreeSet<String>>,
 }
 
 impl LiveProgress {
@@ -74,17 +75,24 @@ impl Progress for LiveProgress {
     fn failed(&self, machine: &str, summary: &str) {
         self.end(machine, "✗", first_line(summary));
     }
+
+    fn warn(&self, warning: &str) {
+        if lock(&self.warnings).insert(warning.to_owned()) {
+            let _ = self.screen.println(format!("warning: {}", printable(warning)));
+        }
+    }
 }
 
 /// Prints one line per stage, for logs.
 #[derive(Debug)]
 struct PlainProgress<W> {
     output: Mutex<W>,
+    warnings: Mutex<BTreeSet<String>>,
 }
 
 impl<W: Write> PlainProgress<W> {
     fn new(output: W) -> Self {
-        Self { output: Mutex::new(output) }
+        Self { output: Mutex::new(output), warnings: Mutex::default() }
     }
 
     fn write(&self, machine: &str, text: &str) {
@@ -105,6 +113,12 @@ impl<W: Write + Send> Progress for PlainProgress<W> {
 
     fn failed(&self, machine: &str, summary: &str) {
         self.write(machine, &format!("failed: {}", first_line(summary)));
+    }
+
+    fn warn(&self, warning: &str) {
+        if lock(&self.warnings).insert(warning.to_owned()) {
+            self.write("warning", warning);
+        }
     }
 }
 

@@ -15,9 +15,13 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::provision::error::{ProvisionCause, ProvisionError};
-use crate::provision::install::{AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script};
+use crate::provision::install::{
+    AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script,
+};
 use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
-use crate::provision::script::{ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script};
+use crate::provision::script::{
+    ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script,
+};
 use crate::provision::service::{Service, service};
 use crate::provision::steps::{ProvisionStep, steps};
 use crate::provision::{AgentSpec, InitResponse, ProvisionSpec, Provisioned, RaptorBinary};
