@@ -1,5 +1,6 @@
 //! The processor time of one packet, without sockets and devices: encrypted and signed at one end, forwarded
 //! by a relay, checked and decrypted at the other end. The baseline is the cipher alone on the same bytes.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;
@@ -9,7 +10,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raptor_mesh::data_plane::suite::nonce;
+use raptor_mesh::data_plane::e2e_session::nonce;
 use raptor_mesh::{
     DataPlane, DirectionKeys, E2eSession, Endpoint, HopSigner, HopVerifier, OutboundLink,
     PacketAction, PacketEncryptor, PayloadType, SessionIds, Suite,

@@ -1,5 +1,7 @@
 //! The replicated document at its limits, beside the aims: `cargo bench --bench document`.
 
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
+
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};

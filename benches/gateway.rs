@@ -1,5 +1,6 @@
 //! Requests through the gateway on one core, beside nginx, Caddy and no proxy at all. The task behind it
 //! and the load (`wrk`) share the other core. Programs that are not installed are left out.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;

@@ -3,17 +3,18 @@
 //! Ansible and pyinfra are measured too if they are installed; they copy the binary and run three commands.
 //! Ansible needs python3 in the hosts' image.
 
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, reason = "a measurement ends where it cannot go on")]
 
 mod support;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use support::hosts::Hosts;
 use support::user::User;

@@ -4,6 +4,7 @@
 //! Resident memory includes the mapped pages of the program file. Their number depends on how the kernel
 //! reads files, and all agents on a computer share them. So the agent's own memory and its proportional share
 //! are printed too.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;

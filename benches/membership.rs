@@ -3,6 +3,7 @@
 //! it also checks for ten minutes that no living member is reported as failed while every core is busy.
 //!
 //! The baselines are one `config get`, and one query of every other member's list.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;
@@ -11,7 +12,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-
 use support::process::{Load, kill, processor_time};
 use support::user::{LocalMachine, User};
 use support::{Aim, Samples, in_parallel, is_asked, print_beside, run, time, until, verdict};

@@ -1,6 +1,7 @@
 //! How long one member needs to plan: for a fleet of 10,000 machines, healthy or with a tenth failed, and for
 //! 1,000 services on 100 members, new or all running. The baseline is reading the same fleet once.
 
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -5,6 +5,7 @@
 //! Only the measured member and one that feeds it know all others, because a thousand complete tables would
 //! need too much memory. The others know their neighbours and report to the feeder, so the measured member
 //! gets all link state.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;

@@ -5,6 +5,7 @@
 //! after they have exchanged their links; the cost of creating the cluster is printed as well. The thousand
 //! are not running: the document tells one real agent about them. Facts and links of real members are stored
 //! in this process and added to the agent's memory. The total should be under 40 MB.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;

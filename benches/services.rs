@@ -1,15 +1,16 @@
 //! Services: how soon a container is ready beside `docker run`, an update under load, the memory of an
 //! agent with many tasks, and failover. The tasks of the last three are processes: this program itself.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, thread};
 
 use support::hosts::{docker, image};
 use support::process::{Memory, kill};

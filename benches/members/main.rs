@@ -7,6 +7,7 @@
 //!
 //! The members have no facts, because a thousand members would each verify a thousand signatures, and the
 //! cost of that is known. Keys are generated before the measurement starts.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod shard;

@@ -3,6 +3,7 @@
 //! in separate network namespaces.
 //!
 //! Run it with `cargo bench --bench overlay`. With `-- quick` it measures once and over one hop only.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod baseline;

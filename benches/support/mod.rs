@@ -1,4 +1,5 @@
 //! Common code of the benchmarks: samples, baselines from the same run, and the output format.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 #![allow(dead_code, reason = "each benchmark is a separate program and uses only a part")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 

@@ -1,7 +1,7 @@
 //! Describes problems of the document's configuration for users.
 
 use raptor_machines::config::{Problem, Severity};
-use raptor_machines::ssh::quote::quote;
+use raptor_machines::ssh::shell::quote;
 use raptor_model::{FieldChange, FieldPath};
 
 /// The problem, its effect, and the command that fixes it.

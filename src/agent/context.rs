@@ -23,8 +23,7 @@ use tokio::io::duplex;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::certificates;
-use crate::controller::FleetObservation;
-use crate::controller_handle::ControllerHandle;
+use crate::controller::{ControllerHandle, FleetObservation};
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
@@ -52,7 +51,6 @@ const FAILURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Additional time for the network, beyond the program's own time limit.
 const EXEC_SLACK: Duration = Duration::from_secs(10);
 
-/// The running agent, as its tasks see it. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentContext {
     me: NodeId,
@@ -97,7 +95,6 @@ impl AgentContext {
         &self.volumes
     }
 
-    /// The metrics of this member's tasks and of the gateway.
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.handle.ask(Command::Metrics).await?;
         families.extend(self.controller.apps.metrics().await);
@@ -363,7 +360,6 @@ fn not_reached(member: &Member, error: &AgentError) -> String {
     format!("{} cannot be reached: {}", member.name, without_id(member, &error.to_string()))
 }
 
-/// Removes the member's id from a message that already has its name.
 fn without_id(member: &Member, reason: &str) -> String {
     reason.replace(&format!("machine {}", member.id), "it")
 }

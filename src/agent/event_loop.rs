@@ -20,9 +20,7 @@ const TICK: Duration = Duration::from_millis(10);
 /// Limit of requests that are handled before the socket is read again.
 const COMMAND_BATCH: usize = 32;
 
-/// What the loop waits for, besides packets and timers.
 pub struct EventSources {
-    /// Requests from the API and from other members.
     pub commands: mpsc::Receiver<Command>,
     pub stored: mpsc::UnboundedReceiver<StorageResult>,
     pub inbox: mpsc::Receiver<CoreEvent>,
@@ -30,7 +28,6 @@ pub struct EventSources {
     pub clock: Clock,
 }
 
-/// Runs until the agent must stop, and returns the reason.
 pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<StopReason> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -18,23 +18,16 @@ use crate::controller::FleetObservation;
 /// Limit of queued requests. Further senders wait.
 pub const COMMAND_QUEUE: usize = 256;
 
-/// Receives the answer.
 pub type ReplySender<T> = oneshot::Sender<Result<T, AgentError>>;
 
-/// One request to the event loop.
 #[derive(Debug)]
 pub enum Command {
-    /// The state of this agent.
     Status(ReplySender<AgentStatus>),
     Members(ReplySender<Vec<Member>>),
-    /// Admits a key.
     Admit(AdmitRequest, ReplySender<BootstrapInfo>),
-    /// Adds endpoints of members to connect to.
     Introduce(BootstrapInfo, ReplySender<()>),
     Evict(String, ReplySender<Member>),
-    /// Starts a gossip exchange with all members.
     Rejoin(ReplySender<()>),
-    /// The whole document.
     Document(ReplySender<Value>),
     /// The whole document with all digits of its numbers. Answered when all of it is on disk.
     DocumentText(ReplySender<Json>),
@@ -42,7 +35,6 @@ pub enum Command {
     Write(WriteRequest, ReplySender<()>),
     /// What is known about the fleet, for the controller.
     Fleet(ReplySender<FleetObservation>),
-    /// The apps of the document.
     Apps(ReplySender<Arc<AppRecords>>),
     /// Sets the compute types whose driver works on this machine, and the scope of each.
     Drives(BTreeMap<String, String>, ReplySender<()>),
@@ -55,32 +47,24 @@ pub enum Command {
     RevokeTicket(String, ReplySender<()>),
     /// How to reach a member's `sshd`.
     SshInfo(String, ReplySender<SshInfo>),
-    /// Finds a member by name, id or unique prefix of its id.
     Find(String, ReplySender<Member>),
-    /// Links and routes of the mesh.
     Mesh(ReplySender<MeshView>),
-    /// The agent's metrics.
     Metrics(ReplySender<Vec<MetricFamily>>),
     /// Pings a member. Only answered if the member answers.
     Echo(EchoRequest, ReplySender<EchoReport>),
-    /// Stops the agent.
     Stop {
-        /// True to tell the others that it will not come back by itself.
+        /// True to announce that it will not come back by itself.
         leave: bool,
         /// Answered before the agent stops.
         reply: ReplySender<()>,
     },
-    /// A gossip exchange that another member started.
     Exchange {
-        /// The other member.
         source: NodeId,
         request: Bytes,
-        /// The answer.
         reply: ReplySender<Vec<u8>>,
     },
     /// The answer in a gossip exchange that this agent started.
     ExchangeAnswer {
-        /// The other member.
         source: NodeId,
         answer: Bytes,
         /// The next message to send, if any.
@@ -88,71 +72,54 @@ pub enum Command {
     },
     /// The first message of a comparison with another member's document.
     Offer(ReplySender<Vec<u8>>),
-    /// Answers an offer of another member.
     Summarise {
-        /// Its message.
         offer: Bytes,
         /// The answer; empty if both have the same.
         reply: ReplySender<Vec<u8>>,
     },
-    /// Answers a summary of another member.
     Compare {
-        /// Its message.
         summary: Bytes,
-        /// The answer.
         reply: ReplySender<SyncRequest>,
     },
     /// Answers a request of another member.
     Answer {
-        /// Its message.
         request: Bytes,
         /// What it lacks, and what this member lacks.
         reply: ReplySender<SyncResponse>,
     },
     /// Finds the updates that another member wants.
     Wanted {
-        /// Its message.
         wanted: Bytes,
-        /// The updates.
         reply: ReplySender<Vec<Batch>>,
     },
     /// New updates that another member sends by itself. Answered as [`Command::Apply`].
     Push {
-        /// The other member.
         source: NodeId,
-        /// The updates.
         batches: Vec<Batch>,
         /// How many are too far ahead of this machine's clock.
         reply: ReplySender<usize>,
     },
     /// Updates from another member. Answered when they are on disk.
     Apply {
-        /// The other member.
         source: NodeId,
-        /// The updates.
         batches: Vec<Batch>,
         /// How many are too far ahead of this machine's clock.
         reply: ReplySender<usize>,
     },
 }
 
-/// Sends requests to the event loop. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AgentHandle {
     commands: mpsc::Sender<Command>,
 }
 
 impl AgentHandle {
-    /// Creates a handle and the queue for the event loop.
     pub fn new() -> (Self, mpsc::Receiver<Command>) {
         let (commands, queue) = mpsc::channel(COMMAND_QUEUE);
         (Self { commands }, queue)
     }
 
     /// Sends a request and waits for the answer.
-    ///
-    /// # Errors
-    /// Those of the event loop, or [`AgentError::Unavailable`] when the agent is stopping.
     pub async fn ask<T>(
         &self,
         make: impl FnOnce(ReplySender<T>) -> Command,

@@ -9,7 +9,6 @@ pub mod certificates;
 pub mod configuration_problems;
 pub(crate) mod context;
 pub mod controller;
-pub(crate) mod controller_handle;
 pub(crate) mod core;
 pub(crate) mod event_loop;
 pub mod exec;

@@ -31,7 +31,6 @@ pub fn detach() {
     let _ = rustix::process::setsid();
 }
 
-/// Rotates the log at `path` regularly.
 async fn watch_log(path: &Path) {
     loop {
         tokio::time::sleep(LOG_INTERVAL).await;

@@ -201,7 +201,7 @@ pub enum ReportedState {
     Unhealthy,
     /// It gets no new requests.
     Draining,
-    /// It was told to end.
+    /// It was ordered to stop.
     Stopping,
     /// Its program has ended and is not started again.
     Ended,

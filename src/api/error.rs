@@ -7,7 +7,8 @@ use raptor_model::root_cause::innermost;
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
-/// The agent refuses a request or cannot do it. The caller gets the same variant, also through another member.
+/// The agent refuses a request or cannot do it. The caller gets the same variant, also through another
+/// member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(from = "ErrorBody", into = "ErrorBody")]
 pub enum AgentError {

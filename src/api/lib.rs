@@ -1,14 +1,13 @@
 //! The API of an agent: its requests, their answers and errors, and the client that sends them.
 //!
-//! [`request`] has the table of all routes. This crate does not answer requests, and knows neither SSH nor the
-//! streams between members: those are [`Transport`]s of the crates above.
+//! [`request`] has the table of all routes. This crate does not answer requests, and knows neither SSH nor
+//! the streams between members: those are [`Transport`]s of the crates above.
 
 pub mod apps;
 pub mod client;
 pub mod deploy;
 pub mod error;
 pub mod images;
-mod json_lines;
 pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
@@ -30,12 +29,11 @@ pub use images::{
     AppImage, BringImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,
     ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, PrefetchImage,
 };
-pub use json_lines::JsonLines;
 pub use mesh_view::{LinkView, MemberDetails, MeshView, MeshViewInput, RouteView, ViewTime};
 pub use metrics::{MetricFamily, MetricKind};
 pub use request::Request;
 pub use terminal_frame::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame};
-pub use transport::Transport;
+pub use transport::{JsonLines, Transport};
 pub use types::{
     API_VERSION, AdmitRequest, AgentStatus, BODY_SIZE_MAX, BootstrapInfo, BootstrapPeer,
     DocumentChange, DocumentLogLine, EchoAnswer, EchoReport, EchoRequest, ExecEvent, ExecRequest,

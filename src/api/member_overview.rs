@@ -77,10 +77,7 @@ pub fn member(
     }
 }
 
-/// Finds a member by name, id or unique prefix of its id.
-///
-/// # Errors
-/// [`AgentError::NotFound`], with the most similar name; [`AgentError::Conflict`] when several members match.
+/// Finds a member by name, id or unique prefix of its id. The error names the most similar member.
 pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentError> {
     if let Some(member) = members.iter().find(|member| member.name.as_str() == word) {
         return Ok(member);
@@ -163,7 +160,7 @@ pub fn evicted_machines<'a>(
 ) -> impl Iterator<Item = String> + 'a {
     let is_evicted = |record: &&MachineRecord| {
         record.lifecycle.ending().is_none()
-            && record.node.is_some_and(|it| evicted.contains_key(&it))
+            && record.node.is_some_and(|node| evicted.contains_key(&node))
     };
     machines.values().filter(is_evicted).map(|record| {
         let name = &record.name;

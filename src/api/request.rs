@@ -56,7 +56,9 @@ pub const WATCH_TIME: Duration = Duration::from_secs(10);
 const WATCH: Option<Duration> = Some(Duration::from_secs(30));
 
 macro_rules! routes {
-    ($($method:ident $path:literal $request:ty => $answer:ty, $timeout:ident $(, $protocol:literal)?;)*) => {$(
+    ($(
+        $method:ident $path:literal $request:ty => $answer:ty, $timeout:ident $(, $protocol:literal)?;
+    )*) => {$(
         impl Request for $request {
             type Answer = $answer;
             const METHOD: Method = Method::$method;

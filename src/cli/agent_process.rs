@@ -3,9 +3,7 @@
 use std::time::{Duration, Instant};
 
 use raptor_agent::http::server;
-use raptor_agent::net::{
-    DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, offline_firewall,
-};
+use raptor_agent::net::{DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, interface};
 use raptor_agent::start::{self, AgentSettings};
 use raptor_agent::{AgentFailure, supervisor};
 use raptor_api::error::chain;
@@ -29,10 +27,8 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 /// Time limit for another process to release the home while no agent answers there.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Interval between two checks whether it has ended.
 const HOLDER_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs the agent of this home until it is told to stop.
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
@@ -76,7 +72,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
 pub fn protect(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
-    let held = offline_firewall::hold(&home, &settings(&config, pin).interface);
+    let held = interface::hold_firewall(&home, &settings(&config, pin).interface);
     held.map(drop).map_err(|error| CliError::caused(ErrorKind::User, &error))
 }
 

@@ -100,7 +100,7 @@ pub enum Command {
     #[command(visible_alias = "add")]
     Slave(commands::slave::SlaveArguments),
     Join(commands::join::JoinArguments),
-    Members(commands::members::MembersArguments),
+    Members(commands::status::MembersArguments),
     Ssh(commands::ssh::SshArguments),
     Exec(commands::exec::ExecArguments),
     Scale(commands::rule::ScaleArguments),
@@ -162,7 +162,7 @@ pub enum Command {
     #[command(hide = true)]
     Proxy(commands::ports::ProxyArguments),
     #[command(hide = true)]
-    Relay(commands::relay::RelayArguments),
+    Relay(commands::net::RelayArguments),
     #[command(hide = true)]
     Install(commands::module::InstallShortArguments),
     #[command(hide = true)]

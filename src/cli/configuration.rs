@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use raptor_machines::compute::{self, Driver, SecretLookup};
-use raptor_machines::config::layers::merge;
+use raptor_machines::config::load::{self, merge};
 use raptor_machines::config::usable::added;
 use raptor_machines::config::{
-    Config, ConfigError, Home, LayerName, LoadedConfig, Problem, load, schema,
+    Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
 };
 use raptor_machines::executor::driver_settings;
 use raptor_store::document::CONFIG;
@@ -17,7 +17,6 @@ use serde_json::{Map, Value, json};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 
-/// Key of the configuration in the document.
 pub const DOCUMENT_KEY: &str = CONFIG;
 
 /// Paths in a layer that only a machine's own file may set.
@@ -124,7 +123,6 @@ pub fn check_document(
     Err(refused)
 }
 
-/// The problems of the configuration in the document.
 pub fn problems(globals: &GlobalOptions, document: &Value) -> Result<Vec<Problem>, CliError> {
     Ok(loaded(globals, Some(document))?.warnings)
 }
@@ -154,7 +152,6 @@ pub fn sound_layer(
     Ok((if layer.is_object() { layer } else { json!({}) }, found_problems))
 }
 
-/// Reads one file of configuration and validates it on top of the modules.
 pub fn check_file(globals: &GlobalOptions, path: &Path) -> Result<Value, CliError> {
     let home = Home::new(&globals.home);
     let loaded = load::check_file(&home, path).map_err(|error| folded(&error))?;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use raptor_api::{AgentError, ClientError};
 use raptor_machines::config::error::nearest;
-use raptor_machines::executor::failure;
+use raptor_machines::executor;
 use raptor_machines::provision::ProvisionError;
 use serde_json::json;
 
@@ -23,11 +23,8 @@ pub const OTHER_VERSION: &str =
 pub enum ErrorKind {
     /// The user asked for something that is not possible.
     User,
-    /// A configuration file is invalid.
     Config,
-    /// A machine, or the connection to it, failed.
     Remote,
-    /// There is a bug in raptor.
     Bug,
     /// The reader of the output is gone. This is no failure, and nothing is printed.
     ClosedPipe,
@@ -48,7 +45,6 @@ impl ErrorKind {
     }
 }
 
-/// The error that the user sees when a command fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CliError {
     kind: ErrorKind,
@@ -65,7 +61,6 @@ impl CliError {
         Self { kind, message, details: Vec::new(), hint: None, is_local_hint: false, exit_status }
     }
 
-    /// The command line is invalid.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::USAGE)
     }
@@ -90,17 +85,14 @@ impl CliError {
         Self::user(format!("there is no {what} {name:?}")).with_hint(hint)
     }
 
-    /// A configuration is invalid.
     pub fn config(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Config, message.into(), ExitStatus::FAILED)
     }
 
-    /// A machine, or the connection to it, failed.
     pub fn remote(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Remote, message.into(), ExitStatus::FAILED)
     }
 
-    /// There is a bug in raptor.
     pub fn bug(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Bug, message.into(), ExitStatus::FAILED)
             .with_hint("this is a bug in raptor: please report it with this message")
@@ -116,13 +108,11 @@ impl CliError {
         Self::new(ErrorKind::Stopped, "interrupted".to_owned(), ExitStatus::INTERRUPTED)
     }
 
-    /// An error with its causes in one line.
     pub fn caused(kind: ErrorKind, error: &dyn Error) -> Self {
         let folded = Self::new(kind, with_causes(error), ExitStatus::FAILED);
         if kind == ErrorKind::Bug { Self::bug(folded.message) } else { folded }
     }
 
-    /// A file could not be read or written.
     pub fn file(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
         let failure = Self::user(format!("cannot {what} {}: {error}", path.display()));
         match error.kind() {
@@ -265,11 +255,11 @@ impl From<ClientError> for CliError {
 /// Errors of the work on machines.
 impl From<anyhow::Error> for CliError {
     fn from(error: anyhow::Error) -> Self {
-        let folded = Self::user(failure::text(&error));
-        let (_, last_lines) = failure::output(&error);
+        let folded = Self::user(executor::error_text(&error));
+        let (_, last_lines) = executor::error_output(&error);
         let lines = last_lines.iter().map(|line| format!("| {line}"));
         let folded = lines.fold(folded, Self::with_detail);
-        match failure::hint(&error) {
+        match executor::error_hint(&error) {
             Some(hint) => folded.with_hint(hint),
             None => folded,
         }
@@ -300,7 +290,6 @@ pub struct ExitStatus(u8);
 impl ExitStatus {
     pub const DONE: Self = Self(0);
     pub const FAILED: Self = Self(1);
-    /// The command line is invalid.
     pub const USAGE: Self = Self(2);
     /// Some targets failed, the others succeeded.
     pub const PARTIAL: Self = Self(3);
@@ -314,7 +303,6 @@ impl ExitStatus {
         u8::try_from(status).map_or(Self::FAILED, Self)
     }
 
-    /// The exit status if `failed` of `total` targets failed.
     pub fn of_failures(failed: usize, total: usize) -> Self {
         match failed {
             0 => Self::DONE,

@@ -8,17 +8,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use raptor_machines::ssh::quote::quote;
+use raptor_machines::ssh::shell::quote;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, Stat};
 use rustix::process::{Gid, Uid};
 
-/// Maximum depth of folders to search.
 const DEPTH_MAX: usize = 32;
 
-/// Maximum number of files to check.
 const FILES_MAX: usize = 100_000;
 
-/// The owner of a home in which root works.
 #[derive(Debug)]
 pub struct HomeOwner {
     /// The folder that contains the home, or the first existing folder above it. It stays open, so that
@@ -85,11 +82,12 @@ impl HomeOwner {
 /// else. None if it belongs to somebody else rightly.
 pub fn chown_hint(path: &Path) -> Option<String> {
     let user = rustix::process::geteuid();
-    let is_own = |path: &&Path| fs::metadata(path).is_ok_and(|it| it.uid() == user.as_raw());
+    let is_own =
+        |path: &&Path| fs::metadata(path).is_ok_and(|metadata| metadata.uid() == user.as_raw());
     let own = path.ancestors().skip(1).find(is_own)?;
     let first = own.join(path.strip_prefix(own).ok()?.components().next()?);
     // If the user owns the file, the problem is its permissions, not its owner.
-    fs::symlink_metadata(&first).ok().filter(|it| it.uid() != user.as_raw())?;
+    fs::symlink_metadata(&first).ok().filter(|metadata| metadata.uid() != user.as_raw())?;
     let target = if first == path { own } else { first.as_path() };
     let (group, target) = (rustix::process::getegid(), quote(&target.display().to_string()));
     let (user, group) = (user.as_raw(), group.as_raw());

@@ -12,9 +12,8 @@ use crate::cli::arguments::GlobalArguments;
 use crate::cli::connect::Endpoint;
 use crate::cli::error::CliError;
 use crate::cli::output::{OutputFormat, Style, print_message};
-use crate::cli::terminal::input;
+use crate::cli::terminal;
 
-/// The global options with their defaults applied.
 #[derive(Debug, Clone)]
 pub struct GlobalOptions {
     pub home: PathBuf,
@@ -25,19 +24,16 @@ pub struct GlobalOptions {
     /// Configuration file to read instead of the home's.
     pub config_file: Option<PathBuf>,
     pub format: OutputFormat,
-    /// How often `-v` was given.
     pub verbosity: u8,
     pub quiet: bool,
     pub yes: bool,
     pub dry_run: bool,
-    /// Password for `sudo` on other machines.
     pub sudo_password: Option<SudoPassword>,
     /// The document of a cluster that is being restored.
     pub assumed_document: Option<Arc<Value>>,
 }
 
 impl GlobalOptions {
-    /// Applies defaults from the environment.
     pub fn new(global: GlobalArguments) -> Result<Self, CliError> {
         let format = global.format();
         let home = match global.home {
@@ -70,9 +66,8 @@ impl GlobalOptions {
         })
     }
 
-    /// Asks the user for the password for `sudo` on other machines.
     pub fn ask_sudo_password(&mut self) -> Result<(), CliError> {
-        let password = SudoPassword::new(input::ask("sudo password: ")?);
+        let password = SudoPassword::new(terminal::ask("sudo password: ")?);
         self.sudo_password = Some(password.map_err(CliError::usage)?);
         Ok(())
     }
@@ -81,17 +76,14 @@ impl GlobalOptions {
         Home::new(&self.home).socket_file()
     }
 
-    /// File with the host keys that raptor has accepted.
     pub fn known_hosts(&self) -> PathBuf {
         Home::new(&self.home).known_hosts_file()
     }
 
-    /// File with the user's own configuration.
     pub fn mutable_config(&self) -> PathBuf {
         self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
     }
 
-    /// Prints a detail if `-v` was given.
     pub fn detail(&self, text: &str) {
         if self.verbosity > 0 {
             print_message(text);

@@ -260,7 +260,8 @@ mod tests {
             let text = message(&format!("raptor {word}"));
             // The first line repeats what was typed.
             let tip: Vec<&str> = text.lines().skip(1).collect();
-            let removes = |line: &&str| REMOVING.iter().any(|it| line.contains(&format!("'{it}'")));
+            let removes =
+                |line: &&str| REMOVING.iter().any(|name| line.contains(&format!("'{name}'")));
             assert!(!tip.iter().any(removes), "{text}");
         }
     }

@@ -10,7 +10,6 @@ use tempfile::{Builder, TempDir};
 
 use crate::cli::error::CliError;
 
-/// What means standard input.
 const STANDARD_INPUT: &str = "-";
 
 /// A file that can be read several times.
@@ -44,7 +43,6 @@ impl InputFile {
     }
 }
 
-/// True if `path` means standard input.
 pub fn is_standard_input(path: &Path) -> bool {
     path == Path::new(STANDARD_INPUT)
 }

@@ -26,7 +26,6 @@ impl Interrupt {
         self.0
     }
 
-    /// True after Ctrl-C.
     pub fn is_raised(&self) -> bool {
         *self.0.borrow()
     }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::builder::{NonEmptyStringValueParser, OsStr, Resettable};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _};
-use raptor_machines::ssh::quote::quote;
+use raptor_machines::ssh::shell::quote;
 
 use crate::cli::arguments::Arguments;
 use crate::cli::error::{CliError, ExitStatus};
@@ -31,7 +31,6 @@ pub(crate) mod interrupt;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod output;
-pub(crate) mod secret_decryption;
 pub(crate) mod terminal;
 pub(crate) mod tunnel;
 
@@ -74,7 +73,8 @@ fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
     let mut command = without_empty_names(Arguments::command());
     for (argument, variable) in [("cluster", "RAPTOR_CLUSTER"), ("home", "RAPTOR_HOME")] {
         if is_empty(variable) {
-            command = command.mut_arg(argument, |it| it.env(Resettable::<OsStr>::Reset));
+            command =
+                command.mut_arg(argument, |argument| argument.env(Resettable::<OsStr>::Reset));
         }
     }
     help::lay_out(command)
@@ -154,7 +154,7 @@ mod tests {
         let asked = |is_empty: bool| {
             let command = command(|_| is_empty);
             let is_asked = |argument: &clap::Arg| argument.get_env().is_some();
-            command.get_arguments().filter(|it| is_asked(it)).count()
+            command.get_arguments().filter(|argument| is_asked(argument)).count()
         };
         assert_eq!(asked(false) - asked(true), 2);
     }
@@ -221,7 +221,7 @@ mod tests {
 
     /// Every command that `command --help` shows, with its full name.
     fn every(command: &clap::Command, words: &str, shown: &mut Vec<(String, clap::Command)>) {
-        for inner in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+        for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
             let words = format!("{words} {}", inner.get_name());
             shown.push((words.clone(), inner.clone()));
             every(inner, &words, shown);

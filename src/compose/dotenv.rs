@@ -42,7 +42,6 @@ pub(super) fn parse(
     Ok(found)
 }
 
-/// An error of a template, for people.
 pub(super) fn describe(error: &TemplateError, text: &str) -> String {
     match error {
         TemplateError::Syntax => {

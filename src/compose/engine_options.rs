@@ -3,7 +3,6 @@
 use crate::fields::Notes;
 use crate::yaml::{Map, Node, Value};
 
-/// How a value becomes a flag.
 #[derive(Clone, Copy, PartialEq)]
 enum Form {
     /// `--flag=VALUE`.

@@ -1,11 +1,10 @@
 //! `build`.
 
 use crate::engine_options;
-use crate::locate::join;
+use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node};
 
-/// How to build the image of a service on the person's computer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Build {
     /// The folder with the sources, or an address.

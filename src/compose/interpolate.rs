@@ -1,7 +1,6 @@
 //! Variables in texts: `$A`, `${A}`, `${A:-default}`, `${A-default}`, `${A:?message}`, `${A?message}`,
 //! `${A:+other}`, `${A+other}` and `$$`.
 
-/// Deepest nesting of defaults in defaults.
 const DEPTH_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,14 +12,11 @@ mod engine_options;
 mod fields;
 mod image_build;
 mod interpolate;
-mod keys;
 mod load;
-mod locate;
 mod mounts;
 mod ports;
 mod read;
 mod resources;
-mod scalar;
 mod service;
 mod yaml;
 
@@ -54,16 +51,10 @@ pub struct Request {
 
 /// Access to the person's files. All paths are absolute.
 pub trait ProjectFiles {
-    /// The text of a file; none if there is no such file.
-    ///
-    /// # Errors
-    /// Why it cannot be read, for people.
+    /// The text of a file; none if there is no such file. The error is for people.
     fn read(&self, path: &str) -> Result<Option<String>, String>;
 
-    /// What is at a path that a service mounts.
-    ///
-    /// # Errors
-    /// Why it cannot be read, for people.
+    /// What is at a path that a service mounts. The error is for people.
     fn inspect(&self, path: &str) -> Result<LocalPath, String>;
 }
 

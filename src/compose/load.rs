@@ -1,5 +1,7 @@
 //! From files to one tree: variables, `include`, `extends`, and Compose's rules for merging a later file over
 //! an earlier one.
+//!
+//! It also decides which files belong to a project, and where its folder is.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -7,18 +9,14 @@ use std::rc::Rc;
 use crate::dotenv::{self, Variables};
 use crate::fields::{Notes, Source};
 use crate::interpolate::{TemplateError, interpolate};
-use crate::locate::{FILE_NAMES, below, join, parent, variable_files};
 use crate::yaml::{self, Map, MergeTag, NODES_MAX, Node, Place, Value};
 use crate::{ProjectFiles, Request};
 
-/// Most files of one app.
 const FILES_MAX: usize = 200;
 /// What to do with a file that is elsewhere.
 const COPY_IT: &str = "Copy it to this computer, and write its path";
-/// Longest chain of `extends`.
 const EXTENDS_MAX: usize = 32;
 
-/// Reads the files of a request.
 pub(super) struct Loader<'r> {
     files: &'r dyn ProjectFiles,
     request: &'r Request,
@@ -29,7 +27,6 @@ pub(super) struct Loader<'r> {
     budget: usize,
 }
 
-/// Where a group of files belongs.
 #[derive(Clone)]
 struct Project {
     folder: String,
@@ -139,7 +136,6 @@ impl<'r> Loader<'r> {
         Some(whole)
     }
 
-    /// The place of a whole file.
     fn source(&mut self, path: &str, folder: &str, variables: &Rc<Variables>) -> Place {
         let name = shown(&self.request.folder, path);
         let variables = Rc::clone(variables);
@@ -289,7 +285,6 @@ impl<'r> Loader<'r> {
         Some(document)
     }
 
-    /// The service `name` over the one that it extends.
     fn extend(
         &mut self,
         name: &str,
@@ -375,17 +370,14 @@ fn shown(folder: &str, path: &str) -> String {
     below(folder, path).unwrap_or(path).to_owned()
 }
 
-/// Two values that cannot be merged.
 pub(super) struct Mismatch {
     pub place: Place,
     pub reason: String,
 }
 
-/// What happens to a value that both files have.
 enum Rule {
     /// Maps are merged, lists are joined, the later scalar wins.
     Merge,
-    /// The later value wins.
     Replace,
     /// `KEY=VALUE`: both become lists. The reader takes the last value of a key.
     Pairs,
@@ -510,4 +502,103 @@ fn has_other_driver(earlier: &Node, later: &Node) -> bool {
         (Some(earlier), Some(later)) => earlier != later,
         _ => false,
     }
+}
+
+/// The file of an app, best first.
+pub(super) const FILE_NAMES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// What is read over it, if it is there.
+const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yaml",
+    "compose.override.yml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// The request with all its files, as absolute paths: those that it names, else those in `COMPOSE_FILE`, else
+/// the usual names in its folder or in the next one above. The folder of the first file is the project's.
+pub(super) fn locate(request: &Request, files: &dyn ProjectFiles) -> Request {
+    let mut request = request.clone();
+    let start = request.folder.clone();
+    let absolute = |names: &[String]| names.iter().map(|name| join(&start, name)).collect();
+    if !request.files.is_empty() {
+        request.files = absolute(&request.files);
+        return request;
+    }
+    let outer = request.variables.clone();
+    let mut variables = Variables::new();
+    for (path, _) in variable_files(&request) {
+        // The loader reads them again, and says what is wrong with them.
+        let text = files.read(&path).ok().flatten().unwrap_or_default();
+        let lookup = |name: &str| outer.get(name).cloned();
+        variables.extend(dotenv::parse(&text, &lookup).unwrap_or_default());
+    }
+    variables.extend(outer);
+    let listed = variables.get("COMPOSE_FILE").map_or("", String::as_str);
+    let separator = variables.get("COMPOSE_PATH_SEPARATOR").map_or(":", String::as_str);
+    let listed = listed.split(separator).filter(|name| !name.is_empty()).map(str::to_owned);
+    request.files = absolute(&listed.collect::<Vec<_>>());
+    if request.files.is_empty() {
+        request.files = usual_files(&start, files);
+    }
+    let folder = request.files.first().map_or(start.as_str(), |first| parent(first));
+    if folder != start {
+        // `.env` where the person is counts more than the one of the project.
+        (request.folder, request.variables) = (folder.to_owned(), variables);
+    }
+    request
+}
+
+/// The files with variables, and whether they must be there.
+pub(super) fn variable_files(request: &Request) -> Vec<(String, bool)> {
+    let listed = request.variables.get("COMPOSE_ENV_FILES").map_or("", String::as_str);
+    let listed = listed.split(',').filter(|name| !name.is_empty()).map(str::to_owned);
+    let named: Vec<String> =
+        if request.env_files.is_empty() { listed.collect() } else { request.env_files.clone() };
+    if named.is_empty() {
+        return vec![(join(&request.folder, ".env"), false)];
+    }
+    named.iter().map(|path| (join(&request.folder, path), true)).collect()
+}
+
+/// The first of the usual names, and the first override beside it.
+fn usual_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
+    let mut folder = start;
+    loop {
+        let exists = |name: &&str| !matches!(files.read(&join(folder, name)), Ok(None));
+        let first = |names: &[&'static str]| names.iter().copied().find(exists);
+        if let Some(name) = first(&FILE_NAMES) {
+            let names = std::iter::once(name).chain(first(&OVERRIDE_NAMES));
+            return names.map(|name| join(folder, name)).collect();
+        }
+        if folder == "/" {
+            return Vec::new();
+        }
+        folder = parent(folder);
+    }
+}
+
+/// Joins a path to a folder, and removes `.` and `..`. The result is absolute if the folder is.
+pub(super) fn join(folder: &str, path: &str) -> String {
+    let whole = if path.starts_with('/') { path.to_owned() } else { format!("{folder}/{path}") };
+    let mut parts = Vec::new();
+    for part in whole.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => {
+                parts.pop();
+            }
+            part => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
+pub(super) fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("/", |(folder, _)| if folder.is_empty() { "/" } else { folder })
+}
+
+/// The path below a folder; none if it is not in there.
+pub(super) fn below<'p>(folder: &str, path: &'p str) -> Option<&'p str> {
+    path.strip_prefix(folder.trim_end_matches('/'))?.strip_prefix('/')
 }

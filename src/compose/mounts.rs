@@ -6,7 +6,7 @@ use raptor_model::service::{CarriedFile, FolderOwner, Mount, MountSource, Runtim
 use sha2::{Digest, Sha256};
 
 use crate::fields::parse_bytes;
-use crate::locate::{below, join};
+use crate::load::{below, join};
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
 use crate::{Content, LocalPath, resources};
@@ -64,7 +64,6 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     resources::read_secrets(reader, map, spec);
 }
 
-/// Adds a mount. A later one replaces an earlier one at the same place.
 pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) {
     match mounts.iter_mut().find(|other| other.target == mount.target) {
         Some(other) => *other = mount,

@@ -8,7 +8,6 @@ use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort};
 use crate::fields::Notes;
 use crate::yaml::{Node, Place};
 
-/// What every form of a port accepts.
 const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";
 const HTTP_GRAMMAR: &str = "Write HOST:PORT/https, such as app.example.com:8000/https";
 

@@ -7,18 +7,16 @@ use std::rc::Rc;
 use raptor_model::ServiceSpec;
 use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 
-use crate::fields::Notes;
-use crate::load::Loader;
-use crate::locate::locate;
+use crate::fields::{self, Notes};
+use crate::load::{Loader, locate};
 use crate::yaml::{Map, Node, Place};
-use crate::{ProjectFiles, Reading, Request, keys, mounts, resources, service};
+use crate::{ProjectFiles, Reading, Request, mounts, resources, service};
 
 /// How to start services that have a profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
 /// Longest name of an app or service: it becomes a part of file names.
 const NAME_LENGTH_MAX: usize = 100;
 
-/// What all parts of the reader use.
 pub(super) struct Reader<'r> {
     pub files: &'r dyn ProjectFiles,
     pub request: &'r Request,
@@ -30,7 +28,6 @@ pub(super) struct Reader<'r> {
     pub link_aliases: Vec<(String, String)>,
 }
 
-/// Reads the files of a request.
 pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let request = &locate(request, files);
     let mut loader = Loader::new(files, request);
@@ -81,7 +78,7 @@ fn app_name(text: &str) -> String {
 impl Reader<'_> {
     fn read(&mut self, profiles: &BTreeSet<String>) {
         let root = self.root;
-        self.notes.check_keys(root, keys::TOP);
+        self.notes.check_keys(root, fields::TOP);
         if let Some(models) = root.get("models") {
             self.notes.refuse(models.place, "`models` is not supported", "Run it as a service");
         }
@@ -213,7 +210,6 @@ fn check_name(notes: &mut Notes, name: &str, place: Place) {
     }
 }
 
-/// A service that depends on itself, if there is one.
 fn find_cycle(services: &BTreeMap<String, ServiceSpec>) -> Option<String> {
     let mut left: BTreeMap<&String, BTreeSet<&String>> = services
         .iter()

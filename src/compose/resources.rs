@@ -7,7 +7,7 @@ use raptor_model::{Name, ServiceSpec};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::locate::join;
+use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
 use crate::{Content, LocalPath, NewSecret, mounts, service};

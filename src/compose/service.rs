@@ -9,11 +9,11 @@ use raptor_model::service::{
     PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder, VolumeSpec,
 };
 
-use crate::fields::Notes;
-use crate::locate::join;
+use crate::fields::{self, Notes};
+use crate::load::join;
 use crate::read::{self, Reader};
 use crate::yaml::{Map, Node, Place, Value};
-use crate::{deploy, dotenv, engine_options, image_build, keys, mounts, ports};
+use crate::{deploy, dotenv, engine_options, image_build, mounts, ports};
 
 /// Keys that cannot work here, and what to do instead.
 const REFUSED: [(&str, &str); 4] = [
@@ -24,7 +24,7 @@ const REFUSED: [(&str, &str); 4] = [
 ];
 
 pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceSpec {
-    let known: Vec<&str> = keys::SERVICE.iter().copied().chain(engine_options::keys()).collect();
+    let known: Vec<&str> = fields::SERVICE.iter().copied().chain(engine_options::keys()).collect();
     let mut spec = ServiceSpec::default();
     let Some(map) = reader.notes.section(node, &known) else {
         reader.notes.refuse(node.place, format!("the service {name} is empty"), "Add an `image`");
@@ -165,7 +165,7 @@ fn environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
             let reason = format!("the secret in {key} is visible in `docker inspect`");
             reader.notes.warn(place, reason, "Use `secrets:` if the program can read files");
         }
-        // `KEY` alone takes the person's variable. Without one it removes what `env_file` said.
+        // `KEY` alone takes the person's variable. Without one it removes what `env_file` set.
         match value.or_else(|| reader.notes.variable(place, &key)) {
             Some(value) => result.insert(key, value),
             None => result.remove(&key),

@@ -15,7 +15,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The control socket in the gateway's folder.
 pub const SOCKET_NAME: &str = "gateway.sock";
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +32,6 @@ pub enum GatewayClientError {
     #[error("no gateway answers at {}", socket.display())]
     Unreachable {
         socket: PathBuf,
-        /// The system's reason.
         #[source]
         source: io::Error,
     },
@@ -94,7 +92,6 @@ impl GatewayConnection {
         Ok(Self { stream: BufReader::new(UnixStream::connect(short.as_path()).await?) })
     }
 
-    /// Sends a request and waits for the answer.
     pub async fn ask(&mut self, request: &GatewayRequest) -> io::Result<GatewayAnswer> {
         let answer = async {
             write_message(&mut self.stream, request).await?;
@@ -121,16 +118,13 @@ pub struct GatewayClient {
 }
 
 impl GatewayClient {
-    /// A client of the gateway with this folder.
     pub fn new(folder: &Path) -> Self {
         Self { socket: folder.join(SOCKET_NAME) }
     }
 
     /// Replaces everything that `owner` publishes. When this returns, the change holds: backends that drain
-    /// get no new request. Listeners that fail have an error in their report and are tried again.
-    ///
-    /// # Errors
-    /// [`GatewayClientError`]; nothing has changed, or after `BrokenOff` perhaps all.
+    /// get no new request. Listeners that fail have an error in their report and are tried again. After an
+    /// error nothing has changed; after `BrokenOff` perhaps all.
     pub async fn put(
         &self,
         owner: &str,
@@ -156,7 +150,6 @@ impl GatewayClient {
         }
     }
 
-    /// What is open to each backend, and what the routes have done.
     pub async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
         match self.ask(&GatewayRequest::Status).await? {
             GatewayAnswer::Status(status) => Ok(status),
@@ -164,7 +157,6 @@ impl GatewayClient {
         }
     }
 
-    /// Waits until the gateway that runs now has ended.
     pub async fn ended(&self) {
         if let Ok(mut connection) = GatewayConnection::open(&self.socket).await {
             // It says nothing unless it is asked, so only its end makes this return.

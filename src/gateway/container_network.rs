@@ -22,10 +22,8 @@ use crate::listener;
 /// Where `ip netns` keeps namespaces.
 const NAMESPACES: &str = "/run/netns";
 
-/// The machine's network devices.
 const DEVICES: &str = "/sys/class/net";
 
-/// The device in the namespace.
 const INNER_DEVICE: &str = "eth0";
 
 fn namespace(network: &ContainerNetwork) -> String {

@@ -45,7 +45,6 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener, FileError> {
     bind().map_err(FileError::new("listen on", path))
 }
 
-/// Answers until it is cancelled.
 pub(crate) async fn serve(listener: UnixListener, gateway: Arc<Gateway>) {
     loop {
         match listener.accept().await {
@@ -195,7 +194,6 @@ pub(crate) struct Predecessor {
 }
 
 impl Predecessor {
-    /// Asks it to accept no more connections.
     pub(crate) async fn leave(mut self) -> Option<Self> {
         self.connection.ask(&GatewayRequest::Leave).await.ok().map(|_| self)
     }

@@ -18,7 +18,6 @@ mod target;
 mod tcp;
 mod tls;
 mod udp;
-mod upstream;
 
 mod table;
 

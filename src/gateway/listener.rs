@@ -141,7 +141,7 @@ impl AsFd for Listening {
 
 /// Binds a socket. `::` covers IPv4 as well, also where the machine has no IPv6.
 pub(crate) fn bind(address: SocketAddr, is_udp: bool) -> io::Result<OwnedFd> {
-    let no_ipv6 = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(|it| Some(it.raw_os_error()));
+    let no_ipv6 = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(|errno| Some(errno.raw_os_error()));
     match bind_exactly(address, is_udp) {
         Err(error)
             if address.ip() == Ipv6Addr::UNSPECIFIED && no_ipv6.contains(&error.raw_os_error()) =>
@@ -170,7 +170,6 @@ fn bind_exactly(address: SocketAddr, is_udp: bool) -> io::Result<OwnedFd> {
 }
 
 impl Listening {
-    /// Accepts connections on a bound socket.
     pub(crate) fn start(
         socket: OwnedFd,
         routes: Arc<Routes>,

@@ -1,14 +1,21 @@
-//! The routes of a listener while it runs: which one a request takes, and what it has done.
+//! The routes of a listener while it runs: which one a request takes, and which of its backends.
+//!
+//! Connections go where the fewest are open, and to a task of this machine rather than to another member with
+//! equally many. Requests are short, so that their time matters more: among members the choice goes by the
+//! expected time, which is the open requests times the usual time of an answer ("peak EWMA"). Quick requests
+//! thus stay on this machine until it is busy, and slow ones spread over all members at once.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raptor_model::gateway::Protocol;
 use raptor_sys::sync::lock;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 use crate::table::RouteKey;
-use crate::upstream::Upstream;
+use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
 
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
@@ -17,7 +24,6 @@ pub(crate) struct ActiveRoute {
     pub(crate) totals: Totals,
 }
 
-/// What a route has done.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
     requests: AtomicU64,
@@ -44,7 +50,6 @@ impl Totals {
     }
 }
 
-/// Who connects to a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Clients {
     Anybody,
@@ -121,8 +126,156 @@ fn is_path_covered(prefix: &str, path: &str) -> bool {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
 }
 
+/// Limit of requests and connections that wait for a backend of one route.
+const WAITING_MAX: usize = 1024;
+
+/// How long they wait. An update that stops the old task first, or a restart, takes less.
+pub(crate) const WAITING_TIME: Duration = Duration::from_secs(10);
+
+/// What an answer of another member is thought to take before the first one, in microseconds.
+const MEMBER_LATENCY: u64 = 1000;
+
+/// No backend became ready in time, or too many wait already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("no task is ready")]
+pub(crate) struct NoneReady;
+
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    targets: Mutex<Vec<Arc<Target>>>,
+    has_members: AtomicBool,
+    /// The latency of this machine's tasks. They share one, so that they take turns.
+    latency: Latency,
+    turn: AtomicUsize,
+    changed: Notify,
+    waiting: AtomicUsize,
+}
+
+impl Default for Upstream {
+    fn default() -> Self {
+        Self {
+            targets: Mutex::default(),
+            has_members: AtomicBool::new(false),
+            latency: Latency::unknown(),
+            turn: AtomicUsize::new(0),
+            changed: Notify::new(),
+            waiting: AtomicUsize::new(0),
+        }
+    }
+}
+
+impl Upstream {
+    /// Replaces the backends and wakes up who waits for one.
+    pub(crate) fn set(&self, targets: Vec<Arc<Target>>) {
+        let has_members = targets.iter().any(|target| target.is_member());
+        *lock(&self.targets) = targets;
+        self.has_members.store(has_members, Ordering::Relaxed);
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn has_members(&self) -> bool {
+        self.has_members.load(Ordering::Relaxed)
+    }
+
+    /// Whether there is a backend that does not drain. It may have refused a connection a moment ago.
+    pub(crate) fn has_ready(&self) -> bool {
+        lock(&self.targets).iter().any(|target| !target.is_draining())
+    }
+
+    /// Notes how long a successful answer took to begin.
+    pub(crate) fn record_latency(&self, target: &Target, now: Instant, time: Duration) {
+        let latency = if target.is_member() { &target.latency } else { &self.latency };
+        latency.add(now, time);
+    }
+
+    /// Claims the least busy backend; those that are equally busy take turns. A suspect one is the last
+    /// resort, and `avoid` the one before.
+    pub(crate) fn claim(&self, kind: LeaseKind, avoid: Option<&Arc<Target>>) -> Option<Lease> {
+        let targets = lock(&self.targets);
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        let now = Instant::now();
+        let by_time = kind == LeaseKind::Request && self.has_members();
+        let own_latency = if by_time { self.latency.get(now).unwrap_or(1) } else { 1 };
+        let (mut best, mut usable) = (None, 0);
+        for offset in 0..targets.len() {
+            let target = &targets[turn.wrapping_add(offset) % targets.len()];
+            let state = target.state(now);
+            if matches!(state, TargetState::Draining | TargetState::Failed) {
+                continue;
+            }
+            let is_suspect = state == TargetState::Suspect;
+            usable += u32::from(!is_suspect);
+            let (requests, connections) = target.open();
+            let latency = if by_time && target.is_member() {
+                target.latency.get(now).unwrap_or(MEMBER_LATENCY)
+            } else {
+                own_latency
+            };
+            let expected_time = (requests + connections + 1).saturating_mul(latency);
+            let is_avoided = avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, target));
+            // The lowest wins. At equal times a task of this machine saves the way over the mesh.
+            let rank = (is_suspect, is_avoided, expected_time, target.is_member());
+            if best.as_ref().is_none_or(|(least, _)| rank < *least) {
+                best = Some((rank, (target, state)));
+            }
+        }
+        let (_, (target, state)) = best?;
+        if state != TargetState::Healthy {
+            target.begin_trial();
+        }
+        let has_others = usable > u32::from(state != TargetState::Suspect);
+        Lease::new(target, kind, has_others)
+    }
+
+    /// Like [`Upstream::claim`], but waits until a backend is ready. Fails at the deadline, or when too many
+    /// wait.
+    pub(crate) async fn wait(
+        &self,
+        kind: LeaseKind,
+        avoid: Option<&Arc<Target>>,
+        deadline: Instant,
+    ) -> Result<Lease, NoneReady> {
+        if let Some(lease) = self.claim(kind, avoid) {
+            return Ok(lease);
+        }
+        let _slot = QueueSlot::take(&self.waiting).ok_or(NoneReady)?;
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            if let Some(lease) = self.claim(kind, avoid) {
+                return Ok(lease);
+            }
+            let now = Instant::now();
+            if now >= deadline {
+                return Err(NoneReady);
+            }
+            // Nothing wakes us when a failed backend may be tried again.
+            let until = if self.has_ready() { deadline.min(now + RETRY_DELAY) } else { deadline };
+            let _ = timeout_at(until, changed).await;
+        }
+    }
+}
+
+/// A place among those who wait.
+struct QueueSlot<'a>(&'a AtomicUsize);
+
+impl<'a> QueueSlot<'a> {
+    fn take(waiting: &'a AtomicUsize) -> Option<Self> {
+        let slot = Self(waiting);
+        (waiting.fetch_add(1, Ordering::Relaxed) < WAITING_MAX).then_some(slot)
+    }
+}
+
+impl Drop for QueueSlot<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use raptor_model::gateway::BackendAddress;
+
     use super::*;
 
     fn routes(places: &[(&str, &str)]) -> Routes {
@@ -156,5 +309,86 @@ mod tests {
     #[test]
     fn request_for_an_unknown_host_has_no_route() {
         assert!(routes(&[("a.b", "/"), ("c", "/x")]).find("c", "/y").is_none());
+    }
+
+    fn address(port: u16) -> BackendAddress {
+        BackendAddress::Task(([127, 0, 0, 1], port).into())
+    }
+
+    fn upstream(count: u16) -> (Upstream, Vec<Arc<Target>>) {
+        let target = |port: u16| Arc::new(Target::new(port.to_string(), address(port)));
+        let targets: Vec<_> = (1..=count).map(target).collect();
+        let upstream = Upstream::default();
+        upstream.set(targets.clone());
+        (upstream, targets)
+    }
+
+    fn task(lease: &Lease) -> String {
+        lease.target().task.clone()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_go_to_the_backend_with_the_fewest() {
+        let (upstream, _targets) = upstream(3);
+        let mut leases: Vec<_> =
+            (0..3).map(|_| upstream.claim(LeaseKind::Request, None).unwrap()).collect();
+        let mut tasks: Vec<_> = leases.iter().map(task).collect();
+        tasks.sort();
+        assert_eq!(tasks, ["1", "2", "3"]);
+        for _ in 0..4 {
+            let free = task(&leases.remove(0));
+            leases.push(upstream.claim(LeaseKind::Request, None).unwrap());
+            assert_eq!(task(&leases[2]), free);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn draining_backend_gets_nothing_new_and_is_counted_until_its_last_request_ends() {
+        let (upstream, targets) = upstream(2);
+        let leases: Vec<_> =
+            (0..2).map(|_| upstream.claim(LeaseKind::Request, None).unwrap()).collect();
+        targets[0].set_draining(true);
+        for _ in 0..5 {
+            assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "2");
+        }
+        assert_eq!(targets[0].open(), (1, 0));
+        drop(leases);
+        assert_eq!(targets[0].open(), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backend_that_refused_is_skipped_for_a_second_unless_it_is_the_only_one() {
+        let (upstream, targets) = upstream(2);
+        targets[0].mark_failed();
+        tokio::time::advance(RETRY_DELAY).await;
+        for _ in 0..4 {
+            assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "2");
+        }
+        targets[1].set_draining(true);
+        assert_eq!(task(&upstream.claim(LeaseKind::Request, None).unwrap()), "1");
+        targets[0].mark_failed();
+        assert!(upstream.claim(LeaseKind::Request, None).is_none());
+        let deadline = Instant::now() + WAITING_TIME;
+        assert!(upstream.wait(LeaseKind::Request, None, deadline).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_for_a_backend_until_the_deadline() {
+        let (upstream, targets) = upstream(1);
+        targets[0].set_draining(true);
+        let deadline = Instant::now() + WAITING_TIME;
+        assert!(upstream.wait(LeaseKind::Request, None, deadline).await.is_err());
+        assert!(Instant::now() >= deadline);
+
+        let upstream = Arc::new(upstream);
+        let waiter = Arc::clone(&upstream);
+        let deadline = Instant::now() + WAITING_TIME;
+        let waiting =
+            tokio::spawn(async move { waiter.wait(LeaseKind::Request, None, deadline).await });
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let next = Arc::new(Target::new("next".to_owned(), address(9)));
+        upstream.set(vec![next]);
+        assert_eq!(task(&waiting.await.unwrap().unwrap()), "next");
+        assert!(Instant::now() < deadline);
     }
 }

@@ -1,12 +1,12 @@
 //! The gateway's state: which sockets are open, and where they lead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::{fs, io};
 
 use raptor_model::BUILD;
 use raptor_model::gateway::{
@@ -24,22 +24,18 @@ use tokio::task::spawn_blocking;
 use crate::container_network;
 use crate::control::Predecessor;
 use crate::listener::{Connections, Listening, bind, name_port_owners};
-use crate::route::{ActiveRoute, Routes, Totals};
+use crate::route::{ActiveRoute, Routes, Totals, Upstream};
 use crate::table::{self, Merged, PortKey, SocketKey};
 use crate::target::Target;
 use crate::tls::{self, TlsParts, WebPorts};
-use crate::upstream::Upstream;
 
-/// The table on disk.
 pub(crate) const TABLE_NAME: &str = "table.json";
 
 /// Largest table that is read, in bytes.
 const TABLE_SIZE_MAX: u64 = 64 * 1024 * 1024;
 
-/// A listening socket from the gateway before.
 pub(crate) type InheritedSocket = (HandedSocket, OwnedFd);
 
-/// Identifies a backend: its task and its address.
 type TargetKey = (String, BackendAddress);
 
 #[derive(Debug)]
@@ -50,7 +46,6 @@ pub(crate) struct Gateway {
     state: Mutex<State>,
 }
 
-/// Everything that changes with the table.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     parts: BTreeMap<String, GatewayPart>,
@@ -67,7 +62,6 @@ pub(crate) struct State {
     predecessor: Option<Predecessor>,
 }
 
-/// The format of the table on disk.
 #[derive(Serialize, Deserialize)]
 struct SavedTable {
     version: u32,
@@ -80,7 +74,6 @@ struct SavedTable {
 }
 
 impl Gateway {
-    /// Opens what the table on disk says.
     pub(crate) async fn load(
         table_file: PathBuf,
         inherited: Vec<InheritedSocket>,
@@ -125,7 +118,6 @@ impl Gateway {
         Ok(name_port_owners(reports).await)
     }
 
-    /// Replaces what an owner knows about TLS.
     pub(crate) async fn put_tls(
         &self,
         owner: String,
@@ -398,7 +390,6 @@ impl State {
         Some(self.inherited.swap_remove(place).1)
     }
 
-    /// Copies of the listening sockets, for a newer gateway.
     pub(crate) fn sockets(&self) -> io::Result<Vec<InheritedSocket>> {
         let copy = |(key, listening): (&SocketKey, &Listening)| {
             let handed = HandedSocket { address: listening.address, is_udp: key.is_udp };

@@ -23,13 +23,11 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(2);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 const MEMBER_TIMEOUT_SHORT: Duration = Duration::from_millis(400);
 
-/// Longest head of the agent's answer, in bytes.
 const HEAD_SIZE_MAX: usize = 1024;
 
 /// Pause before another poll for the rest of the head.
 const HEAD_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A connection over TCP or a unix socket.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(TcpStream),

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::route::Clients;
 
-/// Identifies a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SocketKey {
     pub(crate) address: IpAddr,
@@ -47,7 +46,6 @@ pub(crate) struct MergedSocket {
     pub(crate) routes: BTreeMap<RouteKey, BTreeSet<Backend>>,
 }
 
-/// Name of a listener in the part of an owner.
 pub(crate) type ListenerId = (String, String);
 
 /// The parts of all owners as one.
@@ -106,7 +104,6 @@ pub(crate) fn normal_host(host: &str) -> String {
     host.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Says what is wrong with a part.
 pub(crate) fn check(part: &GatewayPart) -> Result<(), String> {
     let mut names = BTreeSet::new();
     if part.listeners.len() > GATEWAY_ENTRIES_MAX {
@@ -331,13 +328,17 @@ mod tests {
             change(&mut part.listeners[0]);
             check(&part).unwrap_err()
         };
-        assert!(broken(|it| it.routes[0].path = "api".into()).contains("begin with /"));
-        assert!(broken(|it| it.routes[0].host = Some("a b".into())).contains("host name"));
-        assert!(broken(|it| it.routes[0].host = Some(String::new())).contains("host name"));
+        assert!(broken(|listener| listener.routes[0].path = "api".into()).contains("begin with /"));
         assert!(
-            broken(|it| {
-                it.protocol = Protocol::Tcp;
-                it.routes.clear();
+            broken(|listener| listener.routes[0].host = Some("a b".into())).contains("host name")
+        );
+        assert!(
+            broken(|listener| listener.routes[0].host = Some(String::new())).contains("host name")
+        );
+        assert!(
+            broken(|listener| {
+                listener.protocol = Protocol::Tcp;
+                listener.routes.clear();
             })
             .contains("one route")
         );

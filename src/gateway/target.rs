@@ -64,7 +64,6 @@ pub(crate) struct Target {
     /// Time and result of the last probe of a member. Locked while one runs, so that all requests share it.
     last_probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
     pub(crate) datagrams: KnownLink,
-    /// HTTP connections to it that can be used again.
     pub(crate) http: BackendConnections,
 }
 
@@ -133,7 +132,6 @@ impl Target {
         (self.requests.load(Ordering::SeqCst), self.connections.load(Ordering::SeqCst))
     }
 
-    /// It refused a connection, or did not answer.
     pub(crate) fn mark_failed(&self) {
         self.failed_at.set(Instant::now());
     }
@@ -191,7 +189,6 @@ impl Target {
     }
 }
 
-/// What is open to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseKind {
     Request,
@@ -222,7 +219,6 @@ impl Lease {
         &self.target
     }
 
-    /// Connects to the backend, and notes if it refuses.
     pub(crate) async fn connect(&self) -> io::Result<Stream> {
         self.target.connect(self.has_others).await
     }

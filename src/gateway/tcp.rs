@@ -14,10 +14,9 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use crate::http;
-use crate::route::{ActiveRoute, Routes};
+use crate::route::{ActiveRoute, NoneReady, Routes, WAITING_TIME};
 use crate::stream::Stream;
 use crate::target::{Lease, LeaseKind, Target};
-use crate::upstream::{NoneReady, WAITING_TIME};
 
 /// When and how often a silent peer is asked whether it is there.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
@@ -35,7 +34,6 @@ thread_local! {
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Sets what all connections need.
 pub(crate) fn prepare(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
@@ -113,7 +111,6 @@ async fn first_speaker(client: &TcpStream, backend: &Stream, target: &Target) ->
     }
 }
 
-/// A backend that has accepted a connection.
 pub(crate) type Connected = (Lease, Stream);
 
 async fn connect_any(route: &ActiveRoute, deadline: Instant) -> Result<Connected, NoneReady> {

@@ -25,20 +25,17 @@ use tokio_rustls::server::TlsStream;
 
 use crate::table::{Merged, MergedSocket, PortKey, SocketKey, normal_host};
 
-/// How long a client may take for the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the server offers, best first.
 const APPLICATION_PROTOCOLS: [&[u8]; 2] = [HTTP2, b"http/1.1"];
 
-/// The name of HTTP/2 in the handshake.
 const HTTP2: &[u8] = b"h2";
 
 /// What the members of this computer know about TLS, by owner. The one that changed last comes last, and
 /// wins.
 pub(crate) type TlsParts = Vec<(String, GatewayTls)>;
 
-/// Replaces the part of an owner.
 pub(crate) fn put(parts: &mut TlsParts, owner: String, tls: GatewayTls) -> Result<(), String> {
     if tls.hosts.len().max(tls.certificates.len()) > GATEWAY_ENTRIES_MAX {
         return Err(format!("more than {GATEWAY_ENTRIES_MAX} hosts with TLS"));
@@ -88,7 +85,8 @@ impl WebPorts {
     /// The same for one part.
     pub(crate) fn place_part(self, part: &GatewayPart) -> GatewayPart {
         let mut part = part.clone();
-        for listener in part.listeners.iter_mut().filter(|it| it.protocol.has_routes()) {
+        for listener in part.listeners.iter_mut().filter(|listener| listener.protocol.has_routes())
+        {
             listener.port = listener.port.map(|port| match port {
                 HTTP_PORT => self.http,
                 HTTPS_PORT => self.https,
@@ -104,7 +102,8 @@ impl WebPorts {
             return;
         }
         for (key, protocol) in self.sockets() {
-            let is_taken = merged.sockets.keys().any(|it| !it.is_udp && it.port == key.port);
+            let is_taken =
+                merged.sockets.keys().any(|other| !other.is_udp && other.port == key.port);
             if !is_taken {
                 merged.sockets.insert(key, MergedSocket { protocol, routes: BTreeMap::new() });
             }
@@ -122,7 +121,6 @@ impl WebPorts {
     }
 }
 
-/// The certificates that new connections get.
 #[derive(Debug, Default)]
 pub(crate) struct CertificateStore {
     current: Mutex<Arc<Certificates>>,
@@ -135,7 +133,6 @@ struct Certificates {
     self_signed: OnceLock<Option<Arc<CertifiedKey>>>,
 }
 
-/// A host that is published as `https`.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsHost {
     /// The port that its visitors use.
@@ -145,7 +142,6 @@ pub(crate) struct TlsHost {
 }
 
 impl CertificateStore {
-    /// Replaces everything.
     pub(crate) fn replace(&self, parts: &TlsParts) {
         let provider = ring::default_provider();
         let mut hosts = BTreeMap::new();
@@ -154,7 +150,7 @@ impl CertificateStore {
             .flat_map(|(_, tls)| tls.hosts.iter().map(move |(host, it)| (host, it, tls)))
         {
             let certificate = tls.certificates.get(host);
-            let certificate = certificate.and_then(|it| match certified_key(it, &provider) {
+            let certificate = certificate.and_then(|pem| match certified_key(pem, &provider) {
                 Ok(certified) => Some(Arc::new(certified)),
                 Err(error) => {
                     tracing::warn!(%host, %error, "a certificate cannot be used");
@@ -176,7 +172,6 @@ impl CertificateStore {
         Arc::clone(&lock(&self.current))
     }
 
-    /// Whether no host is published as `https`.
     pub(crate) fn is_empty(&self) -> bool {
         self.current().hosts.is_empty()
     }
@@ -262,7 +257,6 @@ pub(crate) async fn accept(
     }
 }
 
-/// Whether client and server have agreed on HTTP/2.
 pub(crate) fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP2)
 }

@@ -47,10 +47,8 @@ const STREAM_QUEUE: usize = 256;
 /// Answers that wait for one source.
 const SOURCE_QUEUE: usize = 64;
 
-/// Length of a source's number.
 const NUMBER_LENGTH: usize = 4;
 
-/// Where datagrams come from, and where the answers go.
 pub(crate) trait Origin: Send + Sync + 'static {
     type Source: Copy + Eq + Hash + Send + Sync + 'static;
 
@@ -240,7 +238,6 @@ impl Flow {
     }
 }
 
-/// A listening socket.
 #[derive(Debug)]
 pub(crate) struct UdpListener {
     pub(crate) socket: UdpSocket,
@@ -287,7 +284,6 @@ impl Origin for Arc<UdpListener> {
     }
 }
 
-/// Passes on datagrams until it is cancelled.
 pub(crate) async fn serve(
     listener: Arc<UdpListener>,
     routes: Arc<Routes>,
@@ -464,7 +460,6 @@ async fn write_all(
     Ok(())
 }
 
-/// Reads datagrams and the numbers of their sources.
 struct DatagramReader<R>(BufReader<R>);
 
 impl<R: AsyncRead + Unpin> DatagramReader<R> {

@@ -7,8 +7,7 @@ use std::time::Duration;
 use raptor_api::DocumentChange;
 use raptor_model::{EncryptedValue, NodeId, Role, SecretRecord, SshKey, Timestamp};
 use raptor_store::document::{MEMBERS, SECRETS};
-use raptor_store::secrets::envelope_encryption::seal;
-use raptor_store::secrets::{AgeRecipient, SealError};
+use raptor_store::secrets::{AgeRecipient, SealError, seal};
 use raptor_sys::clock::{self, RandomError};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -45,7 +44,6 @@ pub fn draw(
     Ok((clock::value_id()?, value))
 }
 
-/// A new secret with this value.
 pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
     let values = [(id, value)].into();
     SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() }
@@ -64,7 +62,6 @@ pub fn public(record: &SecretRecord) -> Option<&str> {
     value.public.as_deref().filter(|line| is_key(line))
 }
 
-/// The public half of the current key in `document`.
 pub(crate) fn public_of(document: &Value) -> Option<String> {
     let record = document.get(SECRETS)?.get(CLUSTER_KEY)?;
     let record: SecretRecord = serde_json::from_value(record.clone()).ok()?;
@@ -97,7 +94,6 @@ pub fn generate(document: &Value, now: Timestamp) -> Result<DocumentChange, Clus
     })
 }
 
-/// The full members in `document`.
 pub fn full_members(document: &Value) -> Vec<NodeId> {
     let members = document.get(MEMBERS).and_then(Value::as_object);
     let is_full = |member: &Value| {

@@ -62,7 +62,6 @@ pub enum HomeError {
     Malformed { path: String, why: String },
     #[error("there is no machine in {home} yet")]
     NotInitialised { home: String },
-    /// The machine belongs to another cluster.
     #[error("this machine already belongs to cluster {name} ({id})")]
     OtherCluster { name: Name, id: ClusterId },
     #[error("the cluster could not be created: {0}")]
@@ -199,7 +198,6 @@ fn reply(key: &SecretKey, file: &MachineFile) -> InitResponse {
 }
 
 impl InitResponse {
-    /// Signs the request's challenge, if there is one.
     fn proving(self, key: &SecretKey, request: &InitRequest) -> Self {
         Self { proof: request.challenge.as_ref().map(|challenge| challenge.answer(key)), ..self }
     }

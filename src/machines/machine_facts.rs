@@ -15,7 +15,6 @@ use tokio::time::timeout;
 /// How long the machine's `sshd` may take to answer.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The operating system's name, from `/etc/os-release`.
 pub fn os_name() -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     pretty_name(&text).unwrap_or_else(|| std::env::consts::OS.to_owned())

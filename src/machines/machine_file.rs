@@ -37,7 +37,6 @@ impl MachineDescription {
 /// The content of the file. Unknown fields of newer versions are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineFile {
-    /// [`MACHINE_FILE_VERSION`].
     pub version: u32,
     #[serde(flatten)]
     pub description: MachineDescription,

@@ -13,13 +13,13 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use rand::Rng;
-use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::time::{backoff, with_jitter};
 use raptor_model::{ClusterId, Moment, NodeId};
 use ring::{aead, hmac};
 use sha2::{Digest, Sha256};
 
 use crate::core::Mesh;
-use crate::data_plane::suite::nonce;
+use crate::data_plane::e2e_session::nonce;
 use crate::hole_punch::{HolePunchKind, HolePunchMessage, waves};
 use crate::output::MeshOutput;
 use crate::rate_limit::SourceRateLimit;
@@ -38,7 +38,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 const ADDRESSES_MAX: usize = 4;
 /// About this many receivers act on an announcement, besides the neighbours of its sender.
 const HELPERS: f64 = 8.0;
-/// Most UDP ports that announcements are sent to.
 const PORTS_MAX: usize = 4;
 /// Most addresses of other missing members tried in one attempt.
 const ELSEWHERE_MAX: usize = 8;
@@ -81,7 +80,6 @@ impl AddressDiscovery {
 }
 
 impl Mesh {
-    /// Schedules announcements while a member is unreachable.
     pub(super) fn schedule_discovery(&mut self, now: Moment) {
         let is_alone = self.links.live().is_empty();
         let became_alone = is_alone && !std::mem::replace(&mut self.discovery.was_alone, is_alone);

@@ -15,15 +15,13 @@ use ring::hmac;
 use crate::cookie::write_initiation;
 use crate::core::{Mesh, SessionIndexOwner, canonical};
 use crate::dial::{DialAttempt, DialState, DialStep, in_turn};
-use crate::endpoint::Endpoint;
 use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, mac_key};
-use crate::output::{JoinRequestId, MeshOutput};
+use crate::output::{Endpoint, JoinRequestId, MeshOutput};
 use crate::session::Session;
 use crate::settings::MeshSettings;
 use crate::timers::Timer;
 use crate::wire::{Frame, JOIN_CHUNK_LENGTH, PingPayload};
 
-/// Most join requests handled at once.
 const PENDING_JOINS_MAX: usize = 64;
 
 /// The session of a join request, on either side.
@@ -52,7 +50,6 @@ impl JoinSession {
         outputs.extend(datagram.map(|datagram| MeshOutput::Transmit { destination, datagram }));
     }
 
-    /// Sends the parts that are due.
     fn push(&mut self, now: Moment, outputs: &mut Vec<MeshOutput>) {
         let Some(outgoing) = &mut self.outgoing else { return };
         for frame in outgoing.frames(now) {
@@ -92,7 +89,6 @@ impl JoinSession {
     }
 }
 
-/// A machine that requests to join.
 pub(super) struct PendingJoin {
     join_session: JoinSession,
     invitation: NodeId,
@@ -108,7 +104,6 @@ impl PendingJoin {
     }
 }
 
-/// Handles join requests.
 #[derive(Default)]
 pub(super) struct JoinServer {
     invitations: BTreeMap<[u8; 32], NodeId>,
@@ -136,7 +131,6 @@ impl JoinServer {
     }
 }
 
-/// This machine's own join request.
 pub(super) struct JoinClient {
     handshaker: Handshaker,
     pub(super) host: NodeId,
@@ -181,14 +175,12 @@ impl Mesh {
         self.schedule.set(Timer::Join, Some(now));
     }
 
-    /// Cancels this machine's join request.
     pub fn stop_join(&mut self) {
         self.join_client = None;
         self.schedule.set(Timer::Join, None);
         self.indices.release_all(SessionIndexOwner::Joining);
     }
 
-    /// Sets the ticket keys that are accepted for join requests.
     pub fn set_invitations(&mut self, keys: BTreeSet<NodeId>) {
         let JoinServer { invitations, pending } = &mut self.join_server;
         let uninvited = pending.extract_if(.., |_, pending| !keys.contains(&pending.invitation));
@@ -397,7 +389,6 @@ impl Mesh {
 
 /// Longest join request or answer, in bytes.
 pub const TRANSFER_LENGTH_MAX: usize = 64 * 1024;
-/// Most unconfirmed parts.
 const TRANSFER_WINDOW: usize = 16;
 /// Unconfirmed parts are sent again after this time.
 const TRANSFER_RETRY: Duration = Duration::from_millis(300);
@@ -419,7 +410,6 @@ impl OutgoingTransfer {
         self.held == Some(self.bytes.len())
     }
 
-    /// When to call [`OutgoingTransfer::frames`] next.
     pub fn due(&self) -> Option<Moment> {
         (!self.is_done()).then_some(self.due)
     }

@@ -16,10 +16,9 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::core::{Mesh, SessionIndexOwner};
-use crate::data_plane::suite::nonce;
-use crate::endpoint::Endpoint;
+use crate::data_plane::e2e_session::nonce;
 use crate::handshake::mac;
-use crate::output::MeshOutput;
+use crate::output::{Endpoint, MeshOutput};
 use crate::rate_limit::{Rate, SourceBuckets, TokenBucket};
 use crate::wire::{
     self, CHALLENGE_LENGTH, COOKIE_LENGTH, MAC_LENGTH, Packet, SEALED_COOKIE_LENGTH,
@@ -38,7 +37,6 @@ const SECRET_LIFETIME: Duration = Duration::from_secs(120);
 /// A cookie proves that its holder receives datagrams at an address.
 pub type Cookie = [u8; COOKIE_LENGTH];
 
-/// What to do with an initiation whose first mac is correct.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitiationVerdict {
     Read,
@@ -195,7 +193,6 @@ pub(super) fn write_initiation(index: u32, noise: &[u8], mac_key: &hmac::Key) ->
     datagram
 }
 
-/// Decides which initiations are processed.
 pub(super) struct InitiationFilter {
     own_mac_key: hmac::Key,
     cookie_checker: CookieChecker,

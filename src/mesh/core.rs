@@ -16,13 +16,12 @@ use crate::data_plane::{
     DataPlane, Fragments, OVERHEAD, OutboundLink, PacketEncryptor, PayloadType, PlaneEvent,
 };
 use crate::echo::Echoes;
-use crate::endpoint::Endpoint;
 use crate::handshake::{HandshakeClock, Handshaker, LINK_PROLOGUE, mac_key};
 use crate::link_state::LinkStateFlooding;
 use crate::nat::OwnAddresses;
 use crate::neighbour::{Links, Neighbour};
 use crate::neighbour_selection::{self, NeighbourSelection};
-use crate::output::{AgentProtocol, MeshOutput, Peer, SendError};
+use crate::output::{AgentProtocol, Endpoint, MeshOutput, Peer, SendError};
 use crate::peer_sessions::PeerSessions;
 use crate::rate_limit::SourceRateLimit;
 use crate::route::RouteTable;
@@ -56,7 +55,6 @@ pub struct Mesh {
     pub(super) selection: NeighbourSelection,
     pub(super) addresses: OwnAddresses,
     pub(super) discovery: AddressDiscovery,
-    /// Rate limit for incoming hole-punch requests.
     pub(super) punch_rate_limit: SourceRateLimit,
     pub(super) link_state: LinkStateFlooding,
     pub(super) routes: RouteTable,
@@ -174,7 +172,6 @@ impl Mesh {
         self.routes.invalidate();
     }
 
-    /// The data plane, which can be shared with the threads that move packets.
     pub fn plane(&self) -> Arc<DataPlane> {
         Arc::clone(&self.plane)
     }
@@ -188,7 +185,6 @@ impl Mesh {
         self.outputs.pop_front()
     }
 
-    /// The current endpoint of a neighbour.
     #[cfg(test)]
     pub(crate) fn link_endpoint(&self, node: NodeId) -> Option<SocketAddr> {
         self.links.active(node.address()).map(|live| live.endpoint.remote)
@@ -315,7 +311,6 @@ impl Mesh {
         self.transmit(hop, &Frame::Routed(*routed))
     }
 
-    /// Sends a frame over a working link.
     pub(super) fn transmit(&mut self, peer: Ipv6Addr, frame: &Frame<'_>) -> bool {
         let Some(link) = self.links.get_mut(&peer) else { return false };
         let Some((destination, datagram)) = link.seal(frame) else { return false };
@@ -436,7 +431,6 @@ struct QueuedPacket {
     payload: Vec<u8>,
 }
 
-/// Packets that are queued until there is a session, by destination.
 #[derive(Default)]
 pub(super) struct SendQueue(BTreeMap<Ipv6Addr, VecDeque<QueuedPacket>>);
 

@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raptor_model::Moment;
-use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::time::{backoff, with_jitter};
 
 use crate::handshake::InitiatorState;
 use crate::settings::MeshSettings;
 
-/// Most endpoints tried in one attempt.
 pub const ENDPOINTS_MAX: usize = 16;
 
 pub struct DialAttempt {
@@ -37,11 +36,9 @@ pub struct DialState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DialStep {
     Wait,
-    /// Begin an attempt: [`DialState::begin`].
     Begin,
     /// Send the initiation to these endpoints too.
     Try(Vec<SocketAddr>),
-    /// The attempt has failed and the pause has begun.
     Failed,
 }
 
@@ -59,7 +56,6 @@ impl DialState {
         self.attempt.is_some() && !self.over
     }
 
-    /// The handshake that a response can still belong to.
     pub fn attempt_mut(&mut self) -> Option<&mut DialAttempt> {
         self.attempt.as_mut()
     }

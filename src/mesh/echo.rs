@@ -28,7 +28,6 @@ pub const ECHO_TTL_MAX: u8 = 32;
 /// Rate limit for answers to all members together. An answer costs two hashes, plus a scalar multiplication
 /// if the member has not asked recently.
 const ANSWERS: Rate = Rate { burst: 200, per_second: 200 };
-/// Most requests that wait for an answer.
 const PENDING_MAX: usize = 1_024;
 /// Later answers are ignored.
 const PENDING_TIME: Duration = Duration::from_secs(30);
@@ -40,7 +39,6 @@ const KIND_QUESTION: u8 = 1;
 const KIND_ANSWER: u8 = 2;
 const KIND_EXPIRED: u8 = 3;
 
-/// Identifies a request until it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EchoToken(u64);
 
@@ -53,7 +51,6 @@ struct EchoMessage {
     mac: [u8; MAC_LENGTH],
 }
 
-/// The addresses that a message's mac covers.
 #[derive(Debug, Clone, Copy)]
 struct EchoEndpoints {
     asker: Ipv6Addr,

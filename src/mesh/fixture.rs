@@ -3,12 +3,10 @@
 use raptor_model::identity::testing;
 use raptor_model::{ClusterId, Genesis, SecretKey};
 
-/// The key number `index`.
 pub fn key(index: usize) -> SecretKey {
     testing::key(index as u64)
 }
 
-/// The cluster number `nonce`.
 pub fn cluster(nonce: u64) -> ClusterId {
     Genesis { founder: key(0).node_id(), nonce, name: "test".parse().unwrap() }.cluster_id()
 }

@@ -27,22 +27,17 @@ use crate::wire::{MAC_LENGTH, Reader, write_endpoint};
 
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 
-/// The prologue of handshakes between neighbours.
 pub(crate) const LINK_PROLOGUE: &[u8] = b"raptor/1 link";
-/// The prologue of handshakes for end-to-end sessions.
 pub(crate) const SESSION_PROLOGUE: &[u8] = b"raptor/1 session";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandshakePurpose {
-    /// A link between two members.
     Link = 1,
     /// A join request with a ticket's key.
     Join = 2,
-    /// An end-to-end session.
     Session = 3,
 }
 
-/// The content of the first message, after authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     pub purpose: HandshakePurpose,
@@ -77,7 +72,6 @@ pub struct Handshaker {
     suites: Suites,
 }
 
-/// The initiator's state while it waits for the response.
 pub struct InitiatorState {
     state: Box<HandshakeState>,
     offered: Suites,
@@ -293,7 +287,6 @@ impl HandshakeClock {
 }
 
 impl Mesh {
-    /// Sets the wall clock time, which somebody may have changed.
     pub fn set_clock(&mut self, now: Moment, wall: Timestamp) {
         let last = self.clock.last;
         self.clock = HandshakeClock { last, ..HandshakeClock::new(wall, now) };

@@ -6,7 +6,7 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::time::{backoff, with_jitter};
 use raptor_model::{ClusterId, Moment, NatKind, NodeId, SecretKey, Signature, SigningDomain};
 
 use crate::core::{Mesh, canonical};
@@ -130,7 +130,6 @@ impl HolePunch {
         &self.offered
     }
 
-    /// Ends hole punching: there is a link, or nobody needs one.
     pub fn end(&mut self) {
         self.until = None;
         self.requests = 0;

@@ -135,7 +135,6 @@ fn prefix(interface: &if_addrs::Interface) -> u32 {
     }
 }
 
-/// Most networks that one announcement is sent to.
 const ANNOUNCED_MAX: usize = 16;
 
 /// The destinations of an announcement: the broadcast address of each IPv4 network, and all nodes (`ff02::1`)
@@ -225,7 +224,6 @@ fn is_within(address: IpAddr, (base, length): (IpAddr, u32)) -> bool {
     (one ^ other).checked_shr(bits - length).unwrap_or_default() == 0
 }
 
-/// Whether other machines could reach this one at `endpoint`.
 pub fn is_dialable(endpoint: &SocketAddr) -> bool {
     endpoint.port() != 0 && means_one_machine(&endpoint.ip().to_canonical())
 }
@@ -260,7 +258,6 @@ impl AddressWatch {
         self.0.is_some()
     }
 
-    /// Waits for a change. It is safe to cancel.
     pub async fn changed(&self) {
         let Some(socket) = &self.0 else { return std::future::pending().await };
         loop {

@@ -19,7 +19,6 @@ use crate::settings::MeshSettings;
 use crate::timers::Timer;
 use crate::wire::{FRAME_LENGTH_MAX, Frame, HELD_MAX, Reader};
 
-/// Most neighbours in one advertisement.
 pub const NEIGHBOURS_MAX: usize = 64;
 
 /// Highest sequence that is accepted. After signing it, a key cannot advertise anything new.
@@ -27,7 +26,6 @@ pub(crate) const SEQUENCE_MAX: u64 = u64::MAX - 1;
 
 const VERSION: u8 = 1;
 
-/// One member's signed list of its links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertisement {
     pub origin: Ipv6Addr,
@@ -107,7 +105,6 @@ impl Advertisement {
     }
 }
 
-/// The difference between a new advertisement and the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkStateChange {
     None,
@@ -121,7 +118,6 @@ fn signed_form(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     [cluster.as_bytes().as_slice(), body].concat()
 }
 
-/// The newest advertisement of each member.
 #[derive(Debug, Default)]
 pub struct LinkStateDb {
     entries: BTreeMap<Ipv6Addr, Advertisement>,
@@ -146,7 +142,6 @@ impl LinkStateDb {
         change
     }
 
-    /// Deletes the advertisement of a member. Returns whether there was one.
     pub fn remove(&mut self, origin: Ipv6Addr) -> bool {
         self.entries.remove(&origin).is_some()
     }
@@ -158,7 +153,6 @@ impl LinkStateDb {
 
 /// Most datagrams of one kind to one neighbour in one batch. The rest follows in the next batch.
 const BURST: usize = 32;
-/// Most confirmations queued for one neighbour.
 const CONFIRMATIONS_MAX: usize = 8_192;
 /// How often this machine advertises its links. Others are allowed more, because delayed advertisements can
 /// arrive together.
@@ -228,7 +222,6 @@ impl Mesh {
         }
     }
 
-    /// Asks again for link state that nobody has sent.
     pub(super) fn ask_for_missing_states(&mut self, now: Moment) {
         let lacks = |peer: &Ipv6Addr| self.link_state.db.get(*peer).is_none();
         let living = self.links.iter().filter(|(_, link)| link.alive).map(|(peer, _)| *peer);
@@ -334,7 +327,6 @@ impl Mesh {
         }
     }
 
-    /// Sends pending link state to the neighbours.
     pub(super) fn flood(&mut self, now: Moment) {
         let mut next = self.refresh_stale_routes(now);
         if let Some(due) = self.link_state.own_due {
@@ -446,7 +438,6 @@ impl Mesh {
         }
     }
 
-    /// Schedules an advertisement because a link's metric has changed.
     pub(super) fn own_metric_changed(&mut self, now: Moment) {
         self.routes.invalidate();
         self.schedule_own_links(now + self.settings.flood_delay);

@@ -72,7 +72,6 @@ impl Metric {
         }
     }
 
-    /// The total cost for routes, in microseconds.
     pub fn cost_us(self) -> u32 {
         HOP_COST_US + self.rtt_us() + self.loss_cost_us()
     }

@@ -9,7 +9,6 @@ use raptor_model::{Moment, NatKind};
 use crate::core::Mesh;
 use crate::output::MeshOutput;
 
-/// Most external addresses that are reported.
 const EXTERNAL_MAX: usize = 4;
 /// Most local addresses considered; a machine with many bridges has more.
 const LOCAL_MAX: usize = 64;
@@ -153,7 +152,6 @@ impl Mesh {
         }
     }
 
-    /// The NAT in front of this machine, as its neighbours see it.
     pub fn nat(&self) -> NatReport {
         let observation = |peer: &Ipv6Addr| {
             let live = self.links.active(*peer)?;
@@ -163,7 +161,6 @@ impl Mesh {
         decide(&self.addresses.local, &observations)
     }
 
-    /// Records the address at which a neighbour sees this machine.
     pub(super) fn observe(&mut self, now: Moment, peer: Ipv6Addr, observed: SocketAddr) {
         let live = self.links.active_mut(peer);
         if live.is_some_and(|live| live.observed.replace(observed) != Some(observed)) {

@@ -11,11 +11,11 @@ use ring::hmac;
 
 use crate::data_plane::{Fragments, Traffic, TrafficCounts};
 use crate::dial::{DialState, ENDPOINTS_MAX};
-use crate::endpoint::Endpoint;
 use crate::hole_punch::HolePunch;
 use crate::link_state::{CHECKS, NEWS};
 use crate::metric::Metric;
 use crate::neighbour_selection::TrafficMeter;
+use crate::output::Endpoint;
 use crate::path_mtu::PathMtu;
 use crate::quality::{LinkQuality, Suspicion};
 use crate::rate_limit::TokenBucket;
@@ -111,7 +111,6 @@ impl Neighbour {
         self.live.is_none() && (self.dial.is_under_way() || self.sessions.next.is_some())
     }
 
-    /// Encrypts a frame for a working link.
     pub fn seal(&mut self, frame: &Frame<'_>) -> Option<(Endpoint, Vec<u8>)> {
         self.seal_padded(frame, 0)
     }
@@ -144,7 +143,6 @@ impl Neighbour {
     }
 }
 
-/// The sessions with one neighbour.
 #[derive(Default)]
 pub struct LinkSessions {
     /// Encrypts what is sent.
@@ -210,7 +208,6 @@ impl LinkSessions {
     }
 }
 
-/// A link that works.
 #[derive(Debug)]
 pub struct ActiveLink {
     /// The source address of the neighbour's last packet, and the local address that it was sent to.
@@ -220,9 +217,7 @@ pub struct ActiveLink {
     pub padded: u32,
     padded_there: u32,
     pub since: Moment,
-    /// When the last authentic packet arrived.
     pub received_at: Moment,
-    /// Round-trip time, loss and suspicion.
     pub quality: LinkQuality,
     /// Whether the neighbour's own selection keeps the link.
     pub wanted_there: bool,
@@ -230,7 +225,6 @@ pub struct ActiveLink {
     pub was_named: bool,
     /// Since when neither side needs the link.
     pub unwanted_since: Option<Moment>,
-    /// The address at which the neighbour sees this machine.
     pub observed: Option<SocketAddr>,
     /// Advertisements that the neighbour has not confirmed, and when to send each again.
     pub pending: BTreeMap<Ipv6Addr, Moment>,
@@ -295,7 +289,6 @@ impl ActiveLink {
         self.quality.excluded(sent.saturating_sub(before).into());
     }
 
-    /// Where datagrams to the neighbour go.
     pub fn destination(&self) -> Endpoint {
         Endpoint { offload: self.mtu.outcome().offload, ..self.endpoint }
     }
@@ -311,7 +304,6 @@ impl ActiveLink {
         has_moved
     }
 
-    /// The advertised metric of the link.
     pub fn metric(&self) -> Metric {
         let metric = self.quality.metric();
         if self.mtu.outcome().is_blocked { metric.suspected() } else { metric }
@@ -350,7 +342,6 @@ impl Links {
         self.neighbours.get_mut(peer)
     }
 
-    /// The neighbours with a working link.
     pub(super) fn live(&self) -> &BTreeSet<Ipv6Addr> {
         &self.live
     }

@@ -25,7 +25,6 @@ pub(super) const FAILURES_PASSED: u32 = 2;
 /// million links.
 const DEMANDED_MAX: usize = 16;
 
-/// The neighbours that this machine keeps links to.
 pub(super) struct NeighbourSelection {
     rings_alive: RingTopology,
     rings_all: RingTopology,
@@ -113,7 +112,6 @@ pub(super) const DEMAND_WINDOW: Duration = Duration::from_secs(5);
 /// How long the link is kept after the last busy window.
 const DEMAND_DURATION: Duration = Duration::from_secs(60);
 
-/// Counts the packets sent to one member.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TrafficMeter {
     session: u32,
@@ -180,7 +178,6 @@ impl Mesh {
             || (self.is_announced(now) && self.selection.parent.is_none_or(|parent| parent == peer))
     }
 
-    /// Whether to accept a hole-punch request from `peer`.
     pub(super) fn accepts_punch_request(&self, peer: Ipv6Addr) -> bool {
         self.settings.link_mode == LinkMode::Full || self.may_dial(peer)
     }

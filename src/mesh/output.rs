@@ -1,6 +1,6 @@
 //! The inputs and outputs of a mesh as plain data.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,20 +8,17 @@ use raptor_model::{LinkMode, NodeId};
 
 use crate::data_plane::PayloadType;
 use crate::echo::EchoToken;
-use crate::endpoint::Endpoint;
 
 /// A machine that the document names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     pub id: NodeId,
-    /// UDP addresses to try, in order.
     pub endpoints: Vec<SocketAddr>,
     /// False if gossip reports that it failed or left.
     pub alive: bool,
     pub link_mode: LinkMode,
 }
 
-/// The purpose of a payload that the agent sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AgentProtocol {
     Gossip = 1,
@@ -80,9 +77,7 @@ pub enum MeshOutput {
     LinkDown(NodeId),
     /// A destination has another first hop, or became reachable or unreachable.
     RoutesChanged,
-    /// The path MTU to a neighbour has changed.
     MtuChanged,
-    /// A neighbour sees this machine at this address.
     ObservedAddress(SocketAddr),
     /// An echo request was answered; see [`Mesh::echo`](crate::core::Mesh::echo).
     Echoed {
@@ -110,4 +105,33 @@ pub enum SendError {
     QueueFull(NodeId),
     #[error("a payload of {length} bytes exceeds the limit of {limit}")]
     TooLong { length: usize, limit: usize },
+}
+
+/// Where datagrams to a neighbour go, and the local address they leave from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Endpoint {
+    pub remote: SocketAddr,
+    /// The local address that the neighbour sends to. Routers and firewalls on the path may drop datagrams
+    /// from any other. With None the system chooses.
+    pub local: Option<IpAddr>,
+    /// Whether the system can take several datagrams in one piece (generic segmentation offload).
+    pub offload: bool,
+}
+
+impl Endpoint {
+    /// An endpoint with both addresses as plain IPv4 if they are IPv4.
+    pub fn new(remote: SocketAddr, local: Option<IpAddr>) -> Self {
+        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+        Self { remote, local: local.map(|local| local.to_canonical()), offload: true }
+    }
+
+    pub fn is_at(&self, other: &Self) -> bool {
+        (self.remote, self.local) == (other.remote, other.local)
+    }
+}
+
+impl From<SocketAddr> for Endpoint {
+    fn from(remote: SocketAddr) -> Self {
+        Self::new(remote, None)
+    }
 }

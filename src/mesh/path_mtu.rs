@@ -12,8 +12,7 @@ use rand::Rng;
 use raptor_model::Moment;
 
 use crate::core::Mesh;
-use crate::endpoint::Endpoint;
-use crate::output::MeshOutput;
+use crate::output::{Endpoint, MeshOutput};
 use crate::wire::{Frame, PingPayload};
 
 /// Lengths of IP packets that are tried: those of common networks and of tunnels inside them.
@@ -43,7 +42,6 @@ const RAISE: Duration = Duration::from_secs(600);
 /// The pause between two tries on a path that delivers only short pings.
 const BLOCKED: Duration = Duration::from_secs(1);
 
-/// A padded ping to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathProbe {
     pub token: u32,
@@ -54,7 +52,6 @@ pub struct PathProbe {
     pub is_pair: bool,
 }
 
-/// A padded ping that is not answered yet.
 #[derive(Debug, Clone, Copy)]
 struct PendingProbe {
     token: u32,
@@ -82,7 +79,6 @@ pub struct MtuResult {
     pub is_blocked: bool,
 }
 
-/// The search on one path.
 #[derive(Debug)]
 pub struct PathMtu {
     most: usize,
@@ -129,7 +125,6 @@ impl PathMtu {
         datagram_length(self.length(self.index), remote)
     }
 
-    /// When to call [`PathMtu::step`] next.
     pub fn due(&self) -> Moment {
         self.due
     }
@@ -265,7 +260,6 @@ impl PathMtu {
         PathProbe { token, mtu: self.length(index), is_pair }
     }
 
-    /// Index of the longest allowed length.
     fn top(&self) -> usize {
         let index = LENGTHS.iter().position(|length| *length >= self.most);
         index.unwrap_or(LENGTHS.len() - 1)
@@ -282,7 +276,6 @@ fn datagram_length(mtu: usize, remote: SocketAddr) -> usize {
 }
 
 impl Mesh {
-    /// Continues the search on the path to a neighbour.
     pub(super) fn continue_mtu_search(&mut self, now: Moment, peer: Ipv6Addr) {
         let live = self.links.active_mut(peer);
         let Some(live) = live.filter(|live| live.mtu.due() <= now) else { return };

@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::backoff::{backoff, with_jitter};
+use raptor_model::time::{backoff, with_jitter};
 use raptor_model::{ClusterId, Moment, SecretKey};
 
 use crate::core::Mesh;
@@ -41,9 +41,7 @@ const UNKNOWN: Rate = Rate { burst: 64, per_second: 16 };
 pub(super) struct PeerSessions {
     handshaker: Option<Handshaker>,
     by_address: BTreeMap<Ipv6Addr, PeerSession>,
-    /// The peer that each session index belongs to.
     indices: SessionIndices<Ipv6Addr>,
-    /// Rate limit for incoming handshakes.
     rate_limit: SourceRateLimit,
     unknown: TokenBucket,
 }
@@ -68,7 +66,6 @@ pub(super) struct PeerSession {
     wanted_until: Moment,
 }
 
-/// A handshake that waits for its response.
 pub(super) struct PendingHandshake {
     pub(super) index: u32,
     pub(super) initiated: InitiatorState,
@@ -325,7 +322,6 @@ impl Mesh {
         spoke
     }
 
-    /// Deletes the sessions with an evicted `peer`.
     pub(super) fn drop_sessions(&mut self, peer: Ipv6Addr) {
         self.peer_sessions.rate_limit.forget(peer);
         let Some(mut sessions) = self.peer_sessions.by_address.remove(&peer) else { return };

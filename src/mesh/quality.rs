@@ -12,7 +12,6 @@ use raptor_model::Moment;
 use crate::metric::Metric;
 use crate::settings::MeshSettings;
 
-/// Most pings that wait for an answer.
 const PINGS_MAX: usize = 32;
 /// A link with only incoming packets is measured once in this many ping intervals.
 const MEASURE_INTERVALS: u32 = 10;
@@ -73,16 +72,13 @@ pub struct LinkQuality {
     ping_jitter: u8,
 }
 
-/// The effect of an answer on the link's metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PingResult {
     Nothing,
-    /// The link is measured for the first time.
     First,
     /// The cost differs from the advertised one. Call [`LinkQuality::advertise_if_changed`] when costs may be
     /// advertised again.
     CostDiffers,
-    /// The advertised metric has changed.
     Changed,
 }
 
@@ -419,7 +415,6 @@ impl LossTracker {
         self.expected = self.expected.saturating_sub(packets);
     }
 
-    /// Updates the loss once enough packets were counted.
     pub fn update(&mut self) {
         if self.expected < LOSS_PACKETS {
             return;

@@ -12,7 +12,6 @@ const TOTAL: Rate = Rate { burst: 512, per_second: 256 };
 const PER_NEIGHBOUR: Rate = Rate { burst: 256, per_second: 128 };
 /// Rate limit for messages from one source through one neighbour.
 const PER_SOURCE: Rate = Rate { burst: 8, per_second: 2 };
-/// Most sources remembered at once.
 pub(super) const SOURCES_MAX: usize = 1_024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,12 +22,10 @@ pub struct Rate {
     pub per_second: u32,
 }
 
-/// The tokens left of a [`Rate`].
 #[derive(Debug, Clone)]
 pub struct TokenBucket {
     rate: Rate,
     tokens: u32,
-    /// When the tokens were last refilled.
     counted_at: Moment,
 }
 
@@ -37,7 +34,6 @@ impl TokenBucket {
         Self { rate, tokens: rate.burst, counted_at: now }
     }
 
-    /// Takes a token. Returns false if there is none.
     pub fn take(&mut self, now: Moment) -> bool {
         self.fill(now);
         let Some(rest) = self.tokens.checked_sub(1) else { return false };
@@ -45,7 +41,6 @@ impl TokenBucket {
         true
     }
 
-    /// Whether the bucket has refilled completely.
     pub fn is_full(&mut self, now: Moment) -> bool {
         self.fill(now);
         self.tokens == self.rate.burst

@@ -25,7 +25,6 @@ pub struct MeshReport {
     pub flood: AdvertisementReport,
 }
 
-/// Counts of link-state advertisements since the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct AdvertisementReport {
     /// Signed by this machine.
@@ -35,7 +34,6 @@ pub struct AdvertisementReport {
     /// Sent to neighbours, this machine's own and others'.
     pub sent: u64,
     pub bytes_sent: u64,
-    /// Received from neighbours.
     pub received: u64,
     /// Those that were new and valid.
     pub new: u64,
@@ -52,7 +50,6 @@ impl MeshReport {
 pub struct LinkReport {
     pub peer: NodeId,
     pub endpoint: SocketAddr,
-    /// The path MTU in bytes.
     pub mtu: usize,
     /// Smoothed round-trip time in milliseconds; none before the first pong.
     pub rtt_ms: Option<f64>,
@@ -60,9 +57,7 @@ pub struct LinkReport {
     pub deviation_ms: Option<f64>,
     /// The part of the neighbour's packets that is lost, 0.0 to 1.0; None before enough packets were counted.
     pub loss: Option<f64>,
-    /// The cost of the link for routes.
     pub cost: CostReport,
-    /// Since when the link is suspect because no ping is answered.
     pub suspect_since: Option<Moment>,
     pub since: Moment,
     /// Whether this machine's own selection keeps it.

@@ -20,7 +20,6 @@ pub struct RingTopology {
 }
 
 impl RingTopology {
-    /// Places `members` on `count` rings.
     pub fn new(count: u8, members: impl IntoIterator<Item = Ipv6Addr>) -> Self {
         let rings = (0..count).map(|_| Vec::new()).collect();
         let mut rings = Self { members: BTreeSet::new(), rings };

@@ -167,7 +167,6 @@ impl RouteTable {
         Self { routes: Routes::new(), is_stale: false, due: now, pause: Duration::ZERO }
     }
 
-    /// Lets the routes be computed again soon.
     pub(super) fn invalidate(&mut self) {
         self.is_stale = true;
     }
@@ -211,7 +210,6 @@ impl Mesh {
         metrics
     }
 
-    /// Recomputes the routes and updates what depends on them.
     pub(super) fn refresh_routes(&mut self, now: Moment) {
         let links = self.link_metrics();
         let mut routes = compute(self.own, &links, self.link_state.db(), &self.routes);

@@ -8,7 +8,7 @@ use rand::Rng;
 use raptor_model::Moment;
 use ring::aead;
 
-use crate::data_plane::suite::nonce;
+use crate::data_plane::e2e_session::nonce;
 use crate::data_plane::{DirectionKeys, HopSigner, HopVerifier, Suite};
 use crate::wire::{Frame, TAG_LENGTH, TRANSPORT_HEADER_LENGTH, transport_header};
 
@@ -17,7 +17,6 @@ pub const REKEY_AFTER_PACKETS: u64 = 1 << 60;
 
 const LABEL: &[u8] = b"raptor/1 control";
 
-/// The keys of the macs on data packets over one link.
 pub struct HopKeys {
     pub sender: Arc<HopSigner>,
     pub receiver: Arc<HopVerifier>,
@@ -29,9 +28,7 @@ pub struct Session {
     pub local_index: u32,
     /// The index that this side puts into its packets.
     pub remote_index: u32,
-    /// When the handshake ended.
     pub created_at: Moment,
-    /// Whether this side began the handshake.
     pub initiator: bool,
     pub hop: HopKeys,
     sending: aead::LessSafeKey,
@@ -74,7 +71,6 @@ impl Session {
         })
     }
 
-    /// Whether the key has to be replaced because of the number of packets.
     pub fn needs_rekey(&self) -> bool {
         self.counter >= REKEY_AFTER_PACKETS || self.hop.sender.needs_rekey()
     }
@@ -193,7 +189,6 @@ impl ReplayWindow {
     }
 }
 
-/// The owner of each number.
 pub(super) struct SessionIndices<Owner>(BTreeMap<u32, Owner>);
 
 impl<Owner> Default for SessionIndices<Owner> {
@@ -203,7 +198,6 @@ impl<Owner> Default for SessionIndices<Owner> {
 }
 
 impl<Owner: Copy + PartialEq> SessionIndices<Owner> {
-    /// A number that no session has.
     pub(super) fn unused(&self, random: &mut impl Rng) -> u32 {
         loop {
             let index = random.next_u32();
@@ -221,14 +215,12 @@ impl<Owner: Copy + PartialEq> SessionIndices<Owner> {
         self.0.insert(index, owner);
     }
 
-    /// Frees the numbers of sessions that are gone.
     pub(super) fn release(&mut self, indices: impl IntoIterator<Item = u32>) {
         for index in indices {
             self.0.remove(&index);
         }
     }
 
-    /// Frees all numbers of an owner.
     pub(super) fn release_all(&mut self, gone: Owner) {
         self.0.retain(|_, owner| *owner != gone);
     }

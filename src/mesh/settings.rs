@@ -25,7 +25,6 @@ pub struct MeshSettings {
     pub answer_timeout: Duration,
     /// Pause after the first failed attempt. It doubles with each further one.
     pub backoff_min: Duration,
-    /// Longest pause between two attempts.
     pub backoff_max: Duration,
     /// How long changes of the link state are collected before they are sent.
     pub flood_delay: Duration,
@@ -51,11 +50,9 @@ pub struct MeshSettings {
     pub queue_timeout: Duration,
     /// While living members are unreachable, another one of them is dialled at this interval.
     pub explore_interval: Duration,
-    /// An unfinished join request is dropped after this time.
     pub join_timeout: Duration,
     /// The longest IP packets sent to neighbours, including headers.
     pub mtu: usize,
-    /// The ciphers that this machine offers for data packets.
     pub suites: Suites,
     pub link_mode: LinkMode,
 }

@@ -1,10 +1,10 @@
 //! A simulated network of many meshes, driven by a seed, in one thread and without real time: loss, delay,
 //! broken connections, and machines that move, stop and return.
-
-pub mod nat;
+//!
+//! Its NAT routers can be chained.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -15,9 +15,7 @@ use crate::core::Mesh;
 use crate::fixture::{cluster, key};
 use crate::output::{MeshOutput, Peer};
 use crate::settings::MeshSettings;
-use crate::sim::nat::NatRouters;
 
-/// A datagram on the network.
 #[derive(Debug, Clone)]
 pub struct SentDatagram {
     pub source: SocketAddr,
@@ -25,7 +23,6 @@ pub struct SentDatagram {
     pub datagram: Vec<u8>,
 }
 
-/// One machine.
 pub struct SimulatedMachine {
     pub mesh: Option<Mesh>,
     pub endpoint: SocketAddr,
@@ -37,11 +34,9 @@ pub struct SimulatedMachine {
     pub outputs: Vec<MeshOutput>,
 }
 
-/// The network.
 pub struct NetworkSimulation {
     pub now: Moment,
     pub machines: Vec<SimulatedMachine>,
-    /// Percentage of lost datagrams.
     pub loss_percent: u32,
     pub delay: Duration,
     /// Longest random addition to the delay. Above zero, datagrams can overtake each other.
@@ -57,7 +52,6 @@ pub struct NetworkSimulation {
     /// All datagrams sent, if they are recorded.
     pub capture: Option<Vec<SentDatagram>>,
     pub sent_count: u64,
-    /// The simulated NAT routers.
     pub routers: NatRouters,
     pub settings: MeshSettings,
     /// Pairs (sender, receiver) without a connection.
@@ -115,7 +109,6 @@ impl NetworkSimulation {
         }
     }
 
-    /// `count` running machines that know each other.
     pub fn running(count: usize, seed: u8) -> Self {
         let mut sim = Self::new(count, seed);
         (0..count).for_each(|index| sim.start(index));
@@ -128,7 +121,6 @@ impl NetworkSimulation {
         self.start_at(index, wall);
     }
 
-    /// Starts a machine with the wall clock time `wall`.
     pub fn start_at(&mut self, index: usize, wall: Timestamp) {
         self.start_unacquainted(index, wall);
         let peers = self.peers(|_| true);
@@ -213,7 +205,6 @@ impl NetworkSimulation {
         self.order.extend(timer.map(|timer| (timer, index)));
     }
 
-    /// Sends a datagram.
     pub fn post(&mut self, sent: SentDatagram) {
         self.sent_count += 1;
         if let Some(capture) = &mut self.capture {
@@ -277,14 +268,12 @@ impl NetworkSimulation {
         }
     }
 
-    /// Runs for `time`.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.step(end) {}
         self.now = end;
     }
 
-    /// Processes the next event if it is before `end`.
     fn step(&mut self, end: Moment) -> bool {
         while let Some((_, index)) = self.order.first().copied()
             && self.machines[index].mesh.is_none()
@@ -323,7 +312,6 @@ impl NetworkSimulation {
         known.get(&ends?).copied()
     }
 
-    /// The machine with this endpoint.
     fn at(&self, endpoint: SocketAddr) -> Option<usize> {
         let is_there = |index: &usize| self.machines[*index].endpoint == endpoint;
         let hint = self.places.get(&endpoint).copied().filter(is_there);
@@ -352,7 +340,6 @@ impl NetworkSimulation {
         Some((hop, route.hops))
     }
 
-    /// Whether all of `group` reach each other.
     pub fn is_connected(&self, group: &[usize]) -> bool {
         group.iter().all(|from| {
             let report = self.mesh(*from).report();
@@ -366,8 +353,113 @@ impl NetworkSimulation {
         self.mesh(index).report().links.len()
     }
 
-    /// Number of matching outputs of a machine.
     pub fn count(&self, index: usize, of: impl Fn(&MeshOutput) -> bool) -> usize {
         self.machines[index].outputs.iter().filter(|output| of(output)).count()
+    }
+}
+
+/// The four classic types of NAT. They differ in who can answer through a mapping, and whether all
+/// destinations share one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SimulatedNatKind {
+    Full,
+    Restricted,
+    PortRestricted,
+    Symmetric,
+}
+
+struct NatRouter {
+    kind: SimulatedNatKind,
+    outer: IpAddr,
+    behind: Option<usize>,
+    next_port: u16,
+    /// The external port for each internal endpoint. With symmetric NAT the destination is part of the key.
+    mappings: BTreeMap<(SocketAddr, Option<SocketAddr>), u16>,
+    /// The destinations contacted through each external port.
+    contacted: BTreeSet<(u16, SocketAddr)>,
+}
+
+impl NatRouter {
+    fn outward(&mut self, source: SocketAddr, destination: SocketAddr) -> SocketAddr {
+        let own = (self.kind == SimulatedNatKind::Symmetric).then_some(destination);
+        let port = *self.mappings.entry((source, own)).or_insert_with(|| {
+            // A sequence that neighbours cannot predict.
+            self.next_port = self.next_port.wrapping_mul(25_173).wrapping_add(13_849) | 1_024;
+            self.next_port
+        });
+        self.contacted.insert((port, destination));
+        SocketAddr::new(self.outer, port)
+    }
+
+    fn inward(&self, source: SocketAddr, port: u16) -> Option<SocketAddr> {
+        let mapping = self.mappings.iter().find(|(_, mapped)| **mapped == port);
+        let ((inner, _), _) = mapping?;
+        let passes = self.contacted.iter().any(|(through, to)| {
+            *through == port
+                && match self.kind {
+                    SimulatedNatKind::Full => true,
+                    SimulatedNatKind::Restricted => to.ip() == source.ip(),
+                    SimulatedNatKind::PortRestricted | SimulatedNatKind::Symmetric => *to == source,
+                }
+        });
+        passes.then_some(*inner)
+    }
+}
+
+/// All routers, and the endpoints behind them. All other endpoints are on the internet.
+#[derive(Default)]
+pub struct NatRouters {
+    routers: Vec<NatRouter>,
+    homes: BTreeMap<SocketAddr, usize>,
+}
+
+impl NatRouters {
+    /// Adds a router, on the internet or behind another router.
+    pub fn add(&mut self, kind: SimulatedNatKind, outer: &str, behind: Option<usize>) -> usize {
+        let outer = outer.parse().unwrap();
+        let next_port = u16::try_from(self.routers.len()).unwrap();
+        let (mappings, contacted) = (BTreeMap::new(), BTreeSet::new());
+        self.routers.push(NatRouter { kind, outer, behind, next_port, mappings, contacted });
+        self.routers.len() - 1
+    }
+
+    pub fn put(&mut self, endpoint: SocketAddr, router: usize) {
+        self.homes.insert(endpoint, router);
+    }
+
+    /// Deletes all mappings of a router, as a restart does.
+    pub fn forget(&mut self, router: usize) {
+        self.routers[router].mappings.clear();
+        self.routers[router].contacted.clear();
+    }
+
+    /// Translates a datagram on its way to the internal endpoint. Returns None if a filter drops it or the
+    /// address is not reachable.
+    pub fn carry(&mut self, mut sent: SentDatagram) -> Option<SentDatagram> {
+        let mut network = self.homes.get(&sent.source).copied();
+        let mut came_from = None;
+        loop {
+            let ip = sent.destination.ip();
+            let here = |router: &NatRouter| router.behind == network && router.outer == ip;
+            if let Some(index) = self.routers.iter().position(here) {
+                // The datagram would go back in through the router that it came from. Most routers do not
+                // allow that.
+                if came_from == Some(index) {
+                    return None;
+                }
+                sent.destination =
+                    self.routers[index].inward(sent.source, sent.destination.port())?;
+                network = Some(index);
+                came_from = None;
+                continue;
+            }
+            if self.homes.get(&sent.destination).copied() == network {
+                return Some(sent);
+            }
+            let index = network?;
+            sent.source = self.routers[index].outward(sent.source, sent.destination);
+            came_from = Some(index);
+            network = self.routers[index].behind;
+        }
     }
 }

@@ -17,7 +17,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, DataSocketCounters, source_of};
 
 /// Buffers for one receive call, each large enough for a whole GRO batch. Memory is only used once a batch
@@ -70,7 +70,6 @@ enum Family {
     Both,
 }
 
-/// Who waits for datagrams.
 #[derive(Debug)]
 enum SocketReader {
     /// The agent's loop. The runtime wakes it only for arriving datagrams: waiting for buffer space too would
@@ -99,7 +98,6 @@ pub struct MeshSocket {
     backlog: Backlog,
     buffers: Vec<u8>,
     counters: SocketCounters,
-    /// The traffic of the data plane.
     data_counters: Arc<DataSocketCounters>,
 }
 

@@ -8,8 +8,7 @@ use crate::core::SEND_LENGTH_MAX;
 use crate::data_plane::PayloadType;
 use crate::fixture::key;
 use crate::output::{AgentProtocol, MeshOutput, SendError};
-use crate::sim::nat::SimulatedNatKind;
-use crate::sim::{NetworkSimulation, SentDatagram, seconds};
+use crate::sim::{NetworkSimulation, SentDatagram, SimulatedNatKind, seconds};
 
 pub(crate) mod admission;
 mod challenges;

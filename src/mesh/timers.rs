@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use rand::Rng;
 use raptor_model::Moment;
-use raptor_model::backoff::with_jitter;
+use raptor_model::time::with_jitter;
 
 use crate::cookie::write_initiation;
 use crate::core::{Mesh, SessionIndexOwner};
 use crate::dial::{DialAttempt, DialStep, in_turn};
-use crate::endpoint::Endpoint;
 use crate::handshake::HandshakePurpose;
 use crate::hole_punch::waves;
 use crate::metric::SUSPECT_COST_US;
 use crate::neighbour::ActiveLink;
 use crate::neighbour_selection::FAILURES_PASSED;
-use crate::output::MeshOutput;
+use crate::output::{Endpoint, MeshOutput};
 use crate::route;
 use crate::settings::MeshSettings;
 use crate::wire::{Frame, PingPayload};
@@ -26,7 +25,6 @@ use crate::wire::{Frame, PingPayload};
 pub enum Timer {
     Link(Ipv6Addr),
     Sessions(Ipv6Addr),
-    /// Send pending link state.
     Flood,
     /// Sign the own link state again.
     Advertise,
@@ -36,9 +34,7 @@ pub enum Timer {
     Discover,
     /// Send or drop queued packets.
     Queue,
-    /// Count the traffic to each member.
     Demand,
-    /// Continue this machine's join request.
     Join,
     /// Continue others' join requests.
     PendingJoins,
@@ -52,7 +48,6 @@ pub struct TimerQueue {
 }
 
 impl TimerQueue {
-    /// Sets or clears a timer.
     pub fn set(&mut self, timer: Timer, time: Option<Moment>) {
         if let Some(before) = self.times.remove(&timer) {
             self.order.remove(&(before, timer));
@@ -116,7 +111,6 @@ impl Mesh {
         self.handle_plane_events(now);
     }
 
-    /// Maintains the link to one machine.
     fn maintain_link(&mut self, now: Moment, peer: Ipv6Addr) {
         self.maintain_active_link(now, peer);
         self.maintain_dial(now, peer);
@@ -329,7 +323,6 @@ impl Mesh {
         self.reschedule(now, peer);
     }
 
-    /// Handles a link that stopped working.
     pub(super) fn take_down(&mut self, now: Moment, peer: Ipv6Addr) {
         let Some(link) = self.links.take_down(peer) else { return };
         self.indices.release(link.sessions.clear().into_iter().chain(link.dial.stop()));
@@ -340,7 +333,7 @@ impl Mesh {
         self.schedule.set_by(Timer::Link(peer), now);
     }
 
-    /// Updates the routes at once, and tells the neighbours after `delay`.
+    /// Updates the routes at once, and notifies the neighbours after `delay`.
     pub(super) fn own_links_changed(&mut self, now: Moment, delay: Duration) {
         self.schedule_own_links(now + delay);
         self.refresh_routes(now);

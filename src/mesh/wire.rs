@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 pub const VERSION: u8 = 1;
 /// Longest datagram: an Ethernet frame without IPv6 and UDP headers.
 pub const DATAGRAM_LENGTH_MAX: usize = 1452;
-/// Length of an authentication tag of ChaCha20-Poly1305.
 pub const TAG_LENGTH: usize = 16;
 /// Length of each of the two macs that end an initiation.
 pub const MAC_LENGTH: usize = 16;
@@ -93,7 +92,6 @@ pub enum Packet<'a> {
 }
 
 impl<'a> Packet<'a> {
-    /// Decodes a datagram's outer format.
     pub fn read(datagram: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(datagram);
         let head = reader.array::<4>()?;
@@ -172,7 +170,6 @@ pub fn transport_header(receiver: u32, counter: u64) -> [u8; TRANSPORT_HEADER_LE
     header
 }
 
-/// A message between neighbours.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame<'a> {
     Ping(PingPayload),
@@ -259,7 +256,6 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// Appends the frame's bytes.
     pub fn write(&self, bytes: &mut Vec<u8>) {
         match self {
             Self::Ping(probe) => write_probe(bytes, FRAME_PING, probe),

@@ -17,7 +17,9 @@ use crate::ssh::{JumpHosts, SshDestination};
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum PlanAction {
     /// Create a cluster on the first machine of the plan.
-    Found { cluster: Name },
+    Found {
+        cluster: Name,
+    },
     Create {
         request_id: RequestId,
         name: Name,
@@ -43,12 +45,20 @@ pub enum PlanAction {
         provision: bool,
         join: bool,
     },
-    /// Evict a member: remove its key from the document.
-    Evict { node: NodeId, name: Name },
+    Evict {
+        node: NodeId,
+        name: Name,
+    },
     /// Remove a machine's record from the document; the machine stays.
-    Forget { request_id: RequestId, name: Name },
-    /// Destroy a machine and remove its record.
-    Destroy { request_id: RequestId, name: Name, compute_type: String },
+    Forget {
+        request_id: RequestId,
+        name: Name,
+    },
+    Destroy {
+        request_id: RequestId,
+        name: Name,
+        compute_type: String,
+    },
 }
 
 impl fmt::Display for PlanAction {

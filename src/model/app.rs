@@ -33,7 +33,6 @@ pub struct AppRecord {
     /// The members to which a person moves services, while they move.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, NodeId>,
-    /// The last revision that was ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_good: Option<Revision>,
     /// The one before it, for a rollback.
@@ -77,7 +76,6 @@ impl AppRecord {
     }
 }
 
-/// One `raptor deploy`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploy {
     /// The person, as `USER@COMPUTER`.
@@ -85,7 +83,6 @@ pub struct Deploy {
     pub at: Timestamp,
 }
 
-/// Apps by name.
 pub type AppRecords = BTreeMap<String, AppRecord>;
 
 /// Makes a type that is stored as text read like text.
@@ -131,7 +128,6 @@ macro_rules! like_text {
     };
 }
 
-/// The name of one version of an app. See [`AppSpec::revision`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(String);

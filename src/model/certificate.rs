@@ -11,7 +11,6 @@ use sha2::{Digest, Sha256};
 use crate::identity::NodeId;
 use crate::time::Timestamp;
 
-/// What the members know about the orders of one certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateRecord {

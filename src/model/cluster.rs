@@ -14,7 +14,6 @@ use crate::name::Name;
 /// the founder or by members admitted before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
-    /// The machine that created the cluster.
     pub founder: NodeId,
     /// Random number that distinguishes clusters of the same name.
     pub nonce: u64,

@@ -26,16 +26,13 @@ pub struct Facts {
     /// The machine's compute type: `local`, `docker`, ...; `adopted` when it was taken over.
     pub compute_type: String,
     pub server_type: String,
-    /// Labels given by the user.
     #[serde(default)]
     pub labels: Labels,
     /// UDP addresses at which others may reach it, best first.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
-    /// The kind of NAT in front of it.
     #[serde(default)]
     pub nat: NatKind,
-    /// Which links it has.
     #[serde(default, deserialize_with = "LinkMode::lenient")]
     pub link_mode: LinkMode,
     /// The only member that a `leaf` machine connects to.
@@ -52,9 +49,7 @@ pub struct Facts {
     /// Processor architecture: `x86_64`.
     #[serde(default)]
     pub arch: String,
-    /// When it first joined the cluster.
     pub joined_at: Timestamp,
-    /// When its agent started.
     pub started_at: Timestamp,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
@@ -70,7 +65,6 @@ pub struct SignedFacts {
     signature: Vec<u8>,
 }
 
-/// Largest encoded facts to accept, in bytes.
 pub const FACTS_SIZE_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -84,7 +78,6 @@ pub enum FactsError {
 }
 
 impl SignedFacts {
-    /// Signs `facts` with their owner's key.
     pub fn sign(facts: &Facts, key: &SecretKey) -> Result<Self, FactsError> {
         let json = serde_json::to_vec(facts)
             .map_err(|error| FactsError::Malformed { node: facts.node, why: error.to_string() })?;

@@ -158,7 +158,6 @@ fn shorten(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
-/// Whether a key can be written without quotes.
 fn is_plain(key: &str) -> bool {
     !key.is_empty()
         && key.chars().all(|character| character.is_alphanumeric() || "_-@:$".contains(character))
@@ -197,7 +196,6 @@ pub enum FieldChangeError {
     /// A value above the path is not an object.
     #[error("{path} is {found}, not an object, so it cannot contain keys")]
     NotAnObject { path: FieldPath, found: &'static str },
-    /// Deeper than [`DEPTH_MAX`] levels.
     #[error("{path} would be nested deeper than 64 levels")]
     TooDeep { path: FieldPath },
 }
@@ -219,9 +217,6 @@ impl FieldChange {
     }
 
     /// Checks everything that does not depend on a tree.
-    ///
-    /// # Errors
-    /// All of [`FieldChangeError`] except `NotAnObject`.
     pub fn check(&self) -> Result<(), FieldChangeError> {
         if self.path().is_root() {
             return Err(FieldChangeError::Root);
@@ -271,7 +266,6 @@ fn remove(tree: &mut Value, parents: &[String], last: &String) {
     }
 }
 
-/// Turns `value` into an object, unless it is one.
 fn object(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());

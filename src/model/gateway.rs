@@ -35,7 +35,6 @@ pub struct GatewayPart {
     pub dead: BTreeSet<NodeId>,
 }
 
-/// An address on which the gateway accepts connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     /// Unique in its part, such as `shop/web:80`. Answers name it.
@@ -64,7 +63,6 @@ pub const READY_BYTE: u8 = b'+';
 /// What it says otherwise.
 pub const NOT_READY_BYTE: u8 = b'-';
 
-/// What a listener speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
@@ -80,13 +78,11 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Whether requests are passed on by their host and path.
     pub fn has_routes(self) -> bool {
         matches!(self, Self::Http | Self::Https)
     }
 }
 
-/// Which requests go to a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// A host name, or `*.example.com` for all names directly below it. None: every host without a route.
@@ -112,12 +108,10 @@ pub struct Backend {
     /// The task's id, or the member's.
     pub task: String,
     pub address: BackendAddress,
-    /// Whether it gets new requests.
     #[serde(default)]
     pub state: BackendState,
 }
 
-/// How the gateway reaches a backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum BackendAddress {
@@ -165,7 +159,6 @@ pub fn service_port(app: &str, service: &str, port: u16, protocol: Protocol) -> 
     format!("{app}/{service}:{port}/{protocol}")
 }
 
-/// Whether a backend gets new requests and connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackendState {
@@ -175,7 +168,6 @@ pub enum BackendState {
     Draining,
 }
 
-/// A message with the version of its format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GatewayMessage<T> {
     /// [`GATEWAY_VERSION`] of the sender.
@@ -199,17 +191,14 @@ pub enum GatewayRequest {
     Put {
         /// The member's id.
         owner: String,
-        /// Everything that it publishes.
         part: GatewayPart,
     },
     /// Replaces what this owner knows about TLS. The answer `held` says what became of the ports 80 and 443.
     PutTls {
         /// The member's id.
         owner: String,
-        /// Everything that it knows.
         tls: GatewayTls,
     },
-    /// Asks for counts and totals.
     Status,
     /// Asks for the list of listening sockets. Only a newer gateway does so, and the next two as well.
     TakeOver,
@@ -219,7 +208,6 @@ pub enum GatewayRequest {
     Leave,
 }
 
-/// The gateway's answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GatewayAnswer {
@@ -228,11 +216,9 @@ pub enum GatewayAnswer {
         /// One for each listener of the part.
         listeners: Vec<ListenerReport>,
     },
-    /// Counts and totals.
     Status(GatewayStatus),
     /// The sockets that `sockets` will bring, in this order.
     HandOver {
-        /// The listening sockets.
         sockets: Vec<HandedSocket>,
         /// What each owner knows about TLS. It is on no disk.
         #[serde(default)]
@@ -247,7 +233,6 @@ pub enum GatewayAnswer {
     },
 }
 
-/// What became of a listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenerReport {
     /// The listener's name in its owner's part.
@@ -258,7 +243,6 @@ pub struct ListenerReport {
     pub error: Option<ListenerError>,
 }
 
-/// Why a listener does not do what was asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum ListenerError {
@@ -272,12 +256,10 @@ pub enum ListenerError {
     /// Another service has the same address, host and path.
     #[error("{address} already leads to {service} of cluster {cluster}")]
     Conflict { address: String, service: String, cluster: String },
-    /// The system refuses.
     #[error("cannot listen on {address}: {why}")]
     Failed { address: String, why: String },
 }
 
-/// What the gateway does at this moment, and what it has done.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct GatewayStatus {
     pub build: String,
@@ -296,7 +278,6 @@ impl GatewayStatus {
     }
 }
 
-/// What is open to a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendCounts {
     /// The task's id, or the member's.
@@ -308,7 +289,6 @@ pub struct BackendCounts {
     pub connections: u64,
 }
 
-/// What a route has done since the gateway started.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteTotals {
     pub cluster: String,
@@ -326,16 +306,12 @@ pub struct RouteTotals {
     pub seconds: f64,
 }
 
-/// A listening socket on its way to another process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandedSocket {
-    /// The address that it is bound to.
     pub address: SocketAddr,
-    /// Whether it is a UDP socket.
     pub is_udp: bool,
 }
 
-/// The usual ports of HTTP and of HTTP over TLS.
 pub const HTTP_PORT: u16 = 80;
 pub const HTTPS_PORT: u16 = 443;
 
@@ -431,7 +407,6 @@ impl ContainerNetwork {
         network.is_valid().then_some(network)
     }
 
-    /// Whether the bridge can have this name, and the subnet this size.
     pub fn is_valid(&self) -> bool {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=15).contains(&self.bridge.len())

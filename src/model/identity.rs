@@ -74,11 +74,8 @@ impl fmt::Debug for SecretKey {
 pub struct NodeId([u8; 32]);
 
 impl NodeId {
-    /// Checks and wraps a public key.
-    ///
-    /// # Errors
-    /// [`IdentityError::NotAKey`] for bytes that are not a canonical point of the curve or have small order,
-    /// [`IdentityError::NotInMesh`] for a key whose address is outside `fc00::/8`.
+    /// Checks and wraps a public key. It must be a canonical point of the curve, not of small order, with an
+    /// address in `fc00::/8`.
     pub fn from_bytes(bytes: &[u8; 32]) -> Result<Self, IdentityError> {
         let key = VerifyingKey::from_bytes(bytes).map_err(|_| IdentityError::NotAKey)?;
         if key.is_weak() {
@@ -111,7 +108,6 @@ impl NodeId {
         CompressedEdwardsY(self.0).decompress().unwrap_or_default().to_montgomery().to_bytes()
     }
 
-    /// Whether this key signed `message` in `domain`.
     pub fn verify(&self, domain: SigningDomain, message: &[u8], signature: &Signature) -> bool {
         let Ok(key) = VerifyingKey::from_bytes(&self.0) else {
             return false;
@@ -259,7 +255,6 @@ impl Challenge {
         Self { cluster, nonce: data_encoding::BASE32_NOPAD.encode(random) }
     }
 
-    /// Signs the challenge with `key`.
     pub fn answer(&self, key: &SecretKey) -> String {
         key.sign(SigningDomain::Possession, &self.message()).to_text()
     }
@@ -276,6 +271,7 @@ impl Challenge {
 }
 
 #[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "helpers of tests report failures by panicking")]
 pub mod testing {
     use std::collections::BTreeMap;
     use std::sync::Mutex;

@@ -7,7 +7,6 @@ const DOCKER_HUB: &str = "docker.io";
 /// What begins the name of the secret with the login of a registry.
 const LOGIN_PREFIX: &str = "registry-";
 
-/// Digits of a digest that people see.
 const SHORT_DIGITS: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

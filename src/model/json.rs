@@ -39,7 +39,6 @@ impl Json {
         &self.0
     }
 
-    /// The value for programs. Numbers are rounded to what [`Value`] can hold.
     pub fn to_value(&self) -> Value {
         // Every constructor makes sure that the text is valid.
         serde_json::from_str(&self.0).unwrap_or_default()
@@ -53,7 +52,6 @@ impl Json {
         Some(members.into_iter().map(|(key, value)| (key, Self(value.get().into()))).collect())
     }
 
-    /// The value at `path`, through objects and lists.
     pub fn find(&self, path: &FieldPath) -> Option<Self> {
         path.keys().iter().try_fold(self.clone(), |value, key| {
             if value.0.starts_with('[') {
@@ -77,7 +75,6 @@ impl From<&Value> for Json {
     }
 }
 
-/// The text with line breaks and indentation.
 impl fmt::Display for Json {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);

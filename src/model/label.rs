@@ -11,11 +11,9 @@ pub type Labels = BTreeMap<String, String>;
 /// Longest key or value: the limit of the strictest cloud.
 const PART_LENGTH_MAX: usize = 63;
 
-/// One `KEY=VALUE`, as `--label` takes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
     pub key: String,
-    /// The text after it; may be empty.
     pub value: String,
 }
 
@@ -69,7 +67,6 @@ struct SelectorTerm {
     equal: bool,
 }
 
-/// Something that a selector can match.
 pub trait Selectable {
     /// The value of `key`: a label, or one of the words that [`Selector`] lists.
     fn attribute(&self, key: &str) -> Option<String>;
@@ -78,7 +75,6 @@ pub trait Selectable {
 /// Shortest prefix of an id that identifies a machine.
 const ID_PREFIX_LENGTH_MIN: usize = 4;
 
-/// Whether `name` is the subject's name or a prefix of its id.
 fn is_named(subject: &impl Selectable, name: &str) -> bool {
     subject.attribute("name").as_deref() == Some(name)
         || (name.len() >= ID_PREFIX_LENGTH_MIN
@@ -100,7 +96,6 @@ impl Selector {
         self.names.iter().any(|name| is_named(subject, name)) || is_its("name") || is_its("id")
     }
 
-    /// Whether `subject` matches. The empty selector matches everything.
     pub fn matches(&self, subject: &impl Selectable) -> bool {
         let named = self.names.is_empty() || self.names.iter().any(|name| is_named(subject, name));
         named
@@ -115,7 +110,6 @@ impl Selector {
         equal.map(|term| (term.key.as_str(), term.value.as_str()))
     }
 
-    /// The value that `key` must have, if any.
     pub(crate) fn equal_to(&self, key: &str) -> Option<&str> {
         self.equalities().find(|(named, _)| *named == key).map(|(_, value)| value)
     }
@@ -129,7 +123,6 @@ impl Selector {
         &self.names
     }
 
-    /// Whether this selector matches everything.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.terms.is_empty()
     }

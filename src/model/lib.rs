@@ -4,7 +4,6 @@
 
 pub mod action;
 pub mod app;
-pub mod backoff;
 pub mod certificate;
 pub mod cluster;
 pub mod facts;

@@ -71,7 +71,6 @@ impl From<RequestId> for String {
     }
 }
 
-/// The machine that a compute type should create.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MachineSpec {
     pub request_id: RequestId,
@@ -122,14 +121,12 @@ pub struct MachineRecord {
     /// Its compute type; `adopted` when it was taken over.
     pub compute_type: String,
     pub server_type: String,
-    /// Labels given by the user.
     #[serde(default)]
     pub labels: Labels,
     pub created_at: Timestamp,
     /// Its id at the compute type, once it exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// How to access it, once known.
     #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
     pub access: Option<MachineAccess>,
     /// Its key, once its agent has one. Unknown values are left out of the document: a member that adopts an
@@ -151,7 +148,6 @@ impl MachineRecord {
         self.rest.get(JOIN_KEY) != Some(&Value::Bool(false))
     }
 
-    /// Its tombstone when it is destroyed at `now` for `reason`.
     pub fn tombstone(&self, now: Timestamp, reason: &str, failed: bool) -> Tombstone {
         Tombstone {
             name: self.name.clone(),
@@ -177,7 +173,6 @@ pub type MachineRecords = BTreeMap<RequestId, MachineRecord>;
 /// The lifecycle of one machine. Empty for a machine that a person created and no rule manages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lifecycle {
-    /// The rule that requested the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
     /// The member that creates it; none once it has joined.
@@ -200,7 +195,6 @@ pub struct Lifecycle {
     /// When its agent last answered a direct check while its member counted as failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answered_at: Option<Timestamp>,
-    /// When it expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
     /// When that was announced.
@@ -236,13 +230,10 @@ pub struct CreationLease {
     pub attempt: u32,
 }
 
-/// A mark that a machine is to be removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalMark {
-    /// Why, in a few words.
     pub reason: String,
     pub at: Timestamp,
-    /// Whether the machine's creation failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
 }
@@ -252,15 +243,11 @@ pub struct RemovalMark {
 pub struct Tombstone {
     pub name: Name,
     pub compute_type: String,
-    /// The rule that requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
-    /// When it was requested.
     pub created_at: Timestamp,
-    /// When it was destroyed.
     pub at: Timestamp,
     pub reason: String,
-    /// Whether its creation failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
     #[serde(flatten)]

@@ -11,11 +11,9 @@ use crate::label::{Labels, Selectable};
 use crate::name::Name;
 use crate::time::Timestamp;
 
-/// A member's status, as the other members see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// It answers.
     Alive,
     /// It does not answer, neither directly nor through others. It can still prove that it runs.
     Suspect,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 pub trait Progress: Send + Sync {
     /// `machine` starts `stage`: a few words such as `copying raptor`.
     fn stage(&self, machine: &str, stage: &str);
-    /// `machine` is done; `summary` describes the result.
     fn done(&self, machine: &str, summary: &str);
     /// `machine` failed; the full error follows in the report.
     fn failed(&self, machine: &str, summary: &str);

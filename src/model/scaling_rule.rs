@@ -66,12 +66,10 @@ impl ScalingRule {
             .collect()
     }
 
-    /// The compute type that a machine needs to count, if any.
     pub fn compute_type(&self) -> Option<&str> {
         self.select.equal_to("compute_type")
     }
 
-    /// The server type that a machine needs to count, if any.
     pub fn server_type(&self) -> Option<&str> {
         self.select.equal_to("server_type")
     }

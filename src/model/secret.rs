@@ -68,7 +68,6 @@ pub struct SecretExposure {
 pub type SecretRecords = BTreeMap<Name, SecretRecord>;
 
 impl SecretRecord {
-    /// The current value, with its id.
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
         let latest = self.values.iter().max_by_key(|(id, value)| (value.set_at, id.as_str()));
         latest.map(|(id, value)| (id.as_str(), value))

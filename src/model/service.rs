@@ -3,17 +3,16 @@
 //!
 //! Values that equal their default are left out of the JSON, so that a new field changes no old revision.
 
-mod app;
-mod mount;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
 
-pub use app::{AppSpec, FolderOwner, NetworkSpec, SECRET_REFERENCE, VolumeSpec};
-pub use mount::{CarriedFile, Mount, MountSource, SecretMount};
+use crate::app::Revision;
+use crate::json::Json;
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
 pub const PORT_VARIABLE: &str = "$PORT";
@@ -41,10 +40,8 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 
-    /// How many tasks, and whether one on every member.
     #[serde(skip_serializing_if = "is_default")]
     pub replicas: Replicas,
-    /// Which members may run it.
     #[serde(skip_serializing_if = "is_default")]
     pub placement: Placement,
     /// Never run more than one task at once, not even while the network is cut in two.
@@ -60,7 +57,6 @@ pub struct ServiceSpec {
     /// TCP ports that only other services use.
     #[serde(skip_serializing_if = "is_default")]
     pub expose: BTreeSet<u16>,
-    /// Whether it has networks of the app, the machine's own, or none.
     #[serde(skip_serializing_if = "is_default")]
     pub network_mode: NetworkMode,
     /// The service whose network its tasks use instead of their own. Both must run on one member.
@@ -73,7 +69,6 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub aliases: BTreeSet<String>,
 
-    /// Volumes, folders and files in its file system.
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,
     /// Secrets of the cluster, as files.
@@ -93,13 +88,10 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub pre_stop: Vec<LifecycleCommand>,
 
-    /// How a task shows that it is ready.
     #[serde(skip_serializing_if = "is_default")]
     pub healthcheck: Healthcheck,
-    /// What happens when a task ends.
     #[serde(skip_serializing_if = "is_default")]
     pub restart: RestartPolicy,
-    /// How a new revision replaces the old one.
     #[serde(skip_serializing_if = "is_default")]
     pub update: UpdatePolicy,
     /// The signal that stops a task; none: the image's, else SIGTERM.
@@ -151,7 +143,7 @@ pub enum PullPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Replicas {
-    /// The file names no number: 1, or what `scale` said last.
+    /// The file names no number: 1, or what `scale` set last.
     #[default]
     Unset,
     /// The number in the file.
@@ -190,7 +182,6 @@ pub struct Constraint {
     pub value: String,
 }
 
-/// The property of a member that a constraint compares.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConstraintSubject {
@@ -226,7 +217,6 @@ pub enum NetworkMode {
     None,
 }
 
-/// What a service waits for before it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
     #[serde(default, skip_serializing_if = "is_default")]
@@ -257,7 +247,6 @@ pub enum DependencyCondition {
     CompletedSuccessfully,
 }
 
-/// A command at a point in the life of a service or task.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LifecycleCommand {
@@ -310,7 +299,6 @@ impl ServiceSpec {
         self.update.order.unwrap_or(default)
     }
 
-    /// The keys of the app's networks that its tasks join.
     pub fn network_keys(&self) -> impl Iterator<Item = &str> {
         let own = self.networks.iter().map(String::as_str);
         let default = self.networks.is_empty().then_some(DEFAULT_NETWORK);
@@ -346,18 +334,15 @@ const fn is_true(value: &bool) -> bool {
 pub struct Healthcheck {
     #[serde(skip_serializing_if = "is_default")]
     pub test: HealthTest,
-    /// Time between two tries.
     #[serde(skip_serializing_if = "is_default")]
     pub interval_ms: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: Option<u64>,
-    /// How many failures in a row make it unhealthy.
     #[serde(skip_serializing_if = "is_default")]
     pub retries: Option<u32>,
     /// How long after its start failures do not count.
     #[serde(skip_serializing_if = "is_default")]
     pub start_period_ms: Option<u64>,
-    /// Time between two tries in this period.
     #[serde(skip_serializing_if = "is_default")]
     pub start_interval_ms: Option<u64>,
 }
@@ -378,7 +363,6 @@ pub enum HealthTest {
     Http(String),
 }
 
-/// What happens when a task ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestartPolicy {
@@ -415,7 +399,6 @@ pub struct UpdatePolicy {
     pub order: Option<UpdateOrder>,
     /// How many tasks are replaced at once; 0: all.
     pub parallelism: u32,
-    /// Time between two groups.
     #[serde(skip_serializing_if = "is_default")]
     pub delay_ms: u64,
     /// How long a new task is watched after it became ready; none: the planner's default.
@@ -459,7 +442,6 @@ pub enum FailureAction {
     Continue,
 }
 
-/// A port that gateways open for a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// The address to listen on; none: all.
@@ -468,7 +450,6 @@ pub struct PublishedPort {
     /// The port to listen on; none: any free one, or the usual ones of HTTP if there is a route.
     #[serde(default, skip_serializing_if = "is_default")]
     pub published: Option<u16>,
-    /// The port on which the task listens.
     pub target: u16,
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: PortProtocol,
@@ -505,6 +486,220 @@ impl fmt::Display for PortProtocol {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
         })
+    }
+}
+
+/// What begins the value of a variable that is a secret of the cluster: `secret://NAME`.
+pub const SECRET_REFERENCE: &str = "secret://";
+
+const REVISION_DIGITS: usize = 12;
+
+/// One revision of an app.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppSpec {
+    /// The app's name. Services, volumes and networks of other apps may have the same names as its own.
+    pub name: String,
+    pub services: BTreeMap<String, ServiceSpec>,
+    /// Its volumes by the name that mounts use.
+    #[serde(skip_serializing_if = "is_default")]
+    pub volumes: BTreeMap<String, VolumeSpec>,
+    /// Its networks by the name that services use.
+    #[serde(skip_serializing_if = "is_default")]
+    pub networks: BTreeMap<String, NetworkSpec>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeSpec {
+    /// A name of its own, the same for all apps; none: the app's name and the key.
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: Option<String>,
+    /// Whether it must exist already, and outlives the app.
+    #[serde(skip_serializing_if = "is_default")]
+    pub external: bool,
+    /// The engine's driver; none: a folder on the machine.
+    #[serde(skip_serializing_if = "is_default")]
+    pub driver: Option<String>,
+    /// Options of the driver, such as the address of an NFS server.
+    #[serde(skip_serializing_if = "is_default")]
+    pub driver_options: BTreeMap<String, String>,
+    /// What a new volume contains: the files of the folder beside the Compose file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub initial_files: Vec<CarriedFile>,
+    /// Whom a new volume belongs to; none: as the image says, else root.
+    #[serde(skip_serializing_if = "is_default")]
+    pub owner: Option<FolderOwner>,
+    /// How many other members keep a copy.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copies: u32,
+    /// How often the copies are updated.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copy_interval_ms: Option<u64>,
+}
+
+/// The owner and permissions of a folder. Its files have the same owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FolderOwner {
+    pub uid: u32,
+    pub gid: u32,
+    /// The permissions of the folder itself.
+    pub mode: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkSpec {
+    /// A name of its own: apps that use the same one share the network.
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: Option<String>,
+    /// Whether it has no way out.
+    #[serde(skip_serializing_if = "is_default")]
+    pub internal: bool,
+}
+
+impl AppSpec {
+    /// The canonical JSON: sorted keys, no spaces. Equal content gives equal text.
+    pub fn to_canonical_json(&self) -> String {
+        // Every map has keys of text, so that this cannot fail.
+        let value = serde_json::to_value(self).unwrap_or(Value::Null);
+        Json::from(&value).as_str().to_owned()
+    }
+
+    /// The name of the revision: the first digits of the SHA-256 of its canonical JSON.
+    pub fn revision(&self) -> Revision {
+        let digest = Sha256::digest(self.to_canonical_json().as_bytes());
+        let mut name = data_encoding::HEXLOWER.encode(&digest);
+        name.truncate(REVISION_DIGITS);
+        name.into()
+    }
+
+    pub fn secrets(&self) -> BTreeSet<&str> {
+        let services = self.services.values();
+        services
+            .flat_map(|service| {
+                let files = service.secrets.iter().map(|mount| mount.secret.as_str());
+                let variables = service.environment.values();
+                files.chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
+            })
+            .collect()
+    }
+
+    /// The SHA-256 of all files that travel with the revision.
+    pub fn carried_files(&self) -> BTreeSet<&str> {
+        let mounted = self.services.values().flat_map(|service| &service.mounts);
+        let mounted = mounted.flat_map(|mount| mount.source.files());
+        let initial = self.volumes.values().flat_map(|volume| &volume.initial_files);
+        mounted.chain(initial).map(|file| file.sha256.as_str()).collect()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    /// Where. For a process, a relative path is below its working folder.
+    pub target: String,
+    pub source: MountSource,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: bool,
+    /// The engine's options for this mount, such as `z`, `rslave` or `nocopy`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum MountSource {
+    Volume {
+        /// Its key in `AppSpec::volumes`; empty: a new one for each task, which goes with the task.
+        name: String,
+        /// A folder inside it.
+        #[serde(default, skip_serializing_if = "is_default")]
+        subpath: Option<String>,
+    },
+    /// A file or folder that every machine has by itself, such as `/etc/localtime`.
+    HostPath {
+        /// An absolute path.
+        path: String,
+    },
+    /// One file that travels with the revision.
+    File {
+        /// Its content. Its path is empty.
+        file: CarriedFile,
+    },
+    /// A folder that travels with the revision.
+    Folder {
+        /// All files in it.
+        files: Vec<CarriedFile>,
+    },
+    Tmpfs {
+        /// Its size; 0: the engine's default.
+        #[serde(default, skip_serializing_if = "is_default")]
+        size_bytes: u64,
+        /// Its permissions; 0: the engine's default.
+        #[serde(default, skip_serializing_if = "is_default")]
+        mode: u32,
+    },
+}
+
+/// A file from the computer of the person who deployed, stored by its SHA-256.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CarriedFile {
+    /// Its path below the mounted folder, with `/`; empty for a single file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub path: String,
+    pub sha256: String,
+    pub size_bytes: u64,
+    pub mode: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretMount {
+    pub secret: String,
+    /// The file: an absolute path.
+    pub target: String,
+    /// Its owner; none: the user that the task runs as, who could not read it otherwise.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uid: Option<u32>,
+    /// Its group; none: that of this user.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gid: Option<u32>,
+    pub mode: u32,
+}
+
+impl Mount {
+    /// The key of the app's volume, if it is one that lasts.
+    pub fn volume(&self) -> Option<&str> {
+        match &self.source {
+            MountSource::Volume { name, .. } if !name.is_empty() => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Whether a task writes data here that must not get lost.
+    pub fn is_local_data(&self) -> bool {
+        !self.read_only
+            && match &self.source {
+                MountSource::Volume { name, .. } => !name.is_empty(),
+                // Sockets and devices hold no data.
+                MountSource::HostPath { path } => {
+                    !["/var/run/", "/run/", "/dev/", "/proc/", "/sys/"]
+                        .iter()
+                        .any(|prefix| path.starts_with(prefix))
+                }
+                MountSource::File { .. }
+                | MountSource::Folder { .. }
+                | MountSource::Tmpfs { .. } => false,
+            }
+    }
+}
+
+impl MountSource {
+    pub fn files(&self) -> &[CarriedFile] {
+        match self {
+            Self::File { file } => std::slice::from_ref(file),
+            Self::Folder { files } => files,
+            Self::Volume { .. } | Self::HostPath { .. } | Self::Tmpfs { .. } => &[],
+        }
     }
 }
 

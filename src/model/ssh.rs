@@ -26,7 +26,6 @@ pub struct SshDestinationError {
 }
 
 impl SshDestination {
-    /// Whether the login is root, which needs no `sudo`.
     pub fn is_root(&self) -> bool {
         self.user.as_deref() == Some("root")
     }

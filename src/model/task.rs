@@ -27,7 +27,6 @@ pub struct TaskId {
     serial: u64,
 }
 
-/// Why a text is not the id of a task.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not the id of a task (APP.SERVICE.SLOT.SERIAL)")]
 pub struct TaskIdError {
@@ -105,7 +104,6 @@ impl From<TaskId> for String {
     }
 }
 
-/// Everything that a runtime needs to start a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSpec {
     pub id: TaskId,
@@ -140,7 +138,6 @@ pub struct TaskSpec {
     pub hosts: BTreeMap<String, IpAddr>,
 }
 
-/// A task as its runtime sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     pub id: TaskId,
@@ -157,7 +154,6 @@ pub struct TaskStatus {
     /// How often it was started again after it had ended.
     #[serde(default)]
     pub restarts: u32,
-    /// When its program was started last.
     #[serde(default)]
     pub started_at: Option<Timestamp>,
 }
@@ -178,7 +174,6 @@ pub enum TaskPhase {
     },
 }
 
-/// How the program of a task ended.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskExit {
     /// Its exit status; 128 and the signal's number after a signal. None if it never started, or if nobody
@@ -205,7 +200,6 @@ pub enum Health {
     Unhealthy,
 }
 
-/// A line that a task wrote.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLine {
     pub at: Timestamp,
@@ -214,7 +208,6 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// The two outputs of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogStream {
@@ -222,11 +215,9 @@ pub enum LogStream {
     Stderr,
 }
 
-/// Which lines of a task are wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogQuery {
-    /// Only lines from this time on.
     pub since: Option<Timestamp>,
     /// Only this many of the last lines.
     pub tail: Option<usize>,

@@ -82,7 +82,6 @@ const QUOTES: [(char, char); 7] = [
     ('\u{ab}', '\u{bb}'),
 ];
 
-/// Whether a text is in quotes.
 pub fn is_quoted(text: &str) -> bool {
     QUOTES.iter().any(|(opening, closing)| {
         text.strip_prefix(*opening).is_some_and(|rest| rest.ends_with(*closing))
@@ -90,10 +89,7 @@ pub fn is_quoted(text: &str) -> bool {
 }
 
 /// A token as its issuer wrote it: without quotes and invisible characters around it. It may consist of
-/// several words, up to `words` blanks.
-///
-/// # Errors
-/// What is wrong with it, without repeating the token.
+/// several words, up to `words` blanks. The error does not repeat the token.
 pub fn token(text: &str, words: usize) -> Result<&str, String> {
     let mut token = text.trim_matches(is_invisible);
     for (opening, closing) in QUOTES {

@@ -1,4 +1,4 @@
-//! Time as an argument: wall-clock time for records, monotonic time for waiting.
+//! Time as an argument: wall-clock time for records, monotonic time for waiting, and pauses between attempts.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -19,7 +19,6 @@ impl Timestamp {
         self.0
     }
 
-    /// The time `duration` later.
     pub fn after(self, duration: Duration) -> Self {
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(millis))
@@ -104,6 +103,17 @@ impl Sub for Moment {
     fn sub(self, earlier: Self) -> Duration {
         self.since(earlier)
     }
+}
+
+/// The pause after `failures` failed attempts: `least`, doubled with each failure, up to `most`.
+pub fn backoff(least: Duration, most: Duration, failures: u32) -> Duration {
+    least.saturating_mul(1 << failures.min(16)).min(most)
+}
+
+/// Varies a pause by up to a quarter, so that machines do not act at the same moment. `jitter` is a random
+/// number in 0.0..1.0.
+pub fn with_jitter(pause: Duration, jitter: f64) -> Duration {
+    pause.mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0)
 }
 
 #[cfg(test)]

@@ -39,7 +39,6 @@ const JITTER_PART: u32 = 30;
 const PRIVATE_DOMAINS: [&str; 8] =
     ["home.arpa", "internal", "invalid", "lan", "local", "localhost", "raptor", "test"];
 
-/// The certificate that a host has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldCertificate {
     pub validity: Validity,
@@ -107,7 +106,6 @@ pub fn unsupported_by_acme(host: &str) -> Option<String> {
     })
 }
 
-/// Most addresses in an advice.
 const ADVISED_MAX: usize = 3;
 
 /// What answered at port 80 of one of a host's addresses.
@@ -186,7 +184,6 @@ fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// When a certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     /// Not before.
@@ -196,7 +193,6 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// That of the first certificate in a PEM text.
     pub fn of_pem(chain: &str) -> Option<Self> {
         Self::of_der(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
     }

@@ -19,7 +19,6 @@ pub const UNKNOWN: &str = "the cluster has no record of it";
 /// How long the record of a new member may take to arrive after a secret that it can read.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What matters here about a member.
 #[derive(Debug, Clone)]
 pub struct RecipientCandidate<'a> {
     pub name: &'a Name,
@@ -40,7 +39,6 @@ impl RecipientCandidate<'_> {
     }
 }
 
-/// The members and the recovery keys.
 #[derive(Debug, Clone, Default)]
 pub struct Recipients<'a> {
     pub members: BTreeMap<NodeId, RecipientCandidate<'a>>,
@@ -82,7 +80,6 @@ impl UnknownHolders {
     }
 }
 
-/// Changes to one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewrap {
     pub secret: Name,
@@ -101,7 +98,6 @@ pub struct Rewrap {
 }
 
 impl Rewrap {
-    /// Whether the changes need the decrypted value.
     pub fn needs_opening(&self) -> bool {
         !self.add.is_empty() || !self.add_recovery.is_empty()
     }

@@ -7,10 +7,8 @@ use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
 use raptor_sys::files::FileError;
 
-/// A step for a task that failed. The cause is its source.
 #[derive(Debug, thiserror::Error)]
 pub struct TaskError {
-    /// The task, if the step was about one.
     pub task: Option<TaskId>,
     /// The step as an infinitive: `start its container`.
     pub step: &'static str,
@@ -36,7 +34,6 @@ impl From<FileError> for TaskCause {
 }
 
 impl TaskError {
-    /// Makes an error of `cause` in `step` of `task`.
     pub fn new<C: Into<TaskCause>>(
         task: impl Into<Option<TaskId>>,
         step: &'static str,
@@ -45,7 +42,6 @@ impl TaskError {
         move |cause| Self { task, step, cause: Box::new(cause.into()) }
     }
 
-    /// What to do next, in one sentence.
     pub fn hint(&self) -> String {
         match &*self.cause {
             TaskCause::Settings { path, .. } => format!("correct {path} in the service's settings"),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use raptor_model::service::{Runtime, ServiceSpec};
 use raptor_model::{ClusterId, TaskSpec};
 
-/// A process task that runs `command`.
 pub(super) fn spec(id: &str, command: &[&str]) -> TaskSpec {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
     TaskSpec {

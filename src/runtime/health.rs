@@ -17,12 +17,10 @@ const START_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRIES: u32 = 3;
-/// Longest time to connect to a port of this computer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first line of an answer, such as `HTTP/1.1 200 OK`.
 const STATUS_LENGTH: usize = 12;
 
-/// When to check, and how many failures count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HealthSchedule {
     interval: Duration,
@@ -56,7 +54,7 @@ impl HealthSchedule {
     }
 }
 
-/// Repeats `check` for ever, and tells each change.
+/// Repeats `check` for ever, and reports each change.
 pub(super) async fn monitor<F: Future<Output = bool>>(
     schedule: HealthSchedule,
     check: impl Fn() -> F,
@@ -90,7 +88,6 @@ pub(super) async fn monitor<F: Future<Output = bool>>(
     }
 }
 
-/// Repeats `check` until it succeeds.
 pub(super) async fn until_ready<F: Future<Output = bool>>(check: impl Fn() -> F) {
     let start = Instant::now();
     while !check().await {
@@ -98,7 +95,6 @@ pub(super) async fn until_ready<F: Future<Output = bool>>(check: impl Fn() -> F)
     }
 }
 
-/// Whether something accepts connections at `address`.
 pub(super) async fn accepts(address: SocketAddr) -> bool {
     matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
 }

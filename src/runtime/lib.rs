@@ -6,20 +6,17 @@
 
 mod docker;
 pub mod error;
-#[cfg(test)]
-mod fixtures;
 mod health;
-mod long_lines;
-mod names;
 pub mod process;
 mod restart;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_model::gateway::ContainerNetwork;
-use raptor_model::service::Runtime;
+use raptor_model::service::{NetworkSpec, Runtime};
 use raptor_model::{
     AppSpec, ClusterId, LogLine, LogQuery, ServiceSpec, TaskId, TaskSpec, TaskStatus,
 };
@@ -96,7 +93,6 @@ pub trait TaskRuntime: Send + Sync {
     }
 }
 
-/// Which runtime has a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RuntimeKind {
     Process,
@@ -114,7 +110,6 @@ impl RuntimeKind {
     }
 }
 
-/// All runtimes of a member.
 #[derive(Clone)]
 pub struct Runtimes {
     pub process: Arc<dyn TaskRuntime>,
@@ -129,3 +124,44 @@ impl Runtimes {
         }
     }
 }
+
+/// The name of the volume `key`, as Compose names it: `APP_KEY`, unless it has a name of its own.
+fn volume_name(spec: &TaskSpec, key: &str) -> String {
+    let volume = spec.volumes.get(key);
+    let own = volume.and_then(|volume| volume.name.clone());
+    let is_external = volume.is_some_and(|volume| volume.external);
+    let composed = || if is_external { key.to_owned() } else { format!("{}_{key}", spec.id.app()) };
+    own.unwrap_or_else(composed)
+}
+
+/// The name of the network `key`. Two clusters on one computer may have an app of the same name, whose
+/// services must not meet.
+fn network_name(
+    cluster: ClusterId,
+    app: &str,
+    networks: &BTreeMap<String, NetworkSpec>,
+    key: &str,
+) -> String {
+    let own = networks.get(key).and_then(|network| network.name.clone());
+    own.unwrap_or_else(|| {
+        let cluster: String = cluster.to_string().chars().take(8).collect();
+        format!("{app}_{key}_{cluster}")
+    })
+}
+
+/// A longer line becomes several. Escaped as JSON it may be six times as long, and members accept 1 MiB.
+pub(crate) const LINE_LENGTH_MAX: usize = 128 * 1024;
+
+/// Takes the first part off a line that is too long. It never cuts a UTF-8 character in two.
+pub(crate) fn take_overlong(line: &mut Vec<u8>) -> Option<Vec<u8>> {
+    if line.len() <= LINE_LENGTH_MAX {
+        return None;
+    }
+    // A character has at most three bytes of the form 10xxxxxx after its first.
+    let end = (LINE_LENGTH_MAX - 3..=LINE_LENGTH_MAX).rfind(|at| line[*at] & 0xC0 != 0x80);
+    let rest = line.split_off(end.unwrap_or(LINE_LENGTH_MAX));
+    Some(std::mem::replace(line, rest))
+}
+
+#[cfg(test)]
+mod fixtures;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raptor_model::backoff::backoff;
 use raptor_model::service::{RestartCondition, RestartPolicy};
+use raptor_model::time::backoff;
 
 /// Time before the first restart. It doubles with each early end.
 const DELAY_MIN: Duration = Duration::from_millis(500);
@@ -11,7 +11,6 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 /// After running this long, the delay starts again at the minimum. Docker has the same limit.
 const SETTLED: Duration = Duration::from_secs(10);
 
-/// The restarts of one task so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RestartCounter {
     /// Restarts that count against the limit.

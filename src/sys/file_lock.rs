@@ -19,12 +19,7 @@ pub struct FileLock {
 pub enum LockError {
     /// Another agent has the lock.
     #[error("an agent (process {holder}) already runs on {}", folder.display())]
-    Held {
-        folder: PathBuf,
-        /// Process id of that agent.
-        holder: String,
-    },
-    /// The file cannot be opened or written.
+    Held { folder: PathBuf, holder: String },
     #[error("cannot lock {}", path.display())]
     Io {
         path: PathBuf,
@@ -34,10 +29,8 @@ pub enum LockError {
 }
 
 impl FileLock {
-    /// Locks the file at `path` and writes this process's id into it.
-    ///
-    /// # Errors
-    /// [`LockError::Held`] when another process has the lock. The file is unchanged then.
+    /// Locks the file at `path` and writes this process's id into it. A file that another process has locked
+    /// stays unchanged.
     pub fn acquire(path: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::Io { path: path.to_owned(), source };
         let mut file = open_or_create(path).map_err(failed)?;

@@ -27,7 +27,6 @@ impl FileError {
         move |source| Self { action, path, source }
     }
 
-    /// Whether the disk or the user's quota is full.
     pub fn is_disk_full(&self) -> bool {
         matches!(
             self.source.kind(),
@@ -64,10 +63,7 @@ pub fn give_to_owner(path: &Path) {
 
 /// Replaces a file so that a crash leaves the old or the new content, never a mixture: writes a temporary
 /// file (mode 0600), syncs it, renames it, syncs the folder. The file keeps its owner; a new one belongs to
-/// the owner of the folder.
-///
-/// # Errors
-/// [`FileError`]; the old content stays.
+/// the owner of the folder. After an error the old content stays.
 pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
     let folder = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -133,10 +129,7 @@ pub fn sync_folder(folder: &Path) -> Result<(), FileError> {
         .map_err(FileError::new("write folder", folder))
 }
 
-/// Reads a file of at most `size_max` bytes.
-///
-/// # Errors
-/// [`FileError`]; of kind `FileTooLarge` when it is longer.
+/// Reads a file of at most `size_max` bytes. A longer one is an error of kind `FileTooLarge`.
 pub fn read_bounded(path: &Path, size_max: u64) -> Result<Vec<u8>, FileError> {
     use std::io::Read;
     let fail = || FileError::new("read", path);
@@ -224,7 +217,6 @@ impl SocketPath {
         Ok(Self { path, _folder: Some(folder) })
     }
 
-    /// The path to bind or connect to.
     pub fn as_path(&self) -> &Path {
         &self.path
     }

@@ -17,7 +17,6 @@ pub struct Credentials {
     pub session_token: Option<SecretString>,
 }
 
-/// The request to sign, including its body.
 pub struct SignableRequest<'a> {
     pub method: &'a str,
     pub path: &'a str,
@@ -32,7 +31,6 @@ pub struct SignableRequest<'a> {
     pub date: &'a str,
 }
 
-/// The `Authorization` header.
 pub fn authorization(credentials: &Credentials, signed: &SignableRequest<'_>) -> String {
     let names: Vec<&str> = signed.headers.iter().map(|(name, _)| *name).collect();
     let names = names.join(";");
@@ -68,7 +66,6 @@ fn canonical(signed: &SignableRequest<'_>, names: &str) -> String {
     format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{}", hash(body))
 }
 
-/// SHA-256 in hexadecimal digits.
 pub fn hash(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }

@@ -44,7 +44,6 @@ pub fn listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
     all(table).take_while(|socket| socket.is_listening)
 }
 
-/// The inodes of the sockets that accept connections at `port`.
 pub fn tcp_listeners_at(port: u16) -> Vec<u64> {
     inodes_at(port, tables("tcp").flat_map(listening))
 }

@@ -1,6 +1,11 @@
 //! All integration tests in one binary, so that they link once and share one harness.
 
 #![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "tests print what they measure or skip"
+)]
+#![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use raptor_api::metrics::count;
 use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
 use raptor_machines::config::{CertificatesConfig, Home, load};
-use raptor_machines::executor::local_machine::sibling_home;
+use raptor_machines::executor::create::sibling_home;
 use raptor_model::certificate::secret_name;
 use raptor_model::gateway::HTTPS_PORT;
 use raptor_model::{
@@ -32,7 +32,7 @@ use zeroize::Zeroizing;
 
 use crate::certificates::delivery::Delivery;
 use crate::certificates::orders::Orders;
-use crate::controller_handle::ControllerHandle;
+use crate::controller::ControllerHandle;
 use crate::handle::AgentHandle;
 use crate::secrets::Vault;
 
@@ -57,7 +57,6 @@ pub struct CertificateState {
     pub records: CertificateRecords,
 }
 
-/// Connects the controller with the event loop and the API.
 #[derive(Clone, Default)]
 pub struct CertificatesHandle {
     /// Set by the event loop.
@@ -116,7 +115,6 @@ impl Sources {
         }
     }
 
-    /// Waits for a change, at most for `limit`.
     async fn changed(&mut self, limit: Duration) {
         tokio::select! {
             Ok(()) = self.apps.changed() => {}

@@ -36,7 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The same while the agent does not know the cluster yet.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time between two rounds.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How long the gateways of all members may take to hear of a new account.

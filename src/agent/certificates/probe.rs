@@ -18,8 +18,7 @@ use reqwest::Response;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use crate::net::dns::resolv_conf;
-use crate::net::dns::system_resolver::Upstreams;
+use crate::net::dns::system_resolver::{self, Upstreams};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -29,7 +28,6 @@ const ADDRESSES_MAX: usize = 16;
 
 const ANSWER_BYTES_MAX: usize = 1024;
 
-/// Why it is unknown whether a host has addresses.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LookupError {
     #[error("{host} cannot be looked up: {error}; does it have a DNS record?")]
@@ -59,7 +57,7 @@ async fn addresses_of(host: &str) -> Result<BTreeSet<IpAddr>, LookupError> {
     };
     // The standard library gives a missing record and a failing server the same kind of error. The server's
     // response code distinguishes them.
-    if has_no_record(&Upstreams::new(resolv_conf::name_servers()), host).await {
+    if has_no_record(&Upstreams::new(system_resolver::name_servers()), host).await {
         return Ok(BTreeSet::new());
     }
     Err(LookupError::Failed { host: host.to_owned(), error })

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, DocumentChange, WriteRequest};
 use raptor_machines::config::{BackupConfig, BackupTarget, Home};
-use raptor_machines::executor::local_machine::sibling_home;
+use raptor_machines::executor::create::sibling_home;
 use raptor_model::{FieldPath, NodeId, Role, Status, Timestamp};
 use raptor_store::backup::{
     ArchiveHeader, BackupReceipt, Credentials, StoreAccess, catalog, store,
@@ -29,12 +29,10 @@ use crate::secrets::Vault;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Longest time between two checks.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
 const CONCURRENT: usize = 4;
 
-/// The document's settings and results of backups.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BackupState {
     /// `config.backup`.

@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 use crate::controller::step_runner::StepRunner;
 use crate::handle::{AgentHandle, Command};
 
-/// How often the drivers are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Pause before another attempt to publish this member's SSH key.
@@ -21,7 +20,6 @@ const KEY_INTERVAL: Duration = Duration::from_secs(5);
 /// Working compute types, and the scope of each.
 type AvailableDrivers = BTreeMap<String, String>;
 
-/// Runs the checks, one round at a time.
 pub(super) struct DriverFingerprints {
     due_at: Moment,
     asking: JoinSet<FingerprintResult>,

@@ -81,7 +81,6 @@ impl Default for HookQueue {
 }
 
 impl StepRunner {
-    /// Queues the hooks of `event`. `machine` is the machine it is about, if any.
     pub(super) fn run_hooks(&self, event: HookEvent, machine: Option<(RequestId, &MachineRecord)>) {
         let all = &self.executor().config().hooks;
         if all.values().all(|hook| hook.event != event) {

@@ -13,22 +13,24 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_machines::config::{Home, LoadedConfig, load};
-use raptor_machines::executor::local_machine::sibling_home;
+use raptor_machines::executor::create::sibling_home;
 use raptor_model::{Genesis, Moment, NodeId};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
 use raptor_sys::clock::{Clock, wall_clock};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use crate::artefact_fetcher::RequiredArtefacts;
+use crate::certificates::CertificatesHandle;
 use crate::configuration_problems::{is_of_absent_module, to_text};
-use crate::controller::backup_scheduler::BackupScheduler;
+use crate::controller::backup_scheduler::{BackupScheduler, BackupState};
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::observer::FleetObserver;
 use crate::controller::step_runner::{StepResult, StepRunner};
-use crate::controller_handle::{ControllerHandle, ControllerQueue};
 use crate::handle::{AgentHandle, Command};
 use crate::secrets::Vault;
+use crate::services::AppsHandle;
 
 pub use observer::{FleetObservation, InitialSync};
 
@@ -40,7 +42,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 /// Minimum time between two rounds, so that changes are batched.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// Number of machines that one member creates or destroys in parallel.
 const CONCURRENT: usize = 8;
 
 pub struct FleetController {
@@ -235,5 +236,51 @@ impl ControllerState {
             self.observer.mark_destroyed(request_id);
         }
         self.executor.finished(now, id, &done.outcome);
+    }
+}
+
+const ASKS: usize = 8;
+
+#[derive(Clone)]
+pub struct ControllerHandle {
+    /// Notified by the event loop when the document or the members change.
+    pub changed: Arc<Notify>,
+    /// The secrets that this machine may read.
+    pub vault: Arc<Vault>,
+    pub backups: Arc<watch::Sender<BackupState>>,
+    pub artefacts: Arc<watch::Sender<RequiredArtefacts>>,
+    /// Problems of the configuration, as sentences.
+    pub faults: Arc<watch::Sender<Vec<String>>>,
+    pub apps: AppsHandle,
+    pub certificates: CertificatesHandle,
+    asks: mpsc::Sender<oneshot::Sender<FleetPlan>>,
+}
+
+/// The controller's end of a [`ControllerHandle`].
+pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetPlan>>);
+
+impl ControllerHandle {
+    pub fn new(vault: Vault) -> (Self, ControllerQueue) {
+        let (asks, queue) = mpsc::channel(ASKS);
+        (
+            Self {
+                changed: Arc::default(),
+                vault: Arc::new(vault),
+                backups: Arc::default(),
+                artefacts: Arc::default(),
+                faults: Arc::default(),
+                apps: AppsHandle::default(),
+                certificates: CertificatesHandle::default(),
+                asks,
+            },
+            ControllerQueue(queue),
+        )
+    }
+
+    /// The current plan. `None` if no controller is running.
+    pub async fn plan(&self) -> Option<FleetPlan> {
+        let (reply, answer) = oneshot::channel();
+        self.asks.send(reply).await.ok()?;
+        answer.await.ok()
     }
 }

@@ -24,7 +24,6 @@ const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
 /// Maximum wait. Members that have not answered by then count as missing.
 pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
 
-/// What the event loop knows about the fleet.
 #[derive(Debug)]
 pub struct FleetObservation {
     pub me: NodeId,
@@ -131,7 +130,6 @@ impl FleetObserver {
         std::mem::take(&mut self.config_changed)
     }
 
-    /// Sets the defaults for rules that omit a value.
     pub(crate) fn set_defaults(&mut self, config: &Config) {
         self.default_compute_type.clone_from(&config.default_compute_type);
         self.default_server_type.clone_from(&config.default_server_type);

@@ -11,8 +11,8 @@ use raptor_api::{ApiClient, BootstrapInfo, BootstrapPeer, DocumentChange, WriteR
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
-    AgentLocation, ExecutorContext, ExecutorSettings, MachineExecutor, MachineSource, MachineToAdd,
-    destroy_instance, evict_member, failure, local_machine, open_agent,
+    self, AgentLocation, ExecutorContext, ExecutorSettings, MachineExecutor, MachineSource,
+    MachineToAdd, create, destroy_instance, evict_member, open_agent,
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::{
@@ -43,7 +43,6 @@ pub(super) struct StepRunner {
     executor: MachineExecutor,
     pub(super) genesis: Genesis,
     pub(super) client: ApiClient,
-    /// The agent's own home.
     pub(super) own: Home,
     pub(super) hook_queue: Arc<HookQueue>,
 }
@@ -91,7 +90,7 @@ impl StepRunner {
     /// success.
     pub(super) async fn publish_key(&self, compute_type: &str) -> bool {
         let done = self.executor.publish_key(compute_type, &self.client).await;
-        done.inspect_err(|error| tracing::debug!("{}", failure::text(error))).is_ok()
+        done.inspect_err(|error| tracing::debug!("{}", executor::error_text(error))).is_ok()
     }
 
     pub(super) async fn perform(&self, step: FleetStep) -> StepResult {
@@ -125,7 +124,7 @@ impl StepRunner {
         };
         let outcome = match done {
             Ok(()) => StepOutcome::Done,
-            Err(error) => StepOutcome::Failed(failure::text(&error)),
+            Err(error) => StepOutcome::Failed(executor::error_text(&error)),
         };
         StepResult { outcome, listed, gone }
     }
@@ -185,7 +184,7 @@ impl StepRunner {
 
     /// Starts a separate process that destroys this machine, because that stops the agent.
     fn end(&self, name: &Name) -> Result<()> {
-        local_machine::destroy_from_outside(self.executor.home(), &self.own, name)
+        create::destroy_from_outside(self.executor.home(), &self.own, name)
     }
 
     async fn list(&self, compute_type: &str) -> Result<Vec<Machine>> {
@@ -230,7 +229,6 @@ impl StepRunner {
         }
     }
 
-    /// The members that answer, with their endpoints.
     async fn bootstrap(&self, name: Name) -> Result<BootstrapInfo> {
         let members = self.client.members().await?;
         let living = members

@@ -353,7 +353,6 @@ impl Core {
         self.write(&format!("create ticket {id}"), &changes, Box::new(done));
     }
 
-    /// Removes the records of tickets that expired long ago.
     fn ended_tickets(&self, now: Timestamp) -> Vec<FieldChange> {
         let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_KEPT) < now;
         let over = self.document_members().tickets.iter().filter(|(_, ticket)| is_over(ticket));

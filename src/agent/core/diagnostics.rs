@@ -51,7 +51,6 @@ impl Core {
         self.document_members().members.iter().map(known).collect()
     }
 
-    /// Updates the members and services in the DNS zone.
     pub(super) fn publish_names(&self) {
         let mut zone = DnsZone::new(self.parts.genesis.name.clone());
         for (node, admission) in &self.document_members().members {
@@ -234,7 +233,6 @@ impl Core {
     }
 }
 
-/// What members tell each other about their links.
 fn link_state_metrics(flood: &AdvertisementReport) -> Vec<MetricFamily> {
     let states = |what: &str, value: u64, help: &str| {
         let name = format!("raptor_link_states_{what}_total");

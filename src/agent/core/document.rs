@@ -9,7 +9,7 @@ use std::time::Duration;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, member_overview};
 use raptor_machines::config::Artefact;
-use raptor_machines::config::layers::strip;
+use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords,
@@ -42,7 +42,6 @@ const NOTICES_MAX: usize = 20;
 /// How long each is shown.
 const NOTICE_KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// Members and tickets of one version of the document.
 #[derive(Debug)]
 pub(super) struct DocumentMembers {
     /// The members; their names are unique.
@@ -142,7 +141,6 @@ fn files_of(apps: &AppRecords) -> BTreeMap<String, Artefact> {
     artefacts
 }
 
-/// Called when updates are on disk.
 pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;
 
 pub struct PendingWrite {
@@ -153,7 +151,6 @@ pub struct PendingWrite {
     done: WriteCallback,
 }
 
-/// Updates that a neighbour has not received yet.
 #[derive(Debug, Default)]
 pub struct UnsentUpdates {
     batches: Vec<Batch>,
@@ -316,7 +313,6 @@ impl Core {
         self.parts.storage.rewrite(|| document.snapshot());
     }
 
-    /// A job of the storage thread has ended.
     pub fn stored(&mut self, stored: StorageResult) {
         match stored {
             StorageResult::Rewritten(outcome) => self.disk_problem = outcome.err(),
@@ -360,7 +356,6 @@ impl Core {
         (write.done)(self, done);
     }
 
-    /// Sends new updates to the neighbours, except to `source`.
     fn pass_on(&mut self, batches: &[Batch], source: Option<NodeId>) {
         if batches.is_empty() {
             return;

@@ -72,7 +72,6 @@ pub(crate) fn own_endpoints(
     endpoints
 }
 
-/// What this machine publishes in addition to its own addresses.
 #[derive(Debug, Default)]
 pub(super) struct EndpointTracker {
     pub(super) kind: NatKind,
@@ -104,7 +103,6 @@ impl Core {
         endpoints
     }
 
-    /// Sets whether the kernel reports changes of interfaces and addresses.
     pub fn watch_addresses(&mut self, are_watched: bool) {
         self.endpoint_tracker.are_watched = are_watched;
     }
@@ -120,7 +118,6 @@ impl Core {
         }
     }
 
-    /// The kernel reported a change of an interface or an address.
     pub fn addresses_changed(&mut self) {
         let due = self.now() + SCAN_DELAY;
         self.endpoint_tracker.scan_at.get_or_insert(due);
@@ -174,7 +171,6 @@ impl Core {
         self.check_observed_addresses();
     }
 
-    /// Checks which addresses the neighbours see.
     pub(super) fn check_observed_addresses(&mut self) {
         let mut seen = self.parts.mesh.nat();
         // In an existing network all addresses are known.
@@ -254,7 +250,6 @@ impl Core {
         let _ = reply.send(Ok(()));
     }
 
-    /// Updates the endpoints from the members' facts.
     pub(super) fn update_peer_cache(&mut self) {
         let me = self.me();
         let mut remembered = self.parts.remembered.clone();

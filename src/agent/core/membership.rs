@@ -202,7 +202,6 @@ impl Core {
         }
     }
 
-    /// Members that answer, without this one.
     pub(super) fn living(&self) -> Vec<NodeId> {
         let me = self.me();
         self.parts
@@ -224,7 +223,6 @@ impl Core {
         Some(if is_missing { Status::Failed } else { status })
     }
 
-    /// All members by name, as `raptor members` shows them.
     pub(super) fn members(&self) -> Vec<Member> {
         let admissions = &self.document_members().members;
         let names: BTreeMap<NodeId, Name> =
@@ -508,7 +506,6 @@ impl Core {
         }
     }
 
-    /// When [`Self::check_leave`] is due.
     pub(super) fn leave_check(&self) -> Option<Moment> {
         self.leaving.as_ref().filter(|_| self.stopping.is_none()).map(|leaving| leaving.check_at)
     }

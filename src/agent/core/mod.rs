@@ -30,8 +30,7 @@ use raptor_store::document::Document;
 use raptor_sys::clock::Clock;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::controller::InitialSync;
-use crate::controller_handle::ControllerHandle;
+use crate::controller::{ControllerHandle, InitialSync};
 use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentUpdates};
 use crate::core::endpoints::EndpointTracker;
 use crate::core::membership::{AgentInstance, LeaveState};
@@ -70,12 +69,10 @@ pub struct CoreParts {
     pub gossip: Gossip,
     pub packet_channel: PacketChannelDriver,
     pub streams: StreamEndpoint,
-    /// The members that streams accept.
     pub peer_table: Arc<PeerTable>,
     pub handle: AgentHandle,
     pub controller: ControllerHandle,
     pub clock: Clock,
-    /// The machine's own addresses, with the socket's port.
     pub own_endpoints: LocalEndpoints,
     /// Random seed for choices that need no secrecy.
     pub seed: u64,
@@ -345,7 +342,6 @@ impl Core {
         self.check_leave();
     }
 
-    /// The name in the document, otherwise the requested one.
     fn own_name(&self) -> Name {
         let me = self.me();
         self.document_members().members.get(&me).map_or_else(

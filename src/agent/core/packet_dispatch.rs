@@ -75,7 +75,6 @@ impl Core {
         self.parts.interface.protect(former);
     }
 
-    /// Sends a stream's packet and those that wait behind it.
     pub fn send_stream_packets(&mut self, destination: Ipv6Addr, packet: Bytes) {
         /// Limit per call, so that other work is not delayed.
         const BATCH: usize = 64;

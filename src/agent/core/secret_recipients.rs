@@ -13,12 +13,11 @@ use raptor_machines::ssh::InstallPaths;
 use raptor_model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
 use raptor_planner::machines::{ADOPTED, RecipientCandidate, Recipients, Rewrap};
 use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
-use raptor_store::secrets::envelope_encryption::seal_key;
-use raptor_store::secrets::{AgeRecipient, Decryptor, SealError};
+use raptor_store::secrets::{AgeRecipient, Decryptor, SealError, seal_key};
 use raptor_sys::clock::{self, wall_clock};
 
 use crate::core::{Core, CoreEvent};
-use crate::secrets::{RewrappedKeys, authorized_keys, rewrap};
+use crate::secrets::{self, RewrappedKeys};
 
 #[derive(Debug, thiserror::Error)]
 enum RewrapError {
@@ -130,7 +129,7 @@ impl Core {
                 rewrapped.recovery.insert(public.clone(), sealed);
             }
         }
-        Ok(rewrap::changes(rewrap, rewrapped, wall_clock()))
+        Ok(secrets::rewrap_changes(rewrap, rewrapped, wall_clock()))
     }
 
     /// Replaces the cluster's previous SSH key with the current one. Machines that were added, not created,
@@ -152,7 +151,7 @@ impl Core {
         self.authorized = Some(line.clone());
         let inbox = self.inbox.clone();
         tokio::spawn(async move {
-            if let Err(why) = authorized_keys::keep(&user, &line).await {
+            if let Err(why) = secrets::keep_authorized(&user, &line).await {
                 tracing::warn!(user, why, "the cluster's SSH key cannot log in here");
                 let _ = inbox.send(CoreEvent::NotAuthorized).await;
             }

@@ -29,7 +29,6 @@ pub struct HookRun {
     pub hook: String,
     #[serde(flatten)]
     pub outcome: HookOutcome,
-    /// The command's output and error output.
     pub output: String,
 }
 

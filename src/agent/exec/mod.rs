@@ -3,9 +3,7 @@
 pub mod hooks;
 pub mod process;
 pub mod terminal;
-pub(crate) mod transient_unit;
 
 pub use hooks::{HookOutcome, HookRun};
-pub use process::ProcessEvent;
-pub use transient_unit::CONFINED;
-pub(crate) use transient_unit::{is_installed, is_systemd_unit};
+pub use process::{CONFINED, ProcessEvent};
+pub(crate) use process::{is_installed, is_systemd_unit};

@@ -1,22 +1,27 @@
 //! Runs a program on this machine for another member or the API, and streams its output.
+//!
+//! If systemd sandboxes the agent, programs of users run in units of their own, outside that sandbox.
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use raptor_api::ExecStream;
-use raptor_sys::process_group::ProcessGroup;
+use raptor_sys::clock;
+use raptor_sys::process::ProcessGroup;
+use raptor_sys::systemd::SystemdRun;
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
-
-use crate::exec::transient_unit::{self, UnitStdio};
 
 /// Limit of output in one event, in bytes.
 const CHUNK_SIZE: usize = 16 * 1024;
@@ -213,7 +218,7 @@ impl RunningProgram {
         argv: &[String],
         connect: impl FnOnce(&mut Command),
     ) -> std::io::Result<Self> {
-        let outside = transient_unit::program(argv, UnitStdio::Pipes)?;
+        let outside = user_program(argv, UnitStdio::Pipes)?;
         let (program, arguments) =
             outside.argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
@@ -226,7 +231,6 @@ impl RunningProgram {
         Ok(Self::of(child, outside.unit))
     }
 
-    /// The group of `child`, and its unit.
     pub(crate) fn of(child: Child, unit: Option<String>) -> Self {
         let id = ProcessGroup::of(&child);
         Self { child, id, unit }
@@ -240,7 +244,7 @@ impl RunningProgram {
             group.signal(signal);
         }
         if let Some(unit) = &self.unit {
-            transient_unit::signal(unit, signal);
+            signal_unit(unit, signal);
         }
     }
 
@@ -275,6 +279,104 @@ pub(crate) fn own_settings() -> impl Iterator<Item = OsString> {
 /// The exit status as shells report it.
 pub fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
+}
+
+/// The agent's unit sets this variable to [`SYSTEMD`]: see `provision::service`.
+const RUN_THROUGH: &str = "RAPTOR_RUN_THROUGH";
+
+/// This variable says that systemd could only set up a part of the sandbox.
+pub const CONFINED: &str = "RAPTOR_CONFINED";
+
+/// The value of [`RUN_THROUGH`] if systemd runs users' programs.
+const SYSTEMD: &str = "systemd";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UnitStdio<'a> {
+    Pipes,
+    /// A terminal, with the caller's `TERM`.
+    Terminal(&'a str),
+}
+
+/// Wraps the program in a shell that turns a signal into an exit status, because systemd-run does not report
+/// it. The shell's own message is dropped.
+const COUNTING: &str = r#"{ (exec 2>&3 3>&-; exec "$@"); exit $?; } 3>&2 2>/dev/null"#;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TransientUnit {
+    pub(crate) argv: Vec<String>,
+    /// Name of its unit; `None` if it is a child of the agent.
+    pub(crate) unit: Option<String>,
+}
+
+/// True if systemd runs this agent. It restarts the agent after a crash and sandboxes it.
+pub(crate) fn is_systemd_unit() -> bool {
+    std::env::var_os(RUN_THROUGH).is_some_and(|through| through == SYSTEMD)
+}
+
+/// How to start `argv` here.
+pub(crate) fn user_program(
+    argv: &[String],
+    channel: UnitStdio<'_>,
+) -> std::io::Result<TransientUnit> {
+    if !is_systemd_unit() {
+        return Ok(TransientUnit { argv: argv.to_vec(), unit: None });
+    }
+    if argv.first().is_some_and(|program| !is_installed(program)) {
+        return Err(std::io::ErrorKind::NotFound.into());
+    }
+    let number = clock::random::<8>().map_err(std::io::Error::other)?;
+    let unit = format!("raptor-run-{}.service", HEXLOWER.encode(&number));
+    Ok(TransientUnit { argv: through_systemd(argv, channel, &unit), unit: Some(unit) })
+}
+
+/// Whether a program is in one of the usual folders. Only a plain name can be checked here: a path may be
+/// visible only outside the sandbox.
+pub(crate) fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    program.contains('/')
+        || std::env::split_paths(&path).any(|folder| folder.join(Path::new(program)).is_file())
+}
+
+fn through_systemd(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
+    let run = SystemdRun::new(unit)
+        .option("--wait")
+        // By default systemd would write the command line to the journal.
+        .option("--description=a program run by raptor")
+        // Sets the variables of a login, such as HOME.
+        .property("User=root")
+        // Background processes of the program keep running.
+        .property("KillMode=process");
+    let mut words = match channel {
+        UnitStdio::Pipes => run.option("--pipe").argv(),
+        UnitStdio::Terminal(term) => {
+            run.option("--pty").option(&format!("--setenv=TERM={term}")).argv()
+        }
+    };
+    if channel == UnitStdio::Pipes {
+        words.extend(["/bin/sh", "-c", COUNTING, "sh"].map(|word| word.replace('$', "$$")));
+    }
+    if let Some((program, arguments)) = argv.split_first() {
+        words.push(program.clone());
+        // systemd replaces `$NAME` by its own variables; `$$` stands for `$`.
+        words.extend(arguments.iter().map(|argument| argument.replace('$', "$$")));
+    }
+    words
+}
+
+/// Sends a signal to all processes of a unit, without waiting.
+pub(crate) fn signal_unit(unit: &str, signal: Signal) {
+    // Without a runtime the agent is stopping, and nobody can wait for the result.
+    let Ok(runtime) = Handle::try_current() else { return };
+    let mut command = Command::new("systemctl");
+    command
+        .args(["kill", "--quiet", &format!("--signal={}", signal.as_raw()), "--", unit])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    runtime.spawn(async move {
+        // The unit may have ended already.
+        let _ = command.status().await;
+    });
 }
 
 #[cfg(test)]
@@ -414,5 +516,33 @@ mod tests {
         }
         running.await.unwrap();
         assert_eq!(bytes, 3_000_000);
+    }
+
+    #[test]
+    fn program_in_its_own_unit_keeps_its_arguments_out_of_the_journal() {
+        let argv = ["sh", "-c", "echo $HOME $$"].map(str::to_owned);
+        let words = through_systemd(&argv, UnitStdio::Pipes, "u.service");
+        let sent = ["sh", "sh", "-c", "echo $$HOME $$$$"].map(str::to_owned);
+        assert!(words.ends_with(&sent), "{words:?}");
+        assert!(words.contains(&"--pipe".to_owned()));
+        assert!(words.iter().any(|word| word.starts_with("--description=")));
+        let words = through_systemd(&argv, UnitStdio::Terminal("xterm"), "u.service");
+        assert!(
+            words.contains(&"--setenv=TERM=xterm".to_owned())
+                && !words.contains(&"--pipe".to_owned())
+        );
+    }
+
+    #[test]
+    fn program_names_are_looked_up_and_absolute_paths_are_not() {
+        assert!(is_installed("sh") && is_installed("/tmp/only/it/sees/this"));
+        assert!(!is_installed("no-such-program-anywhere"));
+    }
+
+    #[test]
+    fn unconfined_agent_starts_programs_without_systemd() {
+        let argv = ["no-such-program-anywhere".to_owned()];
+        let outside = user_program(&argv, UnitStdio::Pipes).unwrap();
+        assert_eq!(outside, TransientUnit { argv: argv.to_vec(), unit: None });
     }
 }

@@ -7,8 +7,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::process::ChildStdin;
 use tokio::sync::{Mutex, watch};
 
-use crate::exec::process::{RunningProgram, exit_code, own_settings, read_until_gone};
-use crate::exec::transient_unit::{self, UnitStdio};
+use crate::exec::process::{
+    self, RunningProgram, UnitStdio, exit_code, own_settings, read_until_gone,
+};
 
 /// Size of one read from the program, in bytes.
 const CHUNK_SIZE: usize = 8 * 1024;
@@ -38,7 +39,6 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
     }
 }
 
-/// A running program with its input and output.
 struct TerminalSession {
     group: RunningProgram,
     input: ProgramInput,
@@ -46,7 +46,6 @@ struct TerminalSession {
     errors: Box<dyn AsyncRead + Send + Unpin>,
 }
 
-/// Where the caller's input goes.
 enum ProgramInput {
     Terminal(pty_process::OwnedWritePty),
     Pipe(Option<ChildStdin>),
@@ -67,7 +66,7 @@ fn open(request: &TerminalRequest) -> Result<TerminalSession, pty_process::Error
     }
     let (pty, pts) = pty_process::open()?;
     pty.resize(pty_process::Size::new(request.rows, request.columns))?;
-    let outside = transient_unit::program(argv, UnitStdio::Terminal(&request.term))?;
+    let outside = process::user_program(argv, UnitStdio::Terminal(&request.term))?;
     let (program, arguments) =
         outside.argv.split_first().ok_or(std::io::Error::from(std::io::ErrorKind::InvalidInput))?;
     let mut command = pty_process::Command::new(program).args(arguments);

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::AgentContext;
-use crate::http::routes::stream_of;
+use crate::http::server::stream_of;
 use crate::services::{LogEvent, MergedLogs};
 
 /// Lines that wait for a slow reader.
@@ -117,7 +117,6 @@ fn past_lines<'a>(source: &'a mut mpsc::Receiver<LogEvent>) -> BoxStream<'a, Log
     unfold(source, next).boxed()
 }
 
-/// Sorts new lines of several members.
 #[derive(Default)]
 struct LineSorter {
     /// Each with the moment of its arrival.

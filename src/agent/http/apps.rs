@@ -22,7 +22,7 @@ use crate::AgentContext;
 use crate::certificates::add_notes;
 use crate::handle::Command;
 use crate::http::app_logs;
-use crate::http::routes::Routes;
+use crate::http::server::Routes;
 use crate::services::coordinator;
 
 /// How long to wait for a new coordinator, and the time between two questions.
@@ -64,7 +64,8 @@ async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentE
 }
 
 /// The state of apps has two sources, this member's document and the coordinator's reports. No change gets
-/// lost between them: the document is subscribed to before it is read, and the reports are asked for by version.
+/// lost between them: the document is subscribed to before it is read, and the reports are asked for by
+/// version.
 async fn watch(
     agent: AgentContext,
     request: WatchApps,
@@ -95,8 +96,8 @@ async fn watch(
     }
 }
 
-/// A failure is in the document one round before the coordinator reports its log. `deploy` ends at the failure
-/// and would print no log.
+/// A failure is in the document one round before the coordinator reports its log. `deploy` ends at the
+/// failure and would print no log.
 fn lacks_failure_log(app: &AppStatus) -> bool {
     app.state == AppState::Failed && app.log.is_empty() && !app.is_settled
 }
@@ -141,7 +142,6 @@ async fn all_reports(
     .await
 }
 
-/// The coordinator, unless it is this member or there is none.
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
     let seen = agent.handle().ask(Command::Fleet).await?;
     Ok(coordinator(&seen).filter(|node| *node != agent.me()))
@@ -188,7 +188,6 @@ fn statuses(
     apps
 }
 
-/// The members that have tasks.
 fn nodes(report: &AppReport) -> Vec<Name> {
     let tasks = report.services.iter().flat_map(|service| &service.tasks);
     let nodes: BTreeSet<&Name> = tasks.filter_map(|task| task.node.as_ref()).collect();
@@ -311,7 +310,7 @@ async fn logs(
     let is_asked = |member: &&Member| {
         names.contains(&member.name) || (query.previous && member.status == Status::Alive)
     };
-    let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|it| it.id).collect();
+    let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|member| member.id).collect();
     Ok(app_logs::merged(agent, query, nodes))
 }
 
@@ -322,7 +321,7 @@ mod tests {
     use raptor_api::{ApiClient, ClientError, Transport};
 
     use super::*;
-    use crate::http::routes::error_response;
+    use crate::http::server::error_response;
 
     /// A coordinator that refuses everything, as its router would.
     struct Refusing(AgentError);

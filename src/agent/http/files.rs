@@ -10,7 +10,7 @@ use raptor_api::transport::file_body;
 use raptor_api::{AgentError, FindImages, PrefetchImage};
 use raptor_machines::config::{ArtefactError, ArtefactStore};
 
-use crate::http::routes::Routes;
+use crate::http::server::Routes;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes

@@ -3,6 +3,5 @@
 mod app_logs;
 mod apps;
 mod files;
-mod routes;
 pub mod server;
 mod volumes;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::http::routes::Routes;
+use crate::http::server::Routes;
 use crate::services::volumes;
 
 /// Time limit for another member's volumes.

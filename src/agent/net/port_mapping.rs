@@ -1,24 +1,24 @@
 //! Maps a port of the router to the mesh's socket, so that others can always connect to this machine
 //! (`mesh.port_mapping`). It tries PCP (RFC 6887), NAT-PMP (RFC 6886) and `UPnP`, in this order. The mapping
 //! is renewed in time and deleted when the agent stops.
+//!
+//! Every request of `UPnP` blocks, so it runs in a thread of its own. In a thread of the runtime, a router
+//! that does not answer would delay the end of the agent.
 
-mod upnp;
-
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, thread};
 
 use crab_nat::{
     InternetProtocol, MappingFailure, PortMappingOptions, PortMappingType, TimeoutConfig, natpmp,
 };
+use igd_next::{AddPortError, Gateway, PortMappingProtocol, SearchOptions, search_gateway};
 use raptor_mesh::interfaces::is_dialable;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-
-use crate::net::port_mapping::upnp::UpnpGateway;
 
 /// Pause after a refusal, because the router's settings may change.
 const RETRY: Duration = Duration::from_secs(300);
@@ -79,7 +79,6 @@ impl PortMapping {
         Self { end, task: tokio::spawn(keeper.run(find, moved, ended)) }
     }
 
-    /// Deletes the mapping and stops.
     pub async fn end(self) {
         let _ = self.end.send(());
         // Errors do not matter, because the mapping expires.
@@ -187,7 +186,6 @@ enum MappingProtocol {
 
 struct PortLease {
     route: DefaultGateway,
-    /// The external address and port.
     endpoint: SocketAddr,
     by: MappingProtocol,
 }
@@ -278,7 +276,6 @@ async fn by_pcp(
     Ok((mapping, endpoint))
 }
 
-/// The external address and port of a mapping.
 async fn outer(mapping: &crab_nat::PortMapping) -> Result<SocketAddr, MappingFailure> {
     let address = match mapping.mapping_type() {
         PortMappingType::Pcp { external_ip, .. } => external_ip.to_canonical(),
@@ -298,7 +295,6 @@ async fn by_upnp(
     Ok((gateway, endpoint))
 }
 
-/// A router, and this machine's address in its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DefaultGateway {
     router: Ipv4Addr,
@@ -334,6 +330,101 @@ fn default_route(line: &str) -> Option<(u32, Ipv4Addr)> {
     let metric = columns.get(6)?.parse().ok()?;
     let leads = flags & (IN_USE | THROUGH_ROUTER) == IN_USE | THROUGH_ROUTER;
     (destination == 0 && mask == 0 && leads).then(|| (metric, router.to_ne_bytes().into()))
+}
+
+const SEARCH_TIME: Duration = Duration::from_secs(3);
+
+/// Address for searches (`UPnP` Device Architecture 1.0, 1.2.2), and the port at which a router also answers
+/// a search that is sent to it alone.
+const SEARCH_GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
+const SEARCH_PORT: u16 = 1_900;
+
+/// The name of the mapping in the router's settings.
+const DESCRIPTION: &str = "raptor";
+
+/// Number of other ports to try if the port is taken, and the distance between them.
+const OTHERS: u16 = 3;
+const STRIDE: u16 = 1_009;
+
+#[derive(Debug, Clone)]
+struct UpnpGateway(Gateway);
+
+impl UpnpGateway {
+    async fn find(route: DefaultGateway) -> Result<Self, String> {
+        in_thread(move || {
+            let gateway = search(route, SEARCH_GROUP)?;
+            if gateway.addr.ip() == route.router {
+                return Ok(Self(gateway));
+            }
+            // Another device was faster.
+            let gateway = search(route, route.router)?;
+            let is_router = gateway.addr.ip() == route.router;
+            is_router.then_some(Self(gateway)).ok_or_else(|| "it does not answer".to_owned())
+        })
+        .await
+    }
+
+    /// Maps the external port `outer` to `inner` for a number of seconds. It tries other ports if that one is
+    /// taken. Returns the external address and port.
+    async fn hold(
+        &self,
+        inner: SocketAddr,
+        outer: u16,
+        seconds: u32,
+    ) -> Result<SocketAddr, String> {
+        let Self(gateway) = self.clone();
+        in_thread(move || {
+            let mut refusal = String::new();
+            for step in 0..=OTHERS {
+                let port = outer.wrapping_add(step * STRIDE).max(1_024);
+                match add(&gateway, port, inner, seconds) {
+                    Ok(()) => {
+                        let address =
+                            gateway.get_external_ip().map_err(|error| error.to_string())?;
+                        return Ok(SocketAddr::new(address, port));
+                    }
+                    Err(error @ AddPortError::PortInUse) => refusal = error.to_string(),
+                    Err(error) => return Err(error.to_string()),
+                }
+            }
+            Err(refusal)
+        })
+        .await
+    }
+
+    async fn release(self, outer: u16) -> Result<(), String> {
+        let delete = move || self.0.remove_port(PortMappingProtocol::UDP, outer);
+        in_thread(move || delete().map_err(|error| error.to_string())).await
+    }
+}
+
+fn search(route: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, String> {
+    let mut options = SearchOptions::default();
+    options.bind_addr = (route.client, 0).into();
+    options.broadcast_address = (target, SEARCH_PORT).into();
+    options.timeout = Some(SEARCH_TIME);
+    search_gateway(options).map_err(|error| error.to_string())
+}
+
+/// Some routers only accept mappings without an end. It is deleted when the agent stops.
+fn add(gateway: &Gateway, port: u16, inner: SocketAddr, seconds: u32) -> Result<(), AddPortError> {
+    let add =
+        |seconds| gateway.add_port(PortMappingProtocol::UDP, port, inner, seconds, DESCRIPTION);
+    match add(seconds) {
+        Err(AddPortError::OnlyPermanentLeasesSupported) => add(0),
+        outcome => outcome,
+    }
+}
+
+async fn in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let (sender, receiver) = oneshot::channel();
+    let thread = thread::Builder::new().name("upnp".to_owned());
+    // The receiver is only gone when the agent stops.
+    let started = thread.spawn(move || drop(sender.send(work())));
+    started.map_err(|error| error.to_string())?;
+    receiver.await.unwrap_or_else(|_| Err("its answer is not valid".to_owned()))
 }
 
 #[cfg(test)]

@@ -74,7 +74,6 @@ async fn introduce(handle: &AgentHandle, introduction: &BootstrapInfo) {
     }
 }
 
-/// Writes the agent's datagrams into the stream.
 async fn outward(socket: &UdpSocket, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
     let (sender, mut queue) = mpsc::channel::<Vec<u8>>(QUEUE);
     let receiving = async {
@@ -104,7 +103,6 @@ async fn outward(socket: &UdpSocket, mut writer: impl AsyncWrite + Unpin) -> io:
     }
 }
 
-/// Sends the datagrams of the stream to the agent.
 async fn inward(mut reader: impl AsyncRead + Unpin, socket: &UdpSocket) -> io::Result<()> {
     loop {
         let datagram =

@@ -104,7 +104,7 @@ impl KnownApp {
     fn task(&self, node: NodeId, member: &KnownReport, task: &MemberTask) -> TaskView {
         let TaskReport { id, revision, problem, .. } = &task.report;
         let revision = self.revision_of_task(revision);
-        let target = self.targets.get(revision).and_then(|it| it.get(id.service()));
+        let target = self.targets.get(revision).and_then(|targets| targets.get(id.service()));
         TaskView {
             id: id.to_string(),
             node,
@@ -191,7 +191,6 @@ impl KnownApp {
 /// The first port that Linux gives to a program that asks for any.
 const FIRST_CHOSEN_PORT: u16 = 32_768;
 
-/// What a member said last.
 #[derive(Debug, Clone)]
 pub(super) struct KnownReport {
     pub(super) name: Name,
@@ -229,7 +228,6 @@ pub(super) fn open_ports(app: &str, members: &KnownReports) -> BTreeMap<String, 
     ports
 }
 
-/// The apps that have tasks.
 pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
     let tasks = members.values().flat_map(|member| &member.report.tasks);
     tasks.map(|task| task.report.id.app()).collect()

@@ -3,6 +3,9 @@
 //! Nothing of a plan is remembered. If the coordinator dies, the next one continues from the tasks that run.
 //! A round waits for the document and for members to take their orders. What needs a runtime, such as a log
 //! or an image, is a future of its own that ends with the [`Term`].
+//!
+//! It writes into the document where tasks and data are, which revision is good, and which attempt has
+//! failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,9 +14,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::{AppReport, DocumentChange, MemberReport, TaskAction, WriteRequest};
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecords, Attempt, HookEvent, Moment, NodeId, Revision, Status};
+use raptor_model::{
+    AppRecord, AppRecords, Attempt, FieldPath, HookEvent, Moment, NodeId, Revision, Status,
+};
 use raptor_planner::services::plan::{MemberViews, plan_all, successor, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
+use raptor_store::document::APPS;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -27,7 +33,6 @@ use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
-use crate::services::record;
 
 /// Time between two rounds: while something changes, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +41,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the first report of a member that answers others.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time for an order or a question.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longest time until a member answers with a new report, or with the same.
@@ -219,7 +223,7 @@ impl Coordinator {
             plan.volumes.clear();
             (plan.is_complete, plan.is_settled) = (false, false);
         }
-        let placed = record::placed(
+        let placed = placed(
             app,
             &term.known[app].record,
             &plan.volumes,
@@ -232,7 +236,7 @@ impl Coordinator {
             match step {
                 Step::Accept { revision } => {
                     term.failure_logs.remove(app);
-                    let changes = record::accepted(app, &term.known[app].record, revision);
+                    let changes = accepted(app, &term.known[app].record, revision);
                     decisions.add(format!("{app} {revision} is ready"), changes);
                     self.hooks
                         .notify(HookEvent::Deployed, json!({"app": app, "revision": revision}));
@@ -254,10 +258,7 @@ impl Coordinator {
             && let Some(Failure { attempt, reason, lines }) = term.failures.remove(app)
         {
             term.failure_logs.insert(app.clone(), lines.unwrap_or_default());
-            decisions.add(
-                format!("{app} {attempt} is not ready"),
-                record::failed(app, &attempt, &reason),
-            );
+            decisions.add(format!("{app} {attempt} is not ready"), failed(app, &attempt, &reason));
             let details = json!({"app": app, "revision": attempt, "reason": reason});
             self.hooks.notify(HookEvent::DeployFailed, details);
         }
@@ -504,7 +505,6 @@ async fn read_failure_log(
     let _ = news.send(News::FailureLog(app, lines)).await;
 }
 
-/// The members that take requests for each service.
 fn nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut nodes: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
@@ -531,4 +531,75 @@ fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
             || view.is_attempt()
             || view.tasks.iter().any(TaskView::is_ending));
     if is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL }
+}
+
+/// Revisions that are kept for a rollback.
+const REVISIONS_MAX: usize = 5;
+
+fn path(app: &str, keys: &[&str]) -> String {
+    let root = FieldPath::root().join(APPS).join(app);
+    keys.iter().fold(root, |path, key| path.join(*key)).to_string()
+}
+
+/// The changes for data that is created, and for services whose members or ports differ from those in the
+/// document.
+pub(super) fn placed(
+    app: &str,
+    record: &AppRecord,
+    volumes: &BTreeMap<String, NodeId>,
+    nodes: &BTreeMap<String, BTreeSet<NodeId>>,
+    ports: &BTreeMap<String, BTreeSet<u16>>,
+) -> Vec<DocumentChange> {
+    let set = |keys: &[&str], value| DocumentChange::Set { path: path(app, keys), value };
+    let mut changes = Vec::new();
+    for (key, node) in volumes {
+        changes.push(set(&["volumes", key], json!(node)));
+    }
+    // The last known members and ports stay while a service has no task: its requests wait there.
+    for (service, nodes) in
+        nodes.iter().filter(|(name, nodes)| record.nodes.get(*name) != Some(*nodes))
+    {
+        changes.push(set(&["nodes", service], json!(nodes)));
+    }
+    for (service, ports) in
+        ports.iter().filter(|(name, ports)| record.ports.get(*name) != Some(*ports))
+    {
+        changes.push(set(&["ports", service], json!(ports)));
+    }
+    changes
+}
+
+pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<DocumentChange> {
+    let set = |keys: &[&str], value| DocumentChange::Set { path: path(app, keys), value };
+    let unset = |keys: &[&str]| DocumentChange::Unset { path: path(app, keys) };
+    let mut changes = vec![set(&["last_good"], json!(revision))];
+    let previous = record.last_good.as_ref().filter(|last| *last != revision);
+    changes.extend(previous.map(|previous| set(&["previous_good"], json!(previous))));
+    let mut kept: BTreeSet<&Revision> = [revision, record.desired.revision()].into();
+    kept.extend(previous);
+    let mut deploys: Vec<_> =
+        record.deploys.iter().map(|(attempt, deploy)| (deploy.at, attempt)).collect();
+    deploys.sort_unstable();
+    for (_, attempt) in deploys.iter().rev() {
+        if kept.len() < REVISIONS_MAX {
+            kept.insert(attempt.revision());
+        }
+    }
+    for old in record.revisions.keys().filter(|old| !kept.contains(old)) {
+        changes.push(unset(&["revisions", old]));
+    }
+    for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
+        changes.push(unset(&["deploys", attempt]));
+    }
+    for attempt in record.failed.keys() {
+        // Earlier failures of this revision are over.
+        if !kept.contains(attempt.revision()) || attempt.revision() == revision {
+            changes.push(unset(&["failed", attempt]));
+        }
+    }
+    changes
+}
+
+pub(super) fn failed(app: &str, attempt: &Attempt, reason: &str) -> Vec<DocumentChange> {
+    vec![DocumentChange::Set { path: path(app, &["failed", attempt]), value: json!(reason) }]
 }

@@ -80,7 +80,6 @@ pub(super) trait Gateway: Send + Sync {
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError>;
 
-    /// Waits until the gateway that runs now has ended.
     async fn ended(&self);
 }
 

@@ -60,7 +60,6 @@ pub struct AppsHandle {
     pub(super) clock: TimerClock,
 }
 
-/// The ways to the tasks of this member.
 pub(super) struct LocalTasks {
     pub(super) cluster: ClusterId,
     pub(super) orders: mpsc::Sender<Orders>,
@@ -69,7 +68,6 @@ pub(super) struct LocalTasks {
     pub(super) previous_logs: PreviousLogs,
 }
 
-/// Orders of the coordinator.
 pub(super) struct Orders {
     pub(super) actions: Vec<TaskAction>,
     pub(super) done: oneshot::Sender<()>,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raptor_machines::config::{Home, load};
-use raptor_machines::executor::local_machine::sibling_home;
+use raptor_machines::executor::create::sibling_home;
 use raptor_model::{HookEvent, NodeId};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -11,7 +11,6 @@ use tokio::sync::mpsc;
 use crate::exec::hooks;
 use crate::handle::{AgentHandle, Command};
 
-/// Limit of queued events. More are dropped.
 const WAITING_MAX: usize = 64;
 
 #[derive(Clone)]

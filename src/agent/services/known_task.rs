@@ -57,7 +57,7 @@ pub(super) struct KnownTask {
     pub(super) start_error: Option<String>,
     pub(super) traffic: Traffic,
 
-    // What its runtime has said.
+    // What its runtime has reported.
     pub(super) status: Option<TaskStatus>,
     is_ready: bool,
     was_ready: bool,
@@ -151,7 +151,6 @@ impl KnownTask {
         self.is_stopping = true;
     }
 
-    /// Takes in what its runtime has said just now.
     pub(super) fn observe(&mut self, now: Moment, status: TaskStatus) {
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
@@ -209,7 +208,6 @@ impl KnownTask {
         is_new
     }
 
-    /// Its state for the planner.
     pub(super) fn state(&self, now: Moment) -> TaskState {
         let lasted = if self.is_ready { now.since(self.since) } else { self.unready_for };
         let phase = self.phase();
@@ -235,7 +233,8 @@ impl KnownTask {
         if is_created || (self.status.is_none() && self.start_error.is_none()) {
             return TaskState::Starting;
         }
-        let is_unhealthy = self.status.as_ref().is_some_and(|it| it.health == Health::Unhealthy);
+        let is_unhealthy =
+            self.status.as_ref().is_some_and(|status| status.health == Health::Unhealthy);
         let cannot_start = match phase {
             Some(TaskPhase::Restarting { exit }) => exit.code.is_none() && exit.reason.is_some(),
             _ => self.start_error.is_some(),
@@ -265,7 +264,6 @@ impl KnownTask {
         }
     }
 
-    /// Why it is not ready, in a few words.
     pub(super) fn problem(&self) -> String {
         if let Some(error) = &self.start_error {
             return error.clone();
@@ -291,7 +289,6 @@ impl KnownTask {
     }
 }
 
-/// How a program ended, in a few words.
 fn explain(exit: &TaskExit) -> String {
     match (&exit.reason, exit.code) {
         (Some(reason), _) => reason.clone(),
@@ -300,7 +297,6 @@ fn explain(exit: &TaskExit) -> String {
     }
 }
 
-/// What this member runs.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct OwnTasks {
     /// Grows with each change, also over restarts of the agent.
@@ -322,7 +318,6 @@ impl OwnTasks {
         is_new
     }
 
-    /// The report for the coordinator.
     pub(super) fn report(&self, now: Moment) -> MemberReport {
         MemberReport {
             version: self.version,

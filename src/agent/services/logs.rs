@@ -22,7 +22,6 @@ use crate::services::handle::{AppsHandle, LocalTasks};
 /// Lines that wait for a slow reader.
 const QUEUE: usize = 256;
 
-/// A part of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogEvent {
     Line(LogRecord),
@@ -30,7 +29,6 @@ pub enum LogEvent {
     Past,
 }
 
-/// Merges logs whose lines are in the order of time.
 pub struct MergedLogs<'a> {
     /// The next line of each log, and the rest of it.
     logs: Vec<(LogRecord, BoxStream<'a, LogRecord>)>,
@@ -332,7 +330,10 @@ impl PreviousLogs {
 
 fn read_file(path: &Path) -> Vec<LogRecord> {
     let bytes = fs::read(path).unwrap_or_default();
-    bytes.split(|byte| *byte == b'\n').filter_map(|it| serde_json::from_slice(it).ok()).collect()
+    bytes
+        .split(|byte| *byte == b'\n')
+        .filter_map(|line| serde_json::from_slice(line).ok())
+        .collect()
 }
 
 #[cfg(test)]

@@ -38,7 +38,6 @@ const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// first report replace those of the agent before, and should lack nothing.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a manager works with.
 pub(super) struct ManagerParts {
     pub(super) me: NodeId,
     /// The socket of the agent's API. The gateway reaches other members through it.

@@ -28,7 +28,6 @@ pub(crate) fn coordinator(seen: &FleetObservation) -> Option<NodeId> {
     choose(SUBJECT, settled).or_else(|| choose(SUBJECT, able))
 }
 
-/// The members, as far as they matter for tasks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Membership {
     /// None until this member has had time to see who answers.
@@ -82,7 +81,7 @@ impl Membership {
         Self { coordinator: coordinator(seen).filter(|_| seen.is_settled), members }
     }
 
-    /// The members before any has said what it runs. They may have Docker.
+    /// The members before any has reported what it runs. They may have Docker.
     pub(super) fn possible_members(&self) -> MemberViews {
         let report = MemberReport { has_docker: true, ..MemberReport::default() };
         self.members.iter().map(|(node, member)| (*node, member.view(Some(&report)))).collect()

@@ -14,7 +14,6 @@ mod logs;
 mod manager;
 mod member_link;
 mod publish;
-mod record;
 mod runner;
 mod runtime_watch;
 mod service_names;
@@ -37,7 +36,7 @@ use raptor_sys::files::OWN_PROGRAM;
 use tokio::sync::mpsc;
 
 use crate::AgentContext;
-use crate::controller_handle::ControllerHandle;
+use crate::controller::ControllerHandle;
 use crate::exec::is_systemd_unit;
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
@@ -62,7 +61,6 @@ const DOCKER: &str = "docker";
 
 const ORDER_QUEUE: usize = 16;
 
-/// The coordinator and the task manager of one agent.
 pub struct AppController {
     home: Home,
     cluster: ClusterId,
@@ -84,7 +82,6 @@ impl AppController {
         Self { home, cluster, me, context, vault, apps }
     }
 
-    /// Runs as long as the agent.
     pub async fn run(self) {
         // Most members never have an app, or tasks of an earlier agent.
         if !self.home.services_folder().exists() {
@@ -113,7 +110,7 @@ impl AppController {
             match self.open_runtimes() {
                 Ok(runtimes) => break runtimes,
                 Err(error) => {
-                    tracing::error!(error = %chain(&error), "services cannot run on this member")
+                    tracing::error!(error = %chain(&error), "services cannot run on this member");
                 }
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

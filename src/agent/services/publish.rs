@@ -183,7 +183,6 @@ impl Publisher<'_> {
     }
 }
 
-/// The port that visitors use if none is given.
 fn usual_port(http: &HttpRoute) -> u16 {
     if http.https { HTTPS_PORT } else { HTTP_PORT }
 }
@@ -329,7 +328,7 @@ mod tests {
                 ("shop/web:8000/tcp".to_owned(), vec![task.clone()]),
             ]
         );
-        // Nobody has said where the service runs.
+        // Nobody has reported where the service runs.
         let only = [("shop/web 80:8000/tcp".to_owned(), vec![task.clone()])];
         assert_eq!(published(port.clone(), &[], me), only);
         let udp = PublishedPort { protocol: PortProtocol::Udp, ..port };

@@ -46,7 +46,6 @@ const PRE_STOP_WAIT: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMAND_OUTPUT_MAX: usize = 4096;
 
-/// What all runners of a member share.
 pub(super) struct RunnerContext {
     pub(super) preparer: TaskPreparer,
     pub(super) previous_logs: PreviousLogs,
@@ -97,7 +96,6 @@ impl TaskRunner {
         }
     }
 
-    /// Takes over a task that an earlier agent has started.
     pub(super) async fn run_adopted(self) {
         if self.task.borrow().is_starting {
             drop(self.unless_stopped(self.await_adopted_start()).await);
@@ -114,9 +112,9 @@ impl TaskRunner {
         self.unless_stopped(preparer.wait_for_files(&app, self.id.service())).await?;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
         let task = self.task.borrow().clone();
-        let prepared = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
-        let prepared = prepared.unwrap_or_else(|error| Err(error.to_string()));
-        let mut spec = prepared.map_err(Interrupted::Failed)?;
+        let joined = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
+        let outcome = joined.unwrap_or_else(|error| Err(error.to_string()));
+        let mut spec = outcome.map_err(Interrupted::Failed)?;
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;

@@ -31,7 +31,6 @@ const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 /// Numbers of services, by bridge and by `APP/SERVICE`.
 type Numbers = BTreeMap<String, BTreeMap<String, u32>>;
 
-/// The addresses of services in the networks of their apps.
 pub(super) struct ServiceNames {
     /// Where the numbers are kept. All members of a computer share it, as they share the networks.
     file: PathBuf,
@@ -100,7 +99,7 @@ impl ServiceNames {
                     match docker.shared_network(cluster, &spec, &key).await {
                         Ok(network) => found.extend(network.map(|network| (key, network))),
                         Err(error) => {
-                            tracing::debug!(error = %chain(&error), "no names for services")
+                            tracing::debug!(error = %chain(&error), "no names for services");
                         }
                     }
                 }
@@ -110,7 +109,6 @@ impl ServiceNames {
         }
     }
 
-    /// The keys of the networks that need names and are not known.
     fn missing_networks(&mut self, app: &AppSpec) -> Vec<String> {
         self.networks.retain(|(name, _), network| {
             *name != app.name || Path::new(DEVICES).join(&network.bridge).exists()

@@ -60,7 +60,6 @@ impl TaskPreparer {
         })
     }
 
-    /// Waits until the files of a service have come from another member.
     pub(super) async fn wait_for_files(&self, app: &AppSpec, service: &str) {
         let mut files: Vec<&CarriedFile> = Vec::new();
         for mount in app.services.get(service).into_iter().flat_map(|service| &service.mounts) {
@@ -79,7 +78,6 @@ impl TaskPreparer {
         }
     }
 
-    /// Removes the secrets of a task that is gone.
     pub(super) fn forget(&self, id: &TaskId) {
         for folder in [self.secrets_folder(id), self.logins_folder(id)] {
             // Most tasks have none.

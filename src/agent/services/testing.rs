@@ -268,7 +268,6 @@ pub(super) struct FakeGateway {
 }
 
 impl FakeGateway {
-    /// The tasks of this member that get requests.
     pub(super) fn ready(&self) -> BTreeSet<String> {
         let table = self.table.borrow();
         let backends = table
@@ -427,7 +426,6 @@ impl Cluster {
         }
     }
 
-    /// Deploys an app whose only service is `main`.
     pub(super) fn deploy(&self, app: &str, service: ServiceSpec) {
         let services = [("main".to_owned(), service)].into();
         let spec = AppSpec { name: app.to_owned(), services, ..AppSpec::default() };

@@ -196,7 +196,7 @@ async fn next_agent_adopts_tasks_also_while_the_engine_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_container_starts_before_the_engine_has_said_which_it_has() {
+async fn no_container_starts_before_the_engine_has_listed_its_containers() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
     // As after a reboot. The engine comes late, and starts its containers by itself.

@@ -121,10 +121,7 @@ pub(crate) async fn create(
     }
 }
 
-/// Removes a volume with its data.
-///
-/// # Errors
-/// An app uses it, or it cannot be removed.
+/// Removes a volume with its data. Refused while an app uses it.
 pub(crate) async fn remove(
     folder: &Path,
     driver: VolumeDriver,

@@ -16,13 +16,11 @@ use tokio::time::{Instant, timeout};
 use super::*;
 use crate::handle::Command;
 use crate::http::server;
-use crate::join::Ticket;
-use crate::join::client::{check, join_with_ticket};
+use crate::join::{Ticket, check_ticket, join_with_ticket};
 
 /// Much longer than anything here takes.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Time between two checks.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 struct Machine {
@@ -78,7 +76,6 @@ impl Machine {
         self.task = Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1 }));
     }
 
-    /// Serves the API, as the agent's process does.
     fn serve(&self) -> ApiClient {
         let (listener, agent) = (server::listen(&self.home()).unwrap(), self.context.clone());
         tokio::spawn(server::serve(listener, agent.unwrap(), std::future::pending()));
@@ -247,7 +244,7 @@ async fn members_find_each_other_after_the_member_they_joined_through_leaves() {
         let node = first.node.to_string();
         if is_evicted {
             let evict =
-                async || others[0].handle().ask(|it| Command::Evict(node.clone(), it)).await;
+                async || others[0].handle().ask(|reply| Command::Evict(node.clone(), reply)).await;
             until("it is evicted", async || evict().await.is_ok()).await;
         } else {
             let stop = first.handle().ask(|reply| Command::Stop { leave: true, reply });
@@ -315,15 +312,15 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
     // If the answer was lost, a repeated request gets it again.
     join(admitted).await.unwrap();
     // Checking a ticket does not use it up.
-    check(&ticket, Some(admitted.node)).await.unwrap();
+    check_ticket(&ticket, Some(admitted.node)).await.unwrap();
     for newcomer in [None, Some(key(9).node_id())] {
-        let refused = check(&ticket, newcomer).await.unwrap_err().to_string();
+        let refused = check_ticket(&ticket, newcomer).await.unwrap_err().to_string();
         assert!(refused.contains("used up"), "{refused}");
     }
     let made = machines[0].handle().ask(|reply| Command::CreateTicket(again, reply)).await;
     let fresh: Ticket = made.unwrap().ticket.parse().unwrap();
     for _ in 0..2 {
-        check(&fresh, None).await.unwrap();
+        check_ticket(&fresh, None).await.unwrap();
     }
 }
 

@@ -44,7 +44,6 @@ impl Report for Version {
     }
 }
 
-/// The target triple, as far as it matters for copying the program.
 fn target() -> String {
     let libc = if cfg!(target_env = "musl") { "musl" } else { "gnu" };
     format!("{}-{}-{libc}", std::env::consts::ARCH, std::env::consts::OS)

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
-use raptor_agent::net::offline_firewall;
+use raptor_agent::net::interface;
 use raptor_api::request::{GetMetrics, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
-use raptor_machines::compute::SupervisorRecord;
-use raptor_machines::compute::local::supervisor;
+use raptor_machines::compute::{SupervisorRecord, local};
 use raptor_machines::config::Home;
 use raptor_machines::initialise::{self, HomeError};
 use raptor_runtime::process;
@@ -36,7 +35,6 @@ const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
 /// Length of the end of the log that is searched for the reason why an agent does not start, in bytes.
 const LOG_END: usize = 4096;
 
-/// Time limit for an agent to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval between two checks whether a stopping agent has ended.
@@ -258,7 +256,7 @@ fn refused(error: &HomeError) -> CliError {
 
 /// Why an agent does not run although its supervisor does: the last error in its log.
 fn failing_start(home: &Home) -> Option<String> {
-    if !supervisor::is_running(home.root()) {
+    if !local::is_running(home.root()) {
         return None;
     }
     let log = std::fs::read(home.log_file()).unwrap_or_default();
@@ -291,7 +289,7 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
 /// Removes the block on the members' addresses, or says why it stays. A home without a machine has none.
 pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
-    match offline_firewall::release(&home) {
+    match interface::release_firewall(&home) {
         Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
         Ok(open) => {
             globals.note(&format!(
@@ -347,14 +345,14 @@ pub async fn stop(home: &Home, leave: bool) -> Result<(), CliError> {
     match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
         Err(ClientError::Unreachable { .. }) => {
-            let stopped = supervisor::stop(home.root(), STOP_TIMEOUT).await;
+            let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
             return stopped.map_err(|error| CliError::caused(ErrorKind::User, &error));
         }
         Err(error) => return Err(error.into()),
     }
     let is_silent = async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
     let gone = async {
-        while supervisor.is_some_and(|it| it.is_alive(home.root())) || !is_silent().await {
+        while supervisor.is_some_and(|record| record.is_alive(home.root())) || !is_silent().await {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };

@@ -8,7 +8,7 @@ use raptor_api::WriteRequest;
 use raptor_api::request::{GetArtefact, PutArtefact};
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
-use raptor_machines::provision::elf;
+use raptor_machines::provision::probe;
 use raptor_model::{FieldChange, FieldPath, Name, SecretRecord};
 use raptor_store::secrets::{AgeIdentity, age};
 use raptor_sys::{clock, files};
@@ -17,6 +17,7 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::config::{ConfigSource, write};
+use crate::cli::configuration;
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
@@ -24,7 +25,6 @@ use crate::cli::input_file::{InputFile, is_standard_input};
 use crate::cli::operations::secrets;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes as readable};
-use crate::cli::{configuration, secret_decryption};
 
 /// Store files on all members
 ///
@@ -218,7 +218,7 @@ fn add(
                 connection
                     .client
                     .upload(&PutArtefact { digest: artefact.sha256.clone() }, bytes)
-                    .await?
+                    .await?;
             }
             // Members get the file when it is added again, after the cluster is created.
             None => ArtefactStore::new(&Home::new(&globals.home))
@@ -239,7 +239,7 @@ fn check_program(file: &Path, bytes: &[u8], target: &str) -> Result<(), CliError
             .with_hint("build raptor with a static C library (target *-linux-musl)"))
     };
     // A file in another format may be a script, which raptor does not check.
-    let Some(header) = elf::header(bytes) else { return Ok(()) };
+    let Some(header) = probe::elf_header(bytes) else { return Ok(()) };
     match header.architecture {
         Some(found) if found != target => refuse(format!("it is for {found}, not for {target}")),
         _ if header.is_dynamic => {
@@ -261,7 +261,7 @@ async fn sealed(
         return Err(CliError::user("there is no cluster to store a secret in"));
     };
     let draw = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
-    let identity = if secret_decryption::records(document).contains_key(name) {
+    let identity = if secrets::records(document).contains_key(name) {
         key(globals, connection, document, name.as_str())?
     } else {
         let identity = AgeIdentity::from_seed(&*draw()?);
@@ -283,7 +283,7 @@ fn key(
     document: &serde_json::Value,
     name: &str,
 ) -> Result<AgeIdentity, CliError> {
-    let open = secret_decryption::open(globals, document, connection.status.cluster_id)?;
+    let open = secrets::open(globals, document, connection.status.cluster_id)?;
     let text = open(name).map_err(|why| CliError::user(format!("the secret {name:?}: {why}")))?;
     AgeIdentity::from_file(&text).map_err(|_| {
         CliError::user(format!("the secret {name:?} is not a key for artefacts"))

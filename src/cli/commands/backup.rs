@@ -16,14 +16,14 @@ use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::cli::configuration;
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::secrets;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
-use crate::cli::{configuration, secret_decryption};
 
-/// Targets written in parallel.
 const CONCURRENT: usize = 4;
 
 /// Back up the cluster's configuration, secrets and modules
@@ -86,7 +86,7 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
     let connection = agent::open(globals).await?;
     let document = connection.client.document().await?;
     let config = configuration::loaded(globals, Some(&document))?.config;
-    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id)?;
+    let secrets = secrets::open(globals, &document, connection.status.cluster_id)?;
     let targets = targets(globals, &arguments, &config, &secrets)?;
     let plan =
         BackupPlan { write_backup_to: targets.iter().map(|target| target.title.clone()).collect() };

@@ -7,10 +7,10 @@ use std::{fs, io};
 use clap::Args;
 use futures_util::future::join_all;
 use raptor_machines::compute::docker::remove_service_containers;
-use raptor_machines::compute::local::supervisor;
+use raptor_machines::compute::local;
 use raptor_machines::config::Home;
-use raptor_machines::provision::uninstall;
-use raptor_machines::ssh::{InstallPaths, control_path};
+use raptor_machines::provision::install;
+use raptor_machines::ssh::{InstallPaths, openssh};
 use raptor_model::Name;
 use serde::Serialize;
 
@@ -62,7 +62,6 @@ pub struct CleanArguments {
     pub delete_recovery_keys: bool,
 }
 
-/// What to stop and remove.
 struct CleanupPlan {
     /// Homes of the agents to stop.
     stop: Vec<Home>,
@@ -172,7 +171,7 @@ async fn perform(
     }
     // All homes share this folder; only the default home cleans it.
     if home == Path::new(&InstallPaths::default().home()) {
-        control_path::remove_unused();
+        openssh::remove_unused();
     }
     // A folder with files stays: `raptor prune` needs the records of temporary machines, and other files are
     // not raptor's.
@@ -215,7 +214,7 @@ fn work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let owned = OWNED.iter().map(|name| home.join(name)).chain(is_unused.then_some(vagrant));
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
-        installed.extend(uninstall::traces(layout).into_iter().map(PathBuf::from));
+        installed.extend(install::traces(layout).into_iter().map(PathBuf::from));
         let command = PathBuf::from(layout.command());
         let is_ours = |target: PathBuf| target.starts_with(layout.library());
         installed.extend(fs::read_link(&command).is_ok_and(is_ours).then_some(command));
@@ -228,9 +227,9 @@ fn work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
 /// Uninstalls raptor from this machine. Returns what could not be removed.
 async fn uninstall(layout: &InstallPaths) -> Result<Vec<String>, CliError> {
     let mut shell = tokio::process::Command::new("sh");
-    shell.args(["-c", &uninstall::uninstall_script(layout)]).stdin(Stdio::null());
+    shell.args(["-c", &install::uninstall_script(layout)]).stdin(Stdio::null());
     let output = shell.output().await?;
-    uninstall::left(&output.stdout).ok_or_else(|| {
+    install::left_after_uninstall(&output.stdout).ok_or_else(|| {
         let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         CliError::user(format!("uninstalling raptor was interrupted: {why}"))
             .with_hint("run `raptor clean` again")
@@ -249,7 +248,7 @@ fn homes(home: &Path) -> io::Result<Vec<PathBuf>> {
 /// The homes whose agent answers or is about to be restarted.
 fn running(home: &Path) -> io::Result<Vec<Home>> {
     let runs = |home: &Home| {
-        home.socket_file().symlink_metadata().is_ok() || supervisor::is_running(home.root())
+        home.socket_file().symlink_metadata().is_ok() || local::is_running(home.root())
     };
     Ok(homes(home)?.into_iter().map(Home::new).filter(runs).collect())
 }

@@ -6,11 +6,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
-use raptor_machines::compute::catalog::Catalog;
-use raptor_machines::compute::plugin::PluginDriver;
-use raptor_machines::compute::plugin::find::{self, FoundPlugin};
-use raptor_machines::compute::plugin::settings::PluginSettings;
-use raptor_machines::compute::{CatalogEntry, MachineSize};
+use raptor_machines::compute::plugin::process::{self, FoundPlugin};
+use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
+use raptor_machines::compute::{Catalog, CatalogEntry, MachineSize};
 use raptor_machines::config::Home;
 use serde::Serialize;
 
@@ -177,13 +175,11 @@ fn render(catalog: &Catalog) -> String {
     format!("{regions}\n{images}\n{}", sizes.render())
 }
 
-/// Time limit for a plug-in to describe itself.
 const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
 
 /// An installed plug-in, as `-o json` prints it.
 #[derive(Debug, Serialize)]
 struct PluginStatus {
-    /// `NAME` of `raptor-driver-NAME`.
     name: String,
     /// Its own version; empty if it does not work.
     version: String,
@@ -196,10 +192,9 @@ struct PluginStatus {
     problem: Option<String>,
 }
 
-/// Asks all installed plug-ins what they are.
 async fn installed_plugins(globals: &GlobalOptions) -> Vec<PluginStatus> {
-    let folders = find::folders(None, &Home::new(&globals.home).drivers_folder());
-    join_all(find::all(&folders).into_iter().map(describe_plugin)).await
+    let folders = process::plugin_folders(None, &Home::new(&globals.home).drivers_folder());
+    join_all(process::find_all(&folders).into_iter().map(describe_plugin)).await
 }
 
 async fn describe_plugin(found: FoundPlugin) -> PluginStatus {
@@ -209,7 +204,7 @@ async fn describe_plugin(found: FoundPlugin) -> PluginStatus {
         Ok(it) => (it.version.clone(), it.description.clone(), None),
         Err(error) => (String::new(), String::new(), Some(with_causes(&error))),
     };
-    let sha256 = find::digest(&found.path).ok();
+    let sha256 = process::digest(&found.path).ok();
     PluginStatus { name: found.name, version, path: found.path, sha256, description, problem }
 }
 
@@ -293,7 +288,7 @@ impl Report for MachineImage {
 
 #[cfg(test)]
 mod tests {
-    use raptor_machines::compute::catalog::Price;
+    use raptor_machines::compute::Price;
 
     use super::*;
 

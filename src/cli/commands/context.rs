@@ -5,7 +5,7 @@ use raptor_model::{ClusterId, Genesis, Name};
 use serde::Serialize;
 
 use crate::cli::connect::agent::read_contexts;
-use crate::cli::connect::{Contexts, Endpoint, local_clusters};
+use crate::cli::connect::{Contexts, Endpoint, contexts};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -105,7 +105,7 @@ fn check_machines(
     name: &Name,
 ) -> Result<(), CliError> {
     let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
-    let count = genesis.map_or(0, |genesis| local_clusters::machines(&globals.home, genesis));
+    let count = genesis.map_or(0, |genesis| contexts::count_local_machines(&globals.home, genesis));
     if count == 0 {
         return Ok(());
     }

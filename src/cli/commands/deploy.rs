@@ -72,7 +72,6 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Deploys the app and waits until it is ready.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: DeployArguments,
@@ -349,7 +348,6 @@ pub struct RunArguments {
     pub detach: bool,
 }
 
-/// Deploys the image and waits until it is ready.
 pub async fn run_image(
     globals: &GlobalOptions,
     arguments: RunArguments,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecRequest, JsonLines};
-use raptor_machines::ssh::quote::quote_all;
+use raptor_machines::ssh::shell::quote_all;
 use raptor_model::{Selector, Status};
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{ExecPrinter, OutputText, Report, Text, duration, unless_closed};
+use crate::cli::output::{self, ExecPrinter, OutputText, Report, Text, unless_closed};
 
 /// Maximum length of standard input, in bytes: the API accepts requests of up to 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
@@ -37,7 +37,7 @@ pub struct ExecArguments {
     pub on: Option<Selector>,
 
     /// Time limit for each run
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = output::parse_duration)]
     pub timeout: Duration,
 
     /// Pass standard input to each program; at most 2 MiB, read completely before the start
@@ -129,7 +129,6 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
     }))
 }
 
-/// Runs the command, and prints output as it arrives.
 async fn stream(
     globals: &GlobalOptions,
     connection: &Connection,

@@ -10,9 +10,8 @@ use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::join::{self, JoinOptions};
 use crate::cli::operations::machines::{self, RunReport};
 use crate::cli::outcome::CommandResult;
-use crate::cli::terminal::input;
+use crate::cli::terminal;
 
-/// Prefix of every ticket.
 const TICKET_PREFIX: &str = "raptor1-";
 
 /// More than the longest ticket, with two bytes per character and many line breaks.
@@ -33,7 +32,6 @@ pub struct JoinArguments {
     pub place: String,
 }
 
-/// Joins, then shows the members.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: JoinArguments,
@@ -53,7 +51,7 @@ pub async fn run(
 
 fn request(place: &str) -> Result<JoinOptions, CliError> {
     if place == "-" {
-        let ticket = cleaned(&input::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
+        let ticket = cleaned(&terminal::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
         return if ticket.starts_with(TICKET_PREFIX) {
             Ok(JoinOptions::Ticket(ticket))
         } else {

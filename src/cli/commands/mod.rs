@@ -34,11 +34,9 @@ pub mod drain;
 pub mod exec;
 pub mod image;
 pub mod join;
-pub mod members;
 pub mod module;
 pub mod net;
 pub mod ports;
-pub mod relay;
 pub mod remove;
 pub mod restore;
 pub mod rule;
@@ -53,13 +51,12 @@ pub mod status;
 pub mod ticket;
 pub mod volume;
 
-/// How each command is run.
 fn entry(command: Command) -> Entry {
     match command {
         Command::Spawn(arguments) => Entry::interruptible(arguments, spawn::run),
         Command::Slave(arguments) => Entry::interruptible(arguments, slave::run),
         Command::Join(arguments) => Entry::interruptible(arguments, join::run).local(),
-        Command::Members(arguments) => Entry::new(arguments, members::run),
+        Command::Members(arguments) => Entry::new(arguments, status::members),
         Command::Ssh(arguments) => Entry::new(arguments, ssh::run),
         Command::Exec(arguments) => Entry::new(arguments, exec::run),
         Command::Scale(arguments) => Entry::new(arguments, rule::scale),
@@ -96,7 +93,7 @@ fn entry(command: Command) -> Entry {
             Entry::new(it, ports::forward)
         }
         Command::Net(NetCommand::Proxy(it)) | Command::Proxy(it) => Entry::new(it, ports::proxy),
-        Command::Net(NetCommand::Relay(it)) | Command::Relay(it) => Entry::blocking(it, relay::run),
+        Command::Net(NetCommand::Relay(it)) | Command::Relay(it) => Entry::blocking(it, net::relay),
 
         Command::Rule(command) => Entry::new(command, rule::run),
         Command::Ticket(command) => Entry::new(command, ticket::run),
@@ -130,7 +127,6 @@ fn entry(command: Command) -> Entry {
     }
 }
 
-/// A command with its arguments, and what it needs.
 #[allow(clippy::struct_excessive_bools)] // They are independent.
 struct Entry {
     body: Body,
@@ -203,7 +199,6 @@ impl Entry {
     }
 }
 
-/// Runs a command and prints its result. The caller prints the error.
 pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliError> {
     // One thread is enough for the agent: with more, each packet would wake another thread.
     let mut builder = match &command {

@@ -82,7 +82,6 @@ impl From<InstallShortArguments> for StoreCommand {
     }
 }
 
-/// Where modules come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ModuleSource {
     Folder(PathBuf),
@@ -137,7 +136,7 @@ fn describe(inline: &InlineModule) -> String {
         1 => "1 file".to_owned(),
         count => format!("{count} files"),
     };
-    let revision = inline.revision.as_ref().map(|it| format!(" at {it}"));
+    let revision = inline.revision.as_ref().map(|revision| format!(" at {revision}"));
     format!("{files}, sha256 {}{}", inline.sha256, revision.unwrap_or_default())
 }
 
@@ -158,7 +157,6 @@ fn path_of(name: &str) -> FieldPath {
     FieldPath::root().join("modules").join(name)
 }
 
-/// The installed modules of the configuration, by name.
 fn installed(
     globals: &GlobalOptions,
     sources: &ConfigSource,
@@ -228,7 +226,10 @@ fn origin(module: &str, home: &Home) -> Result<ModuleSource, CliError> {
         None => (name, None),
     };
     let is_valid = |text: &str| !text.is_empty() && !text.starts_with('-');
-    if !is_valid(name) || !is_valid(module) || revision.as_deref().is_some_and(|it| !is_valid(it)) {
+    if !is_valid(name)
+        || !is_valid(module)
+        || revision.as_deref().is_some_and(|text| !is_valid(text))
+    {
         return Err(CliError::usage(format!("{module:?} is not a module name")));
     }
     if is_address {
@@ -357,7 +358,7 @@ impl Report for Vec<HookRun> {
                 HookOutcome::Skipped => text.line(format!("{}: skipped", run.hook)),
                 HookOutcome::Done => text.line(format!("{}: done", run.hook)),
                 HookOutcome::Failed { why } => {
-                    text.message(format!("error: hook {}: {why}", run.hook))
+                    text.message(format!("error: hook {}: {why}", run.hook));
                 }
             }
         }
@@ -368,7 +369,6 @@ impl Report for Vec<HookRun> {
     }
 }
 
-/// Runs the hooks. Standard input describes the event.
 pub async fn hook(globals: &GlobalOptions, arguments: HookArguments) -> CommandResult<'_> {
     let document = ConfigSource::open(globals).await?.document;
     let mut chosen = configuration::loaded(globals, document.as_ref())?.config.hooks;

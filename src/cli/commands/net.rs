@@ -1,25 +1,25 @@
-//! `raptor net`, and its commands that inspect the mesh: `links`, `ping` and `trace`.
+//! `raptor net`: `links`, `ping` and `trace`, which inspect the mesh, and `relay`.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::Ipv6Addr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raptor_api::request::GetMesh;
+use raptor_api::request::{GetMesh, OpenRelay};
 use raptor_api::{EchoReport, EchoRequest, LinkView, MeshView, RouteView};
-use raptor_model::{LinkMode, Member, Name, Timestamp};
+use raptor_model::{JumpHosts, LinkMode, Member, Name, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
-use crate::cli::commands::relay::RelayArguments;
-use crate::cli::connect::{Connection, agent};
+use crate::cli::connect::{Connection, Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::table::{Table, printable};
-use crate::cli::output::{Report, Text, bytes, duration, print_line, unless_closed};
+use crate::cli::output::{self, Report, Table, Text, bytes, print_line, printable, unless_closed};
 
 /// Inspect and use the network between members: links, ping, trace, forward, proxy, relay
 #[derive(Debug, Subcommand)]
@@ -98,7 +98,7 @@ fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
             link.loss.map(|loss| format!("{:.1} %", loss * 100.0)).unwrap_or_default(),
             bytes(link.bytes_sent),
             bytes(link.bytes_received),
-            duration::show(now.since(link.since)),
+            output::format_duration(now.since(link.since)),
         ];
         if wide {
             cells.push(format!("{}/{}", link.packets_sent, link.packets_received));
@@ -138,7 +138,6 @@ pub fn millis(millis: Option<f64>) -> String {
 /// Shortest interval between pings: a member answers a limited number of them.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// Longest timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Check whether a member answers, and how fast
@@ -170,14 +169,14 @@ pub struct PingArguments {
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
-    let interval = duration::parse(text)?;
+    let interval = output::parse_duration(text)?;
     let shortest = INTERVAL_MIN.as_millis();
     let message = format!("expected at least {shortest}ms");
     if interval >= INTERVAL_MIN { Ok(interval) } else { Err(message) }
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = duration::parse(text)?;
+    let timeout = output::parse_duration(text)?;
     if timeout <= TIMEOUT_MAX { Ok(timeout) } else { Err("expected at most 1m".to_owned()) }
 }
 
@@ -205,7 +204,6 @@ impl Report for PingAnswer<'_> {
     }
 }
 
-/// The last line of the stream.
 #[derive(Debug, Serialize)]
 struct PingEnd {
     summary: PingSummary,
@@ -279,11 +277,11 @@ pub async fn ping(
             () = interrupt.raised() => break,
         };
         sent += 1;
-        let (rtt_ms, hops) = answer.map(|answer| (answer.rtt_ms, answer.hops)).unzip();
-        rtts_ms.extend(rtt_ms);
+        let (measured, hops) = answer.map(|answer| (answer.rtt_ms, answer.hops)).unzip();
+        rtts_ms.extend(measured);
         let (node, address) = (&member.name, member.address);
         print_line(
-            &PingAnswer { address, error, hops, node, rtt_ms, sequence: sent },
+            &PingAnswer { address, error, hops, node, rtt_ms: measured, sequence: sent },
             globals.style(),
         )?;
         if sent == arguments.count {
@@ -355,7 +353,6 @@ struct TraceHop {
     rtts_ms: Vec<Option<f64>>,
     /// True for the member that is the target of the trace.
     is_end: bool,
-    /// Why no probe could be sent.
     error: Option<String>,
 }
 
@@ -458,6 +455,111 @@ fn hop_table(hops: &[TraceHop]) -> String {
         ]);
     }
     table.render()
+}
+
+/// Pause before the first new attempt; it doubles up to [`PAUSE_MAX`].
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// After a link has lasted this long, the pause starts at the minimum again.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// Connect a member through SSH if UDP is blocked there
+///
+/// raptor carries the packets of the mesh inside an SSH connection, to any port where sshd listens. The
+/// other end is the member on this machine, or any other member that this machine can reach. raptor
+/// connects again when the connection breaks, and runs until Ctrl-C.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net relay root@web.example.org:443
+  raptor net relay --via jump.example.org admin@10.0.0.7")]
+pub struct RelayArguments {
+    /// Member to connect to: [USER@]HOST[:PORT]
+    pub host: SshDestination,
+
+    /// Private SSH key to use
+    #[arg(short, long, value_name = "KEY")]
+    pub identity_file: Option<PathBuf>,
+
+    /// Jump host, or several: HOST,HOST
+    #[arg(long, value_name = "HOST")]
+    pub via: Option<JumpHosts>,
+}
+
+#[derive(Debug, Serialize)]
+struct RelayPlan {
+    relay: String,
+}
+
+impl Report for RelayPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("link this machine to {} through SSH", self.relay));
+    }
+}
+
+#[allow(clippy::unnecessary_wraps)] // All commands have this signature.
+pub fn relay(globals: &GlobalOptions, arguments: RelayArguments) -> CommandResult<'_> {
+    let RelayArguments { host, identity_file, via } = arguments;
+    let plan = RelayPlan { relay: host.to_string() };
+    Ok(Outcome::change(
+        plan,
+        keep_linked(globals, SshEndpoint { destination: host, via, identity_file }),
+    ))
+}
+
+/// Fails only if the first attempt fails.
+async fn keep_linked(globals: &GlobalOptions, ssh: SshEndpoint) -> CommandResult<'_> {
+    let mut pause = PAUSE_MIN;
+    let mut was_linked = false;
+    loop {
+        let started = Instant::now();
+        let mut is_linked = false;
+        let outcome = link(globals, &ssh, |near, far| {
+            is_linked = true;
+            globals
+                .note(&format!("{near} and {far} are linked through SSH until you press Ctrl-C"));
+        });
+        let why = match outcome.await {
+            Ok(()) => "the connection ended".to_owned(),
+            Err(error) if !was_linked && !is_linked => return Err(error),
+            Err(error) => error.render(false).trim_end().to_owned(),
+        };
+        was_linked |= is_linked;
+        if started.elapsed() >= STABLE_AFTER {
+            pause = PAUSE_MIN;
+        }
+        let seconds = pause.as_secs();
+        globals.note(&format!("{}: {why}; trying again in {seconds} s", ssh.destination));
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+async fn link(
+    globals: &GlobalOptions,
+    ssh: &SshEndpoint,
+    linked: impl FnOnce(&Name, &Name),
+) -> Result<(), CliError> {
+    let endpoint = Endpoint::Ssh(ssh.clone());
+    let far = agent::reach(globals, &endpoint, None).await.map_err(|unreached| {
+        let error = CliError::remote(format!("{endpoint}: {unreached}"));
+        unreached.hint.into_iter().fold(error, CliError::with_hint)
+    })?;
+    let far_status = &far.status;
+    let itself = BTreeSet::from([far_status.node]);
+    let near = agent::open_excluding(globals, &far_status.cluster, &itself).await;
+    let near = near.filter(|near| near.status.cluster_id == far_status.cluster_id);
+    let near = near.ok_or_else(|| {
+        let error = format!("no other member of the cluster {} answers", far_status.cluster);
+        CliError::user(error).with_hint("`raptor join` adds this machine to a cluster")
+    })?;
+    let (mut one, mut other) = tokio::try_join!(
+        async { near.client.upgrade(&OpenRelay { node: far_status.node }).await },
+        async { far.client.upgrade(&OpenRelay { node: near.status.node }).await }
+    )?;
+    linked(&near.status.name, &far_status.name);
+    tokio::io::copy_bidirectional(&mut one, &mut other).await?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -20,10 +20,9 @@ use crate::cli::connect::{Connection, ReconnectingClient, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::table::printable;
-use crate::cli::output::{Report, Text, print_line, print_message};
+use crate::cli::output::{Report, Text, print_line, print_message, printable};
 use crate::cli::tunnel::{
-    ForwardSpec, ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply, listener, socks,
+    self, ForwardSpec, ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply,
 };
 
 /// Forward local ports to TCP ports of members
@@ -100,12 +99,11 @@ impl Report for ForwardSpec {
 
 async fn carry(client: Arc<ReconnectingClient>, node: String, port: u16, socket: TcpStream) {
     match client.connect(&node, port).await {
-        Ok(far) => listener::join(socket, far).await,
-        Err(error) => listener::turn_away(&socket, &error),
+        Ok(far) => tunnel::join(socket, far).await,
+        Err(error) => tunnel::turn_away(&socket, &error),
     }
 }
 
-/// Time limit for a client to send its request.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for a destination outside the mesh to answer.
@@ -147,12 +145,10 @@ struct Proxy {
     login: Option<SocksLogin>,
 }
 
-/// Destination of a request.
 #[derive(Debug, PartialEq, Eq)]
 enum ProxyDestination {
     /// A member, by name or address.
     Member(String),
-    /// A host outside the mesh.
     Outside,
     /// Nothing: the name is in our domain, but cannot be a member's.
     Nobody,
@@ -211,10 +207,10 @@ fn read_login(path: &Path) -> Result<SocksLogin, CliError> {
 
 impl Proxy {
     async fn serve(self: Arc<Self>, mut socket: TcpStream) {
-        let greeting = socks::greet(&mut socket, self.login.as_ref());
+        let greeting = tunnel::socks_greet(&mut socket, self.login.as_ref());
         let (host, port) = match timeout(GREETING_TIMEOUT, greeting).await {
             Ok(Ok(wanted)) => wanted,
-            Ok(Err(socks::SocksError::Gone(_))) => return,
+            Ok(Err(tunnel::SocksError::Gone(_))) => return,
             Ok(Err(error)) => return print_message(&error.to_string()),
             Err(_) => return print_message("a client sent no request in time"),
         };
@@ -244,14 +240,13 @@ impl Proxy {
             }
         };
         // The client may be gone already.
-        let _ = socks::reply(&mut socket, refused).await;
+        let _ = tunnel::socks_reply(&mut socket, refused).await;
     }
 }
 
-/// Notifies the client that its connection is open, and forwards it.
 async fn connect_both(mut socket: TcpStream, far: impl AsyncRead + AsyncWrite + Unpin) {
-    if socks::reply(&mut socket, SocksReply::Done).await.is_ok() {
-        listener::join(socket, far).await;
+    if tunnel::socks_reply(&mut socket, SocksReply::Done).await.is_ok() {
+        tunnel::join(socket, far).await;
     }
 }
 

@@ -1,37 +1,40 @@
 //! `raptor restore`, and its drill, which tests a backup in a cluster that does nothing by itself.
-
-mod destination;
-mod find_backup;
+//!
+//! A backup goes into the running cluster, or into a new one if the old one is gone or given up.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use raptor_agent::backups::{install_modules, restore};
+use futures_util::StreamExt;
+use raptor_agent::backups::{self, install_modules};
 use raptor_api::WriteRequest;
-use raptor_machines::config::Home;
+use raptor_machines::compute::Driver;
+use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
-use raptor_machines::ssh::quote::quote;
-use raptor_model::{ClusterId, Name, Timestamp};
-use raptor_store::backup::Archive;
+use raptor_machines::ssh::shell::quote;
+use raptor_model::{ClusterId, Machine, Name, Status, Timestamp};
+use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
 use raptor_store::document::CONFIG;
+use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::commands::restore::destination::RestoreDestination;
-use crate::cli::commands::restore::find_backup::Backup;
+use crate::cli::commands::backup::{access, credentials};
 use crate::cli::configuration;
 use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
+use crate::cli::error::{CliError, ErrorKind, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::addition::{Addition, lock_folder};
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::survivors;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{Report, Text, print_report};
+use crate::cli::output::{self, Report, Text, print_message, print_report};
 
 /// Create a cluster again from a backup and the recovery key
 ///
@@ -147,7 +150,7 @@ pub async fn run(
     arguments: RestoreArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let backup = find_backup::read(globals, &arguments).await?;
+    let backup = read_backup(globals, &arguments).await?;
     let Archive { head, content } = &backup.archive;
     let cluster = if arguments.drill { drill_name(&head.cluster) } else { head.cluster.clone() };
     let globals = GlobalOptions { cluster: Some(cluster.clone()), ..globals.clone() };
@@ -157,7 +160,7 @@ pub async fn run(
         check_no_drill(&globals).await?;
         RestoreDestination::default()
     } else {
-        destination::find(&globals, &backup, &arguments).await?
+        find_destination(&globals, &backup, &arguments).await?
     };
     let plan = RestorePlan {
         cluster,
@@ -170,7 +173,7 @@ pub async fn run(
             RestoreKind::CreateCluster
         },
         restored_from: head.cluster_id,
-        summary: find_backup::summary(&backup),
+        summary: summary(&backup),
     };
     Ok(Outcome::change(plan, async move {
         let _lock = lock;
@@ -186,7 +189,7 @@ async fn perform<'a>(
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
     place.give_up_old(&globals, &backup.archive.head.cluster, arguments.destroy_old).await?;
-    globals.note(&format!("restoring {}", find_backup::summary(&backup)));
+    globals.note(&format!("restoring {}", summary(&backup)));
     if arguments.drill {
         disable_automation(&globals, &mut backup.archive.content.document)?;
     }
@@ -202,7 +205,7 @@ async fn perform<'a>(
     };
     write(&globals, &connection, &backup, is_founded).await?;
     let left =
-        if arguments.destroy_old { destination::destroy(&globals, place.old).await } else { 0 };
+        if arguments.destroy_old { destroy_old_machines(&globals, place.old).await } else { 0 };
     let members = Members::new(connection.client.members().await?);
     Ok(Restored { members, left, drill: arguments.drill.then(|| drill_next_steps(&globals)) }
         .into())
@@ -284,8 +287,8 @@ async fn write(
         ancestors
     });
     let members = members.into_iter().map(|member| member.id).chain([writer]).collect();
-    let place = restore::RestoreTarget { writer, members, ancestors };
-    let restored = restore::restored(&backup.archive.content.document, &backup.key, &place, now)
+    let place = backups::RestoreTarget { writer, members, ancestors };
+    let restored = backups::restored(&backup.archive.content.document, &backup.key, &place, now)
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     for changes in restored.batches {
         let note = format!("restore the backup of {}", head.created_at);
@@ -297,22 +300,18 @@ async fn write(
     Ok(())
 }
 
-/// Default compute type of a drill: it costs nothing.
 const DRILL_COMPUTE_TYPE: &str = "local";
 
-/// Suffix of the cluster's name.
 const DRILL_SUFFIX: &str = "-drill";
 
 /// Longest part of the original name that leaves room for the suffix.
 const STEM_LENGTH_MAX: usize = 57;
 
-/// Name of the cluster for a drill.
 fn drill_name(cluster: &Name) -> Name {
     let stem: String = cluster.as_str().chars().take(STEM_LENGTH_MAX).collect();
     Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
 }
 
-/// Refuses if an earlier drill still exists.
 async fn check_no_drill(globals: &GlobalOptions) -> Result<(), CliError> {
     match agent::open_if_known(globals).await {
         Ok(None) => Ok(()),
@@ -371,6 +370,268 @@ fn drill_command(globals: &GlobalOptions) -> String {
     format!("raptor --home {home} -c {cluster}")
 }
 
+/// Maximum number of lines to print of each kind.
+const LINES_MAX: usize = 10;
+
+/// Old machines destroyed in parallel.
+const DESTROYED_AT_ONCE: usize = 8;
+
+#[derive(Default)]
+struct RestoreDestination {
+    /// A member of the running cluster; none if a new cluster is to be created.
+    living: Option<Connection>,
+    /// Machines of the old cluster that compute types still list.
+    old: Vec<(Arc<dyn Driver>, Machine)>,
+    /// True if this home knows the old cluster, and must forget it.
+    is_known: bool,
+}
+
+impl RestoreDestination {
+    /// Gives the old cluster up, after a confirmation if its machines are to be destroyed.
+    async fn give_up_old(
+        &self,
+        globals: &GlobalOptions,
+        cluster: &Name,
+        destroys: bool,
+    ) -> Result<(), CliError> {
+        if destroys && !self.old.is_empty() {
+            confirm(globals, &format!("destroy {} machines of the old cluster", self.old.len()))
+                .await?;
+        }
+        if self.is_known {
+            let mut contexts = agent::read_contexts(globals)?;
+            contexts.remove(cluster);
+            contexts.save(&globals.home)?;
+        }
+        Ok(())
+    }
+}
+
+/// Looks for the old cluster. Refuses if anything is left of it, unless the user gives it up.
+async fn find_destination(
+    globals: &GlobalOptions,
+    backup: &Backup,
+    arguments: &RestoreArguments,
+) -> Result<RestoreDestination, CliError> {
+    let head = &backup.archive.head;
+    let known = agent::open_if_known(globals).await;
+    if let Ok(Some(connection)) = known {
+        let updates = backup.archive.content.document_updates;
+        check_living(&connection, head, updates, arguments.force).await?;
+        return Ok(RestoreDestination {
+            living: Some(connection),
+            ..RestoreDestination::default()
+        });
+    }
+    globals.detail("looking for machines of the old cluster");
+    let survivors = survivors::find(globals, &backup.archive, &backup.key).await;
+    let (cluster, made_at) = (&head.cluster, head.created_at);
+    if !arguments.force {
+        for why in shortened(&survivors.unchecked) {
+            globals.note(&format!("could not check {why}"));
+        }
+        if !survivors.found.is_empty() {
+            let count = survivors.found.len();
+            let error = CliError::user(format!("cluster {cluster} still exists: {count} found"));
+            let found = shortened(&survivors.found);
+            let is_stopped = survivors.found.iter().any(|machine| machine.contains(" is stopped "));
+            let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
+            return Err(found.into_iter().fold(error, CliError::with_detail).with_hint(format!(
+                "{start}--drill tries the backup and leaves the cluster alone; --force creates a new \
+                 cluster without these machines and without what they wrote after {made_at}"
+            )));
+        }
+        if let Err(error) = known {
+            return Err(error
+                .with_detail(format!(
+                    "this home knows cluster {cluster}: members that are only switched off may have \
+                     newer data than the backup"
+                ))
+                .with_hint("--force restores anyway, without these members"));
+        }
+        return Ok(RestoreDestination::default());
+    }
+    if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
+        globals.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
+    }
+    let fate = |machine: &String| {
+        let is_listed = survivors.machines.iter().any(|(_, it)| machine.contains(&it.id));
+        if arguments.destroy_old && is_listed { "to be destroyed" } else { "left as it is" }
+    };
+    for machine in &survivors.found {
+        globals.note(&format!("old machine, {}: {machine}", fate(machine)));
+    }
+    for why in shortened(&survivors.unchecked) {
+        globals.note(&format!("ignored, because it could not be checked: {why}"));
+    }
+    Ok(RestoreDestination { living: None, old: survivors.machines, is_known: known.is_err() })
+}
+
+fn shortened(lines: &[String]) -> Vec<String> {
+    let mut shown: Vec<String> = lines.iter().take(LINES_MAX).cloned().collect();
+    let more = lines.len().saturating_sub(LINES_MAX);
+    if more > 0 {
+        shown.push(format!("{more} more"));
+    }
+    shown
+}
+
+/// Refuses to overwrite a running cluster without --force.
+async fn check_living(
+    connection: &Connection,
+    head: &ArchiveHeader,
+    updates: u64,
+    force: bool,
+) -> Result<(), CliError> {
+    let status = &connection.status;
+    let document = connection.client.document().await?;
+    let is_related = status.cluster_id == head.cluster_id
+        || head.ancestors.contains_key(&status.cluster_id)
+        || backups::ancestors(&document).contains_key(&head.cluster_id);
+    if !is_related {
+        return Err(CliError::user(format!(
+            "this home folder already has another cluster named {} (id {})",
+            status.cluster, status.cluster_id
+        ))
+        .with_hint("use another home folder: --home DIR"));
+    }
+    if force {
+        return Ok(());
+    }
+    let members = connection.client.members().await?;
+    let alive = members.iter().filter(|member| member.status == Status::Alive).count();
+    Err(CliError::user(format!(
+        "cluster {} is running: {alive} of {} members answer; its document has {} updates, \
+         the backup has {updates}",
+        status.cluster,
+        members.len(),
+        status.document_updates,
+    ))
+    .with_hint(
+        "--drill tries the backup and leaves the cluster alone; --force replaces its document with the \
+         backup's",
+    ))
+}
+
+/// Destroys the machines of the old cluster. Returns how many are left.
+async fn destroy_old_machines(
+    globals: &GlobalOptions,
+    old: Vec<(Arc<dyn Driver>, Machine)>,
+) -> usize {
+    let destroying = old.iter().map(|(driver, machine)| async {
+        let failed = driver.destroy(machine).await.err()?;
+        Some(format!("cannot destroy {}: {}", machine.name, with_causes(&failed)))
+    });
+    let left: Vec<_> =
+        futures_util::stream::iter(destroying).buffer_unordered(DESTROYED_AT_ONCE).collect().await;
+    let left: Vec<String> = left.into_iter().flatten().collect();
+    for why in &left {
+        print_message(why);
+    }
+    globals.note(&format!("destroyed {} old machines", old.len() - left.len()));
+    left.len()
+}
+
+struct Backup {
+    name: String,
+    archive: Archive,
+    key: AgeIdentity,
+}
+
+async fn read_backup(
+    globals: &GlobalOptions,
+    arguments: &RestoreArguments,
+) -> Result<Backup, CliError> {
+    let credentials = credentials(arguments.credentials_file.as_ref())?;
+    let mut access = access(globals, &Config::default(), credentials);
+    access.identity_file.clone_from(&arguments.identity);
+    let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+    let target = store::open(&arguments.target, access).map_err(|error| user(&error))?;
+    let found = catalog::read(&target, globals.cluster.as_ref()).await;
+    let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
+    for other in passed_over {
+        let other = quote(&within(&arguments.target, &other));
+        globals.note(&format!(
+            "restoring the backup {name} of the cluster that was restored before. The original cluster went \
+             on with backups: `raptor restore {other}` takes its newest one"
+        ));
+    }
+    let refuse = |error: &ArchiveError| {
+        let refused = CliError::user(format!("{name}: {}", with_causes(error)));
+        match older.first() {
+            Some(older) if *error != ArchiveError::WrongKey => {
+                let older = quote(&within(&arguments.target, older));
+                refused.with_hint(format!("`raptor restore {older}` uses the one before it"))
+            }
+            _ => refused,
+        }
+    };
+    let head = ArchiveHeader::read(&bytes).map_err(|error| refuse(&error))?;
+    let keys = keys(globals, arguments, &head)?;
+    let mut opened = Err(ArchiveError::WrongKey);
+    let mut fitting = None;
+    for key in keys {
+        opened = Archive::open(&bytes, &key);
+        fitting = Some(key);
+        if opened != Err(ArchiveError::WrongKey) {
+            break;
+        }
+    }
+    let (archive, is_proven) = opened.map_err(|error| refuse(&error))?;
+    let Some(key) = fitting else { return Err(refuse(&ArchiveError::WrongKey)) };
+    if !is_proven && !arguments.allow_unverified {
+        let error = format!(
+            "{name}: nothing proves that a member of {} made it: anybody who knows the public half \
+             of the recovery key can write such a backup",
+            archive.head.cluster
+        );
+        return Err(CliError::user(error).with_hint("--allow-unverified restores it anyway"));
+    }
+    Ok(Backup { name, archive, key })
+}
+
+/// The URL of a backup in a folder.
+fn within(place: &str, name: &str) -> String {
+    let (place, query) = match place.split_once('?') {
+        Some((folder, query)) if place.contains("://") => (folder, format!("?{query}")),
+        _ => (place, String::new()),
+    };
+    format!("{}/{name}{query}", place.trim_end_matches('/'))
+}
+
+/// The key that the user named. Otherwise the keys of this home, the cluster's own first.
+fn keys(
+    globals: &GlobalOptions,
+    arguments: &RestoreArguments,
+    head: &ArchiveHeader,
+) -> Result<Vec<AgeIdentity>, CliError> {
+    let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+    let home = Home::new(&globals.home);
+    let path = arguments.key.clone().unwrap_or_else(|| home.recovery_file(head.cluster_id));
+    let mut keys: Vec<_> =
+        recovery_key::load(&path).map_err(|error| user(&error))?.into_iter().collect();
+    if arguments.key.is_none() {
+        keys.extend(recovery_key::kept(&home).into_iter().map(|kept| kept.key));
+    }
+    if keys.is_empty() {
+        return Err(CliError::user(format!("there is no recovery key at {}", path.display()))
+            .with_hint("name it with --key FILE; raptor created it together with the cluster"));
+    }
+    Ok(keys)
+}
+
+fn summary(backup: &Backup) -> String {
+    let Archive { head, content } = &backup.archive;
+    let age = output::format_duration(wall_clock().since(head.created_at));
+    let maker = content.document.pointer(&format!("/members/{}/name", content.written_by));
+    let maker = maker.and_then(|name| name.as_str()?.parse::<Name>().ok());
+    let maker = maker.map_or_else(|| content.written_by.short(), |name| name.to_string());
+    format!(
+        "cluster {} ({}) from {}, made {age} ago by {maker} ({} updates)",
+        head.cluster, head.cluster_id, backup.name, content.document_updates
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -397,5 +658,11 @@ mod tests {
         let name = |text: &str| drill_name(&text.parse().unwrap()).to_string();
         assert_eq!(name("default"), "default-drill");
         assert!(name(&"a".repeat(63)).ends_with("a-drill"));
+    }
+
+    #[test]
+    fn backup_name_is_inserted_before_the_query_of_the_address() {
+        assert_eq!(within("/mnt/b/", "x.raptor"), "/mnt/b/x.raptor");
+        assert_eq!(within("s3://b/f?region=r", "x.raptor"), "s3://b/f/x.raptor?region=r");
     }
 }

@@ -13,7 +13,7 @@ use crate::cli::configuration::{self, DOCUMENT_KEY};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text, duration};
+use crate::cli::output::{self, Report, Table, Text};
 
 /// Manage rules: how many machines the cluster keeps running
 #[derive(Debug, Subcommand)]
@@ -64,7 +64,7 @@ pub struct RuleAddArguments {
     pub compute_types: Vec<String>,
 
     /// Minimum time between two decisions to create machines
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
     pub cooldown: Option<Duration>,
 
     /// Maximum number of machines to create per hour
@@ -72,7 +72,7 @@ pub struct RuleAddArguments {
     pub max_creates_per_hour: Option<u32>,
 
     /// Lifetime of each machine
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
     pub ttl: Option<Duration>,
 
     /// Note for people, such as the cost and who pays
@@ -131,7 +131,6 @@ impl Report for ScalingRules {
     }
 }
 
-/// Path of a rule in the configuration.
 pub(super) fn path(name: &Name) -> FieldPath {
     FieldPath::root().join("rules").join(name.as_str())
 }
@@ -149,7 +148,7 @@ fn without_nulls(value: serde_json::Value) -> serde_json::Value {
 fn table(rules: &ScalingRules) -> String {
     let mut table = Table::new(["Rule", "Select", "Min", "Max", "From", "TTL", "Note"]);
     for (name, rule) in rules {
-        let ttl = rule.ttl_ms.map(|ttl| duration::show(Duration::from_millis(ttl)));
+        let ttl = rule.ttl_ms.map(|ttl| output::format_duration(Duration::from_millis(ttl)));
         table.push([
             name.clone(),
             rule.select.to_string(),

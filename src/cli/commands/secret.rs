@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raptor_agent::secrets::rewrap;
+use raptor_agent::secrets::{for_recovery_key, unreadable};
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
 use raptor_machines::config::{Home, identity_file};
-use raptor_machines::executor::backup_key::proof_of;
+use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
@@ -24,11 +24,10 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::secrets::{recipients, sealed, users_of};
+use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, duration, print};
-use crate::cli::secret_decryption;
-use crate::cli::terminal::input;
+use crate::cli::output::{self, Report, Table, Text, print};
+use crate::cli::terminal;
 
 /// Manage secrets: tokens, passwords and keys that only selected members can read
 ///
@@ -109,7 +108,6 @@ pub struct SecretSetArguments {
     pub note: String,
 }
 
-/// One row of `secret ls`.
 #[derive(Debug, Serialize)]
 struct SecretRow {
     name: Name,
@@ -118,7 +116,6 @@ struct SecretRow {
     set_at: Option<Timestamp>,
     /// Names of the members that can read it.
     holders: Vec<String>,
-    /// True if the recovery key can read it.
     recoverable: bool,
     /// Members that know the value but may not read it any more. The value should be replaced.
     rotate: Vec<FormerHolder>,
@@ -173,7 +170,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
         opened => opened?,
     };
     let document = connection.client.document().await?;
-    let records = secret_decryption::records(&document);
+    let records = secrets::records(&document);
     match command {
         SecretCommand::Ls => Ok(rows(&records, &names(&document)).into()),
         SecretCommand::Get { name } => {
@@ -267,11 +264,11 @@ fn get(
     document: &Value,
     name: &Name,
 ) -> Result<(), CliError> {
-    let records = secret_decryption::records(document);
+    let records = secrets::records(document);
     if !records.contains_key(name) {
         return Err(unknown(name, &records));
     }
-    let secrets = secret_decryption::open(globals, document, connection.status.cluster_id)?;
+    let secrets = secrets::open(globals, document, connection.status.cluster_id)?;
     let value = secrets(name.as_str()).map_err(|why| {
         CliError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
             "run it as root on a member that can read the secret: `raptor secret ls -o json` lists \
@@ -297,7 +294,7 @@ fn set<'a>(
         SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
     Outcome::change(plan, async move {
         let ask = || {
-            let text = input::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
+            let text = terminal::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
             if is_quoted(&text) {
                 globals.note("the value is in quotes, and they are stored with it");
             }
@@ -322,7 +319,6 @@ fn unknown(name: &Name, records: &SecretRecords) -> CliError {
     CliError::unknown("secret", name.as_str(), known, "`raptor secret ls` lists them")
 }
 
-/// The members' names, by their keys.
 fn names(document: &Value) -> BTreeMap<NodeId, String> {
     let members = document.get(MEMBERS).and_then(Value::as_object);
     let name = |(node, admission): (&String, &Value)| {
@@ -373,7 +369,8 @@ impl Report for Vec<SecretRow> {
                 0 => "none".to_owned(),
                 count => count.to_string(),
             };
-            let set = row.set_at.map(|at| format!("{} ago", duration::show(now.since(at))));
+            let set =
+                row.set_at.map(|at| format!("{} ago", output::format_duration(now.since(at))));
             let former: Vec<&str> = row.rotate.iter().map(|holder| holder.node.as_str()).collect();
             let rotate = match former.as_slice() {
                 [] => String::new(),
@@ -392,7 +389,6 @@ impl Report for Vec<SecretRow> {
     }
 }
 
-/// The recovery key of the cluster.
 #[derive(Debug, Serialize)]
 struct RecoveryKey {
     /// Null if the key is not in this home.
@@ -496,7 +492,7 @@ async fn replace_recovery_key(
 ) -> CommandResult<'_> {
     let home = Home::new(&globals.home);
     let path = home.recovery_file(connection.status.cluster_id);
-    let secrets = secret_decryption::records(&document);
+    let secrets = secrets::records(&document);
     let openers = openers(&home)?;
     refuse_loss(&connection, &secrets, &openers).await?;
     let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };
@@ -512,7 +508,7 @@ async fn replace_recovery_key(
         if let Some(key) = recovery_key::load(&path).map_err(failed)? {
             changes.push(proof_of(&key, &document)?);
         }
-        let rewrapped = rewrap::for_recovery_key(&secrets, &openers, recipient);
+        let rewrapped = for_recovery_key(&secrets, &openers, recipient);
         changes
             .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
         let note = "replace the recovery key".to_owned();
@@ -538,7 +534,7 @@ async fn refuse_loss(
     let members = connection.client.members().await?;
     let running = members.iter().filter(|member| member.status == Status::Alive);
     let running = running.map(|member| member.id).collect();
-    let lost = rewrap::unreadable(secrets, openers, &running);
+    let lost = unreadable(secrets, openers, &running);
     if lost.is_empty() {
         return Ok(());
     }

@@ -29,8 +29,8 @@ use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{describe, own_volumes};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
-use crate::cli::output::{AlwaysJson, Report, Table, Text, duration, print};
-use crate::cli::terminal::session;
+use crate::cli::output::{self, AlwaysJson, Report, Table, Text, print};
+use crate::cli::terminal;
 
 /// Inspect services and change them
 #[derive(Debug, Subcommand)]
@@ -147,7 +147,6 @@ fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
     Ok((target.parse()?, count))
 }
 
-/// Most tasks of one service.
 const SCALE_MAX: u32 = 1_000;
 
 #[derive(Debug, Args)]
@@ -258,7 +257,9 @@ impl Report for Vec<TaskReport> {
                 task.state.name().to_owned(),
                 task.revision.to_string(),
                 task.restarts.to_string(),
-                task.started_at.map(|at| duration::show(now.since(at))).unwrap_or_default(),
+                task.started_at
+                    .map(|at| output::format_duration(now.since(at)))
+                    .unwrap_or_default(),
                 task.problem.clone(),
             ]);
         }
@@ -280,7 +281,7 @@ async fn exec(
         has_terminal,
     };
     let command = client.call(&request).await?;
-    session::run(client, &command.node.to_string(), command.argv).await
+    terminal::run(client, &command.node.to_string(), command.argv).await
 }
 
 type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
@@ -645,7 +646,7 @@ impl Report for Vec<CertificateStatus> {
 async fn print_root(client: &ApiClient) -> Result<ExitStatus, CliError> {
     let document = client.document().await?;
     let record = document.get(SECRETS).and_then(|secrets| secrets.get(ROOT_SECRET)).cloned();
-    let record: Option<SecretRecord> = record.and_then(|it| serde_json::from_value(it).ok());
+    let record: Option<SecretRecord> = record.and_then(|value| serde_json::from_value(value).ok());
     let root = record.as_ref().and_then(|record| record.current()?.1.public.as_deref());
     let root = root.ok_or_else(|| {
         let error = CliError::user("the cluster has no certificate authority of its own");

@@ -14,8 +14,7 @@ use crate::cli::connect::agent;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::apps::ServiceSelector;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::table::printable;
-use crate::cli::output::{Report, Table, Text, duration, print_line};
+use crate::cli::output::{self, Report, Table, Text, print_line, printable};
 
 /// List the services of all apps
 #[derive(Debug, Args)]
@@ -167,7 +166,7 @@ pub struct LogsArguments {
     pub tail: Option<usize>,
 
     /// Only lines of this time
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
     pub since: Option<Duration>,
 }
 

@@ -6,7 +6,7 @@ use clap::Args;
 use raptor_machines::ssh::{SshTarget, keys};
 use raptor_model::text_decoding::decode_lines;
 use raptor_model::{JumpHosts, Label, Labels, Name, SshDestination};
-use raptor_planner::machines::slave::{SlaveRequest, SlaveTarget};
+use raptor_planner::machines::spawn::{SlaveRequest, SlaveTarget};
 use serde::Deserialize;
 
 use crate::cli::commands::spawn::MachineOptions;
@@ -66,7 +66,6 @@ pub struct SlaveArguments {
     pub force: bool,
 }
 
-/// Adds the machines, then shows the members.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: SlaveArguments,
@@ -147,7 +146,6 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
     Ok(targets)
 }
 
-/// One machine of the file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InventoryEntry {

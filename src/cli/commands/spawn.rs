@@ -13,7 +13,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::addition::Addition;
 use crate::cli::operations::machines;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::duration;
+use crate::cli::output;
 
 /// Create machines and add them to the cluster
 ///
@@ -49,7 +49,7 @@ pub struct SpawnArguments {
 
     /// Lifetime of the machines; the cluster destroys them afterwards, and announces it ten minutes
     /// before (fleet.ttl_warning_ms)
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
     pub ttl: Option<Duration>,
 
     /// Only check whether the compute type can create machines

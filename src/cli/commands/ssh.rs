@@ -12,7 +12,7 @@ use raptor_api::request::{GetSshInfo, OpenPort};
 use raptor_machines::cluster_key::CLUSTER_KEY;
 use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
-use raptor_machines::ssh::quote::{quote, quote_all};
+use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_machines::ssh::{KnownHosts, SecretFile};
 use raptor_model::{Name, Status};
 use serde::Serialize;
@@ -22,10 +22,10 @@ use tokio::net::TcpStream;
 use crate::cli::connect::{Connection, Endpoint, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::secrets;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
-use crate::cli::secret_decryption;
-use crate::cli::terminal::{SshResult, session, ssh_login};
+use crate::cli::terminal::{self, SshResult};
 
 /// Time limit for an address to answer, before raptor connects through the members.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -94,7 +94,6 @@ impl Report for SshPlan {
     }
 }
 
-/// A member, and how `ssh` reaches it.
 struct Login {
     connection: Connection,
     info: SshInfo,
@@ -162,10 +161,10 @@ impl Login {
             if let Some(key) = &key {
                 options.extend(["-o".to_owned(), format!("IdentityFile={}", key.path().display())]);
             }
-            match ssh_login::run(&words, &options).await.map_err(|error| no_ssh(&error))? {
+            match terminal::run_ssh(&words, &options).await.map_err(|error| no_ssh(&error))? {
                 SshResult::Ended(status) => return Ok(status),
                 // Another machine may answer at this address. `ssh` has said so.
-                SshResult::Refused if ssh_login::is_host_key_refused(&words, &options).await => {
+                SshResult::Refused if terminal::is_host_key_refused(&words, &options).await => {
                     return Ok(ExitStatus::of_program(255));
                 }
                 SshResult::Refused => globals.note(&format!(
@@ -174,7 +173,7 @@ impl Login {
                 )),
             }
         }
-        session::run(&connection.client, node, shell(&arguments.argv)).await
+        terminal::run(&connection.client, node, shell(&arguments.argv)).await
     }
 }
 
@@ -191,7 +190,7 @@ async fn cluster_key(
 ) -> Option<SecretFile> {
     info.request_id?;
     let document = connection.client.document().await.ok()?;
-    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id).ok()?;
+    let secrets = secrets::open(globals, &document, connection.status.cluster_id).ok()?;
     SecretFile::new(&secrets(CLUSTER_KEY).ok()?).ok()
 }
 

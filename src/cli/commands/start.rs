@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures_util::future::join_all;
 use raptor_api::ApiClient;
-use raptor_machines::compute::local::supervisor;
-use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::compute::{self, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
-use raptor_machines::executor::local_machine;
+use raptor_machines::executor::create;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
@@ -22,19 +21,17 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::commands::clean;
+use crate::cli::configuration;
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::restart_agents;
+use crate::cli::operations::{addition, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, Text};
-use crate::cli::{configuration, secret_decryption};
 
-/// Time limit for a started agent to answer.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval between two attempts to reach it.
 const START_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Start agents and machines that are not running, for example after a reboot
@@ -56,9 +53,7 @@ enum StoppedAgent {
     Service(PathBuf),
     /// raptor's own supervisor starts it in this home.
     Supervised(PathBuf),
-    /// A command over SSH starts it.
     Remote(SshEndpoint),
-    /// Its machine is stopped.
     Machine(StoppedMachine),
 }
 
@@ -85,11 +80,11 @@ impl StoppedAgent {
             }
             Self::Supervised(home) => {
                 let home = Home::new(home);
-                let log_start = local_machine::start(&home);
+                let log_start = create::start_local(&home);
                 let log_start = log_start.map_err(|error| format!("{error:#}"))?;
                 wait_until_ready(&home, Some(log_start)).await
             }
-            Self::Remote(ssh) => restart_agents::start(globals, ssh).await,
+            Self::Remote(ssh) => addition::start_agent(globals, ssh).await,
             Self::Machine(off) => off.start().await,
         }
     }
@@ -208,14 +203,14 @@ fn stopped_here(globals: &GlobalOptions, context: Option<&Context>) -> Vec<Stopp
             Ok((_, machine)) if machine.evicted || machine.copied => None,
             Ok((_, machine)) => machine.genesis,
             // The agent reports what is damaged.
-            Err(_) => return home.identity_file().exists() && !supervisor::is_running(home.root()),
+            Err(_) => return home.identity_file().exists() && !local::is_running(home.root()),
         };
         let is_meant = match (&globals.cluster, member) {
             (_, None) => false,
             (None, Some(_)) => true,
             (Some(name), Some(genesis)) => genesis.name == *name,
         };
-        is_meant && !supervisor::is_running(home.root()) && !is_locked(home)
+        is_meant && !local::is_running(home.root()) && !is_locked(home)
     };
     let mut stopped = Vec::new();
     if is_stopped(&home) {
@@ -255,7 +250,6 @@ fn folders(path: &Path) -> Vec<PathBuf> {
     folders
 }
 
-/// The members that this home reaches over SSH.
 fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
     let known = context.into_iter().flat_map(|context| &context.connections);
     let endpoints = known.filter_map(|endpoint| match endpoint {
@@ -287,8 +281,7 @@ async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), Str
         if client.status().await.is_ok() {
             return Ok(());
         }
-        let fault =
-            log_start.and_then(|start| local_machine::startup_error_in(&home.log_file(), start));
+        let fault = log_start.and_then(|start| create::startup_error_in(&home.log_file(), start));
         if let Some(fault) = fault {
             return Err(fault);
         }
@@ -304,13 +297,11 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a started machine may take until the members see it.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Poll interval for the members.
 const RETURN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Machines of this compute type are processes: `start` starts their agents instead.
 const LOCAL: &str = "local";
 
-/// A machine that its compute type lists as stopped.
 #[derive(Clone)]
 struct StoppedMachine {
     driver: Arc<dyn Driver>,
@@ -352,7 +343,7 @@ async fn stopped_machines(
         if silent.is_empty() {
             return Ok(Vec::new());
         }
-        secrets = secret_decryption::open(globals, &current, cluster)?;
+        secrets = secrets::open(globals, &current, cluster)?;
         (records, document) = (Some(silent), Some(current));
     }
     let loaded = configuration::loaded(globals, document.as_ref())?;
@@ -367,7 +358,7 @@ async fn stopped_machines(
         .map(|name| stopped_of_compute_type(globals, &loaded, name, &secrets, cluster));
     let listed = join_all(lists).await.into_iter().flatten();
     let is_wanted = |off: &StoppedMachine| {
-        records.as_ref().is_none_or(|it| it.contains_key(&off.machine.request_id))
+        records.as_ref().is_none_or(|records| records.contains_key(&off.machine.request_id))
     };
     Ok(listed.filter(is_wanted).collect())
 }

@@ -1,10 +1,10 @@
-//! `raptor status` and `plan`: what holds, and what the cluster does about the rest.
+//! `raptor status`, `members` and `plan`: what holds, and what the cluster does about the rest.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use raptor_api::request::GetFleetPlan;
+use raptor_api::request::{GetFleetPlan, Rejoin};
 use raptor_api::{AgentStatus, AppState, AppStatus, ServiceReport};
 use raptor_model::Timestamp;
 use raptor_planner::machines::FleetPlan;
@@ -13,12 +13,12 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::connect::agent;
+use crate::cli::connect::reconnect_members::introduce;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::table::printable;
-use crate::cli::output::{Report, Table, Text, duration};
+use crate::cli::output::members::Members;
+use crate::cli::output::{self, Report, Table, Text, printable};
 
-/// How long to wait for the state of the services.
 const APPS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Show the cluster's health and problems
@@ -57,7 +57,6 @@ pub async fn status(globals: &GlobalOptions, _: StatusArguments) -> CommandResul
     Ok(ClusterStatus { agent, fleet }.into())
 }
 
-/// The services that do not run as they should.
 pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
     let mut problems = Vec::new();
     for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
@@ -82,7 +81,7 @@ pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
 /// The status for people. `is_settled` is true if the fleet needs no changes.
 pub fn agent_text(status: &AgentStatus, now: Timestamp, is_settled: bool) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
-    let up = duration::show(now.since(status.started_at));
+    let up = output::format_duration(now.since(status.started_at));
     let before =
         if status.is_after_crash { " (the previous one was killed or crashed)" } else { "" };
     let mut text = String::new();
@@ -165,4 +164,26 @@ pub async fn plan(globals: &GlobalOptions, _: PlanArguments) -> CommandResult<'_
     let client = agent::open(globals).await?.client;
     let fleet = client.call(&GetFleetPlan).await?;
     Ok(ClusterPlan { fleet, services: service_problems(&client.apps().await?) }.into())
+}
+
+/// List the members and their status
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor members
+  raptor members -o wide      with compute type, path, round-trip time and age
+  raptor members -o json
+  raptor members --rejoin     reconnect to missing members now")]
+pub struct MembersArguments {
+    /// Try to reconnect to missing members now
+    #[arg(long)]
+    pub rejoin: bool,
+}
+
+pub async fn members(globals: &GlobalOptions, arguments: MembersArguments) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    if arguments.rejoin && !globals.dry_run {
+        connection.client.call(&Rejoin).await?;
+    }
+    let members = connection.client.members().await?;
+    Ok(Members::new(introduce(globals, &connection, members).await).into())
 }

@@ -12,7 +12,7 @@ use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, duration};
+use crate::cli::output::{self, Report, Table, Text};
 
 /// Manage tickets: each lets machines join the cluster for a limited time
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,7 @@ pub enum TicketCommand {
 #[derive(Debug, Args)]
 pub struct TicketCreateArguments {
     /// How long the ticket is valid, at most 7 days
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = output::parse_duration)]
     pub ttl: Duration,
 
     /// Number of machines that can join with it
@@ -67,7 +67,7 @@ impl Report for TicketPlan {
     fn text(&self, text: &mut Text) {
         match self {
             Self::CreateTicket { ttl_ms, uses } => {
-                let ttl = duration::show(Duration::from_millis(*ttl_ms));
+                let ttl = output::format_duration(Duration::from_millis(*ttl_ms));
                 let machines = if *uses == 1 { "machine" } else { "machines" };
                 text.line(format!("create a ticket for {uses} {machines}, valid for {ttl}"));
             }
@@ -101,7 +101,7 @@ impl Report for Vec<TicketRow> {
     fn text(&self, text: &mut Text) {
         let mut table = Table::new(["Id", "By", "Expires", "Uses"]);
         for ticket in self {
-            let left = duration::show(ticket.expires_at.since(wall_clock()));
+            let left = output::format_duration(ticket.expires_at.since(wall_clock()));
             table.push([
                 ticket.id.clone(),
                 ticket.created_by.short(),

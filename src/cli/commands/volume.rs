@@ -21,14 +21,15 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::backup;
+use crate::cli::configuration;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::secrets;
 use crate::cli::operations::volumes::{VolumeMember, describe, uses};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes};
-use crate::cli::{configuration, secret_decryption};
 
 /// Manage volumes: data that outlives services
 #[derive(Debug, Subcommand)]
@@ -145,7 +146,6 @@ struct VolumeChanged {
     node: Option<Name>,
 }
 
-/// What was done, with the volume's name.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum VolumeChange {
@@ -351,7 +351,6 @@ async fn restore(
     }))
 }
 
-/// Writes which member has the volume, if that is another one now.
 async fn record_member(
     globals: &GlobalOptions,
     connection: &Connection,
@@ -433,7 +432,7 @@ fn open_target(
     let config = configuration::loaded(globals, Some(document))?.config;
     let credentials = match &arguments.secret {
         Some(name) => {
-            let secrets = secret_decryption::open(globals, document, connection.status.cluster_id)?;
+            let secrets = secrets::open(globals, document, connection.status.cluster_id)?;
             let text = secrets(name).map_err(|why| {
                 CliError::user(format!("the secret {name:?} cannot be used: {why}"))
             })?;

@@ -1,26 +1,27 @@
-//! Finds an agent for the command line to talk to.
+//! Finds an agent for the command line to talk to, or explains for each endpoint why none was found.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use raptor_api::error::chain;
 use raptor_api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, member_overview};
 use raptor_machines::config::Home;
+use raptor_machines::executor::TunnelError;
 use raptor_machines::initialise;
+use raptor_machines::ssh::{HostError, InstallPaths};
 use raptor_model::{Member, Name, NodeId};
 
-use crate::cli::connect::contexts::{Context, Contexts, ContextsError};
-use crate::cli::connect::endpoint::Endpoint;
+use crate::cli::connect::contexts::{self, Context, Contexts, ContextsError};
+use crate::cli::connect::endpoint::{self, Endpoint};
 use crate::cli::connect::endpoint_cache::{self, endpoints_from_drivers};
-use crate::cli::connect::failure::{ConnectError, FailedAttempt, FailureCause};
 use crate::cli::connect::reconnect_members::best_connected;
-use crate::cli::connect::{local_clusters, ssh_tunnel};
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
 
-/// Endpoints tried in parallel.
 const TRIED_AT_ONCE: usize = 8;
 
 /// Endpoints tried to find a member that stays while others are removed.
@@ -36,14 +37,11 @@ const SSH_TIMEOUT: Duration = Duration::from_secs(20);
 pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; then `raptor join` or \
                                  `raptor slave` adds this machine as a new member";
 
-/// A connection to an agent that answers.
 #[derive(Debug)]
 pub struct Connection {
-    /// Client of the agent's API.
     pub client: ApiClient,
     /// The agent's first answer.
     pub status: AgentStatus,
-    /// The endpoint that answered.
     pub endpoint: Endpoint,
     /// Members that answer this computer too, if members have lost each other.
     pub parted: Vec<Self>,
@@ -208,7 +206,7 @@ pub async fn open_excluding(
 pub fn read_contexts(globals: &GlobalOptions) -> Result<Contexts, CliError> {
     let home = &globals.home;
     let error = match Contexts::load(home) {
-        Ok(_) if !Contexts::path(home).exists() => return Ok(local_clusters::find(home)),
+        Ok(_) if !Contexts::path(home).exists() => return Ok(contexts::find_local_clusters(home)),
         Ok(contexts) => return Ok(contexts),
         Err(error) => error,
     };
@@ -216,7 +214,7 @@ pub fn read_contexts(globals: &GlobalOptions) -> Result<Contexts, CliError> {
         return Err(error.into());
     }
     if let ContextsError::Malformed { path, .. } = &error {
-        let found = local_clusters::find(home);
+        let found = contexts::find_local_clusters(home);
         if !found.contexts.is_empty() || globals.connect.is_some() {
             set_aside(globals, path);
             return Ok(found);
@@ -227,7 +225,7 @@ pub fn read_contexts(globals: &GlobalOptions) -> Result<Contexts, CliError> {
     ))
 }
 
-/// Renames a damaged file, and tells the user.
+/// Renames a damaged file, and warns the user.
 fn set_aside(globals: &GlobalOptions, path: &Path) {
     let kept = Contexts::damaged_path(&globals.home);
     if !globals.dry_run && std::fs::rename(path, &kept).is_ok() {
@@ -274,7 +272,6 @@ fn neighbours(globals: &GlobalOptions, context: Option<&Context>) -> Vec<Endpoin
     found.into_iter().map(Endpoint::Unix).collect()
 }
 
-/// Checks whether the agent belongs to the selected cluster.
 fn matches(
     status: &AgentStatus,
     wanted: Option<&Name>,
@@ -307,7 +304,6 @@ pub async fn open_at(
     Ok(connection)
 }
 
-/// Connects to the agent at one endpoint.
 pub async fn reach(
     globals: &GlobalOptions,
     endpoint: &Endpoint,
@@ -330,12 +326,11 @@ async fn dial(
     let (client, tunnel) = match endpoint {
         Endpoint::Unix(path) => (ApiClient::new(path), None),
         Endpoint::Ssh(ssh) => {
-            let tunnel = ssh_tunnel::open(globals, ssh, members).await?;
+            let tunnel = endpoint::open_tunnel(globals, ssh, members).await?;
             (tunnel.client(), Some(tunnel))
         }
         Endpoint::Spawned { request_id, destination } => {
-            let tunnel =
-                ssh_tunnel::open_spawned(globals, *request_id, destination, members).await?;
+            let tunnel = endpoint::open_spawned(globals, *request_id, destination, members).await?;
             (tunnel.client(), Some(tunnel))
         }
     };
@@ -414,6 +409,137 @@ fn learn(
 /// Whether this home belongs to a member. It finds its own agent without a list.
 fn is_of_member(globals: &GlobalOptions) -> bool {
     !matches!(none(globals), ConnectError::NoCluster(_))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConnectError {
+    /// This home knows no cluster with that name, or no cluster at all.
+    NoCluster(Option<Name>),
+    /// This machine is a member of the cluster, but its agent is not running.
+    AgentNotRunning(Name),
+    /// This machine was a member of the cluster, which has evicted it.
+    Evicted(Name),
+    /// This machine has the key of a member that runs elsewhere.
+    Copied(Name),
+    /// All known endpoints were tried.
+    AllUnreachable(Vec<FailedAttempt>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedAttempt {
+    pub endpoint: Endpoint,
+    pub cause: FailureCause,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailureCause {
+    pub why: String,
+    pub hint: Option<String>,
+}
+
+impl fmt::Display for FailureCause {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.why)
+    }
+}
+
+impl From<String> for FailureCause {
+    fn from(why: String) -> Self {
+        Self { why, hint: None }
+    }
+}
+
+impl From<HostError> for FailureCause {
+    fn from(error: HostError) -> Self {
+        let hint = Some(error.hint()).filter(|hint| !hint.is_empty());
+        Self { why: chain(&error.cause), hint }
+    }
+}
+
+impl From<TunnelError> for FailureCause {
+    fn from(error: TunnelError) -> Self {
+        Self { why: error.to_string(), hint: Some(TunnelError::HINT.to_owned()) }
+    }
+}
+
+impl FailureCause {
+    pub fn on_one_line(&self) -> String {
+        match &self.hint {
+            Some(hint) => format!("{}; {hint}", self.why),
+            None => self.why.clone(),
+        }
+    }
+
+    /// The login works, but the agent does not answer.
+    pub fn of_agent(why: String, endpoint: &Endpoint) -> Self {
+        /// A shell reports this if the program does not exist.
+        const NO_PROGRAM: &str = "it ended with status 127";
+        if !why.contains(NO_PROGRAM) {
+            return Self::from(why);
+        }
+        let hint = match endpoint {
+            Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),
+            _ => "`raptor plan` shows what the cluster will do about the machine".to_owned(),
+        };
+        Self { why: "raptor is not installed there".to_owned(), hint: Some(hint) }
+    }
+}
+
+impl From<ConnectError> for CliError {
+    fn from(none: ConnectError) -> Self {
+        match none {
+            ConnectError::NoCluster(None) if is_roots() => {
+                Self::user("you have no cluster, but root has one on this machine").with_hint(
+                    "`sudo raptor members` shows root's cluster; `raptor spawn` creates one for you",
+                )
+            }
+            ConnectError::NoCluster(None) => Self::user("there is no cluster yet")
+                .with_hint(
+                    "`raptor spawn` creates one; `raptor join TICKET` joins an existing one; `raptor \
+                     --connect USER@HOST members` finds yours through one of its members",
+                ),
+            ConnectError::NoCluster(Some(name)) => {
+                Self::user(format!("no cluster named {name} is known here")).with_hint(format!(
+                    "`raptor -c {name} spawn` creates it; `raptor context ls` lists the known ones"
+                ))
+            }
+            ConnectError::AgentNotRunning(cluster) => Self::remote(format!(
+                "this machine is a member of cluster {cluster}, but its agent is not running"
+            ))
+            .with_local_hint("`raptor agent start` starts it"),
+            ConnectError::Evicted(cluster) => {
+                Self::user(format!("cluster {cluster} has evicted this machine")).with_hint(
+                    "`raptor join` makes it a member again; `raptor clean` removes raptor from it",
+                )
+            }
+            ConnectError::Copied(name) => Self::user(format!(
+                "this machine is a copy of member {name}, which runs elsewhere, so the agent here has stopped"
+            ))
+            .with_hint(SEPARATE_COPY),
+            ConnectError::AllUnreachable(attempts) => all_unreachable(&attempts),
+        }
+    }
+}
+
+/// True if this user is not root, and root has a cluster on this machine.
+fn is_roots() -> bool {
+    let home = InstallPaths::default().home();
+    !rustix::process::geteuid().is_root() && std::path::Path::new(&home).is_dir()
+}
+
+fn all_unreachable(attempts: &[FailedAttempt]) -> CliError {
+    const ELSEWHERE: &str = "`raptor agent start` starts agents that are not running; if a member has a new \
+                             address, use `raptor --connect USER@ADDRESS members`";
+    let text =
+        if attempts.len() > 1 { "no member of the cluster answers" } else { "no agent answers" };
+    let error = CliError::remote(text);
+    if let [FailedAttempt { endpoint, cause: FailureCause { why, hint: Some(hint) } }] = attempts {
+        return error.with_detail(format!("{endpoint}: {why}")).with_hint(hint);
+    }
+    let detail = |FailedAttempt { endpoint, cause }: &FailedAttempt| {
+        format!("{endpoint}: {}", cause.on_one_line())
+    };
+    attempts.iter().map(detail).fold(error, CliError::with_detail).with_local_hint(ELSEWHERE)
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! `contexts.json`: the clusters that this user knows, and how to reach them.
+//!
+//! When it is lost, the files of this home's `local` machines still name their clusters.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -6,7 +8,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use raptor_machines::compute::local;
 use raptor_machines::config::Home;
+use raptor_machines::executor::PendingCluster;
+use raptor_machines::initialise;
 use raptor_model::{Genesis, Name};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -14,7 +19,6 @@ use serde_json::{Map, Value};
 use crate::cli::connect::endpoint::Endpoint;
 use crate::cli::error::{CliError, ErrorKind};
 
-/// Version of the file format.
 const VERSION: u32 = 1;
 
 /// Endpoints stored per cluster: enough to survive the loss of many machines, few enough to try in turn.
@@ -24,17 +28,14 @@ const CONNECTIONS_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Contexts {
     version: u32,
-    /// The default cluster.
     #[serde(default)]
     pub current: Option<Name>,
-    /// The clusters.
     #[serde(default)]
     pub contexts: BTreeMap<Name, Context>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
-/// One cluster.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Context {
     /// Identity of the cluster. It shows whether an agent belongs to this cluster.
@@ -54,10 +55,8 @@ pub struct Context {
     pub rest: Map<String, Value>,
 }
 
-/// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ContextsError {
-    /// Reading or writing failed.
     #[error("cannot {what} {}", path.display())]
     File {
         /// `read` or `write`.
@@ -66,14 +65,12 @@ pub enum ContextsError {
         #[source]
         source: io::Error,
     },
-    /// The content is invalid.
     #[error("{} is damaged", path.display())]
     Malformed {
         path: PathBuf,
         #[source]
         source: serde_json::Error,
     },
-    /// A newer version wrote the file.
     #[error("{} has version {version}; this build reads version {VERSION}", path.display())]
     Version { path: PathBuf, version: u32 },
 }
@@ -94,12 +91,10 @@ impl Default for Contexts {
 }
 
 impl Contexts {
-    /// Path of the file in `home`.
     pub fn path(home: &Path) -> PathBuf {
         Home::new(home).contexts_file()
     }
 
-    /// Where a damaged file is moved to.
     pub fn damaged_path(home: &Path) -> PathBuf {
         home.join("contexts.json.damaged")
     }
@@ -172,7 +167,6 @@ impl Contexts {
         true
     }
 
-    /// Forgets an endpoint of `cluster`, for example when its machine is destroyed.
     pub fn forget(&mut self, cluster: &Name, endpoint: &Endpoint) {
         if let Some(context) = self.contexts.get_mut(cluster) {
             context.connections.retain(|known| known != endpoint);
@@ -210,6 +204,67 @@ impl Contexts {
 
 fn create_private(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// A new `contexts.json` for the machines in `home`. Of two clusters with the same name it contains the
+/// one that runs.
+pub fn find_local_clusters(home: &Path) -> Contexts {
+    let home = Home::new(home);
+    let mut contexts = Contexts::default();
+    // The home of a member itself needs no list.
+    if home.machine_file().exists() {
+        return contexts;
+    }
+    let mut members: Vec<(bool, Genesis, PathBuf)> = Vec::new();
+    for cluster in folders(&home.machines_folder()) {
+        for machine in folders(&cluster).into_iter().map(Home::new) {
+            let genesis = genesis(&machine).filter(|genesis| {
+                cluster.ends_with(genesis.cluster_id().to_string())
+                    && !is_being_founded(&home, genesis)
+            });
+            let Some(genesis) = genesis else { continue };
+            let runs = local::is_running(machine.root());
+            members.push((runs, genesis, machine.socket_file()));
+        }
+    }
+    // The last one added is tried first.
+    members.sort_by_key(|(runs, _, _)| *runs);
+    for (_, genesis, socket) in members {
+        let known = contexts.contexts.get(&genesis.name).and_then(|known| known.genesis.as_ref());
+        if known.is_some_and(|known| *known != genesis) {
+            contexts.remove(&genesis.name);
+        }
+        contexts.remember(&genesis.name, Some(&genesis), &Endpoint::Unix(socket));
+        contexts.current = Some(genesis.name);
+    }
+    contexts
+}
+
+/// The number of `local` machines in `home` that belong to a cluster.
+pub fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
+    let folder = Home::new(home).machines_folder().join(cluster.cluster_id().to_string());
+    let is_member = |machine: &PathBuf| genesis(&Home::new(machine)).as_ref() == Some(cluster);
+    folders(&folder).into_iter().filter(is_member).count()
+}
+
+/// The machine's cluster, unless it was evicted.
+fn genesis(machine: &Home) -> Option<Genesis> {
+    let (_, file) = initialise::load(machine).ok()?;
+    file.genesis.filter(|_| !file.evicted && !file.copied)
+}
+
+/// Whether `spawn` is still creating this cluster, or was interrupted and will continue.
+fn is_being_founded(home: &Home, genesis: &Genesis) -> bool {
+    let founding = PendingCluster::load(home, &genesis.name).ok().flatten();
+    founding.is_some_and(|founding| founding.cluster_id() == genesis.cluster_id())
+}
+
+fn folders(path: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let mut folders: Vec<_> =
+        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
+    folders.sort();
+    folders
 }
 
 #[cfg(test)]

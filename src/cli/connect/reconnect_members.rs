@@ -24,7 +24,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the members to find each other after that.
 const MEETING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// If the member that answered may be cut off, asks the members at `places`, too. Returns the one that

@@ -38,7 +38,6 @@ impl ReconnectingClient {
         Self { globals, current: Mutex::new(current) }
     }
 
-    /// Opens a byte stream to a TCP port of a member.
     pub async fn connect(&self, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
         let began = Instant::now();
         let connection = Arc::clone(&self.current.lock().await.connection);

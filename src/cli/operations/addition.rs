@@ -3,35 +3,43 @@
 //!
 //! A router may give the address of one member to another, and a member has several. `slave ADDRESS` means
 //! the member that answers there.
+//!
+//! If no member runs and the user adds their machines again, their agents are started again.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use raptor_agent::exec::{HookOutcome, hooks};
+use raptor_api::error::chain;
 use raptor_machines::config::Home;
-use raptor_machines::executor::job::{self, machine_jobs};
+use raptor_machines::executor::batch::{self, machine_jobs};
 use raptor_machines::executor::{BatchReport, ExecutorSettings, MachineOutcome, PendingCluster};
+use raptor_machines::provision::NOT_INSTALLED;
+use raptor_machines::provision::service::restart_script;
+use raptor_machines::ssh::{InstallPaths, Script};
 use raptor_model::{
     Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
     NodeId, Plan, RequestId, SshDestination, Status,
 };
 use raptor_planner::machines::ClusterState;
-use raptor_planner::machines::slave::{self, SlaveRequest, SlaveTarget, taken_over_at};
-use raptor_planner::machines::spawn::{self, SpawnRequest};
+use raptor_planner::machines::spawn::{
+    self, SlaveRequest, SlaveTarget, SpawnRequest, taken_over_at,
+};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::file_lock::{self, FileLock};
 use serde_json::json;
 
-use crate::cli::connect::{Connection, Contexts, Endpoint, SshEndpoint, agent, endpoint_cache};
+use crate::cli::connect::{
+    Connection, Contexts, Endpoint, SshEndpoint, agent, endpoint, endpoint_cache,
+};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{self, ClusterSnapshot};
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
-use crate::cli::operations::restart_agents::restart_agents;
 use crate::cli::operations::{check_known, initial_settings, user};
 
-/// Maximum number of machines per `spawn`.
 const SPAWN_COUNT_MAX: usize = 1000;
 
 /// The cluster as it was read once, for the plan and for the run.
@@ -127,7 +135,7 @@ impl Addition {
         for name in request.targets.iter().filter_map(|target| target.server_type.as_ref()) {
             check_known("server type", name, self.known.config.server_types.keys())?;
         }
-        let plan = slave::plan_slave(request, &world, &mut new_request_ids())
+        let plan = spawn::plan_slave(request, &world, &mut new_request_ids())
             .map_err(|error| user(&error))?;
         initial_settings::announce(globals, &plan)?;
         Ok(plan)
@@ -227,7 +235,9 @@ pub(super) async fn with_current_addresses(
         let before = taken_over.and_then(|(_, record)| record.node);
         let is_unsure = match (taken_over, place.host.parse()) {
             (None, _) => is_members(&members, &addresses(place).await),
-            (_, Ok(address)) => before.is_some_and(|it| may_have_moved(&members, it, address)),
+            (_, Ok(address)) => {
+                before.is_some_and(|before| may_have_moved(&members, before, address))
+            }
             _ => false,
         };
         if !is_unsure {
@@ -258,7 +268,10 @@ pub(super) async fn with_current_addresses(
 /// The addresses of a host; none if its name only exists in the user's `ssh_config`.
 async fn addresses(place: &SshDestination) -> Vec<IpAddr> {
     let found = tokio::net::lookup_host((place.host.as_str(), 0)).await;
-    found.map_or_else(|_| Vec::new(), |found| found.map(|it| it.ip().to_canonical()).collect())
+    found.map_or_else(
+        |_| Vec::new(),
+        |found| found.map(|address| address.ip().to_canonical()).collect(),
+    )
 }
 
 /// Whether a member reports one of these addresses.
@@ -317,7 +330,7 @@ pub(super) fn save_endpoints(
 fn remember_endpoints(
     contexts: &mut Contexts,
     genesis: &Genesis,
-    outcomes: &[job::MachineOutcome],
+    outcomes: &[batch::MachineOutcome],
     asked: Option<&Endpoint>,
 ) {
     let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
@@ -328,7 +341,6 @@ fn remember_endpoints(
     }
 }
 
-/// Prints where the recovery key of a new cluster is.
 pub(super) fn print_recovery_key(globals: &GlobalOptions, built: &BatchReport) {
     let Some(genesis) = &built.genesis else { return };
     let path = Home::new(&globals.home).recovery_file(genesis.cluster_id());
@@ -385,6 +397,104 @@ fn as_it_is(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
     MachineRecord { name, access, node, ..record.clone() }
 }
 
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Machines of a request that are asked whether they are members.
+const NAMED_TRIES_MAX: usize = 8;
+
+const RESTART_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts the agents of the `targets` that are known as members, and connects again. If that
+/// does not help, the first error stays.
+pub async fn restart_agents(
+    globals: &GlobalOptions,
+    targets: &[SlaveTarget],
+    identity_file: Option<&Path>,
+    failure: CliError,
+) -> Result<Option<Connection>, CliError> {
+    if let Some(connection) = at_named_places(globals, targets, identity_file).await? {
+        return Ok(Some(connection));
+    }
+    let (mut is_started, mut is_missing) = (false, false);
+    for ssh in known_endpoints(globals, targets)? {
+        globals.note(&format!("{}: no member answers; starting its agent", ssh.destination));
+        match start_agent(globals, &ssh).await {
+            Ok(()) => is_started = true,
+            Err(why) if why.contains(NOT_INSTALLED) => {
+                is_missing = true;
+                globals.note(&format!("{}: {why}", ssh.destination));
+            }
+            Err(why) => globals.note(&format!("{}: {why}", ssh.destination)),
+        }
+    }
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    while is_started && Instant::now() < deadline {
+        if let Ok(Some(connection)) = agent::open_if_known(globals).await {
+            return Ok(Some(connection));
+        }
+        tokio::time::sleep(RESTART_INTERVAL).await;
+    }
+    if is_missing && !is_started {
+        return Err(failure.with_hint(
+            "if the cluster no longer exists, `raptor destroy --all` removes its record here; then \
+             `raptor slave` or `spawn` creates a new one",
+        ));
+    }
+    Err(failure)
+}
+
+/// Finds a member at the addresses in the request: a known member may have a new address.
+async fn at_named_places(
+    globals: &GlobalOptions,
+    targets: &[SlaveTarget],
+    identity_file: Option<&Path>,
+) -> Result<Option<Connection>, CliError> {
+    let contexts = agent::read_contexts(globals)?;
+    let Some(cluster) = globals.cluster.clone().or(contexts.current) else { return Ok(None) };
+    for target in targets.iter().take(NAMED_TRIES_MAX) {
+        let ssh = Endpoint::Ssh(SshEndpoint {
+            destination: target.destination.clone(),
+            via: target.via.clone(),
+            identity_file: identity_file.map(Path::to_owned),
+        });
+        match agent::open_at(globals, &ssh, &cluster).await {
+            Ok(connection) => return Ok(Some(connection)),
+            Err(unreached) => globals.detail(&format!("{ssh}: {unreached}")),
+        }
+    }
+    Ok(None)
+}
+
+/// The endpoints of known members that are in the request.
+fn known_endpoints(
+    globals: &GlobalOptions,
+    targets: &[SlaveTarget],
+) -> Result<Vec<SshEndpoint>, CliError> {
+    let contexts = agent::read_contexts(globals)?;
+    let name = globals.cluster.clone().or_else(|| contexts.current.clone());
+    let context = name.and_then(|name| contexts.contexts.get(&name).cloned());
+    let known = context.into_iter().flat_map(|context| context.connections);
+    let is_named =
+        |ssh: &SshEndpoint| targets.iter().any(|target| target.destination == ssh.destination);
+    let endpoints = known.filter_map(|endpoint| match endpoint {
+        Endpoint::Ssh(ssh) if is_named(&ssh) => Some(ssh),
+        _ => None,
+    });
+    Ok(endpoints.collect())
+}
+
+pub async fn start_agent(globals: &GlobalOptions, ssh: &SshEndpoint) -> Result<(), String> {
+    let (host, sudo) = endpoint::open_host(globals, ssh).await?;
+    let mut script = Script::new("starting the agent", restart_script(&InstallPaths::default()));
+    script.sudo = sudo;
+    let output = host.script(script).await;
+    let output = output.map_err(|error| chain(&error.cause))?;
+    match output.status {
+        0 => Ok(()),
+        _ => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
@@ -396,7 +506,7 @@ mod tests {
     fn founding_member_is_contacted_before_the_other_new_members() {
         let name: Name = "lab".parse().unwrap();
         let genesis = Genesis { founder: key(2).node_id(), nonce: 1, name: name.clone() };
-        let outcome = |number| job::MachineOutcome {
+        let outcome = |number| batch::MachineOutcome {
             machine: format!("local-{number}"),
             request_id: None,
             is_adopted: false,

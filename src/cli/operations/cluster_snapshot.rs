@@ -6,9 +6,9 @@ use std::time::Duration;
 use raptor_machines::compute::{self, SecretLookup};
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::machine_records::machines;
-use raptor_machines::executor::{PendingCluster, job};
+use raptor_machines::executor::{PendingCluster, batch};
 use raptor_machines::recovery_key;
-use raptor_machines::ssh::{KnownHosts, SshTarget, control_path};
+use raptor_machines::ssh::{KnownHosts, SshTarget, openssh};
 use raptor_model::{
     ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
     Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Status, Timestamp,
@@ -17,25 +17,21 @@ use raptor_planner::machines::{ADOPTED, Checked, ClusterState, KnownMember};
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
+use crate::cli::configuration;
 use crate::cli::connect::endpoint_cache::endpoint_for;
 use crate::cli::connect::{Connection, Context, Endpoint, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::join;
-use crate::cli::{configuration, secret_decryption};
+use crate::cli::operations::{join, secrets};
 
 pub struct ClusterSnapshot {
     /// An agent of the cluster that answers.
     pub connection: Option<Connection>,
-    /// Its name, or the name that it will get.
     pub cluster: Name,
     /// Its id, if it exists already.
     pub cluster_id: Option<ClusterId>,
-    /// The configuration, with the layer in the document.
     pub config: Config,
-    /// The modules, including installed ones.
     pub modules: Modules,
-    /// Its machines and members.
     pub world: ClusterState,
     /// Its document, if a member was asked for it.
     document: Option<Value>,
@@ -68,7 +64,7 @@ impl ClusterSnapshot {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
         let documented = document.pointer("/cluster/id").and_then(|id| id.as_str()?.parse().ok());
         match self.cluster_id.or(documented) {
-            Some(cluster) => secret_decryption::open(globals, document, cluster),
+            Some(cluster) => secrets::open(globals, document, cluster),
             None => Ok(compute::no_secrets()),
         }
     }
@@ -159,11 +155,11 @@ impl ClusterSnapshot {
         &self,
         globals: &GlobalOptions,
         plan: &Plan,
-        outcomes: &[job::MachineOutcome],
+        outcomes: &[batch::MachineOutcome],
     ) -> Vec<Endpoint> {
         // The home is gone if the plan destroyed the machine that this command ran on.
         if !globals.home.exists() {
-            control_path::remove_unused();
+            openssh::remove_unused();
             return Vec::new();
         }
         let mut gone: Vec<RequestId> = Vec::new();
@@ -223,7 +219,6 @@ fn added_hosts(context: &Context) -> Vec<Endpoint> {
     hosts
 }
 
-/// The members that `plan` evicts.
 fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
     let evicted = plan.steps.iter().filter_map(|step| match &step.action {
         PlanAction::Evict { node, .. } => Some(*node),
@@ -274,7 +269,7 @@ fn record(machine: &Machine, compute_type: &str) -> MachineRecord {
 }
 
 /// The endpoint of a machine that has just joined.
-pub fn endpoint(outcome: &job::MachineOutcome) -> Option<Endpoint> {
+pub fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
     outcome.node?;
     let request_id = outcome.request_id.filter(|_| !outcome.is_adopted);
     Some(endpoint_for(outcome.access.as_ref()?, request_id))

@@ -3,9 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raptor_machines::compute::catalog::Catalog;
-use raptor_machines::compute::error::ComputeError;
-use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::compute::{self, Catalog, ComputeError, Driver, SecretLookup};
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::{
     ExecutorContext, ExecutorSettings, MachineExecutor, driver_settings,
@@ -14,24 +12,22 @@ use raptor_model::Progress;
 use raptor_sys::files::OWN_PROGRAM;
 use serde::Serialize;
 
+use crate::cli::configuration;
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::{check_known, user};
-use crate::cli::{configuration, secret_decryption};
+use crate::cli::operations::{check_known, secrets, user};
 
 #[derive(Debug, Serialize)]
 pub struct ComputeTypeSummary {
     pub name: String,
     pub driver: String,
     pub description: String,
-    /// True if `spawn` uses it by default.
     pub is_default: bool,
 }
 
-/// All configured compute types, by name.
 pub async fn configured(globals: &GlobalOptions) -> Result<Vec<ComputeTypeSummary>, CliError> {
     let (LoadedConfig { config, .. }, _) = config_and_secrets(globals).await?;
     let usable = config.compute_types.iter().filter(|(_, it)| it.available);
@@ -85,7 +81,7 @@ pub(super) async fn config_and_secrets(
         return Ok((configuration::loaded(globals, None)?, compute::no_secrets()));
     };
     let document = connection.client.document().await?;
-    let secrets = secret_decryption::open(globals, &document, connection.status.cluster_id)?;
+    let secrets = secrets::open(globals, &document, connection.status.cluster_id)?;
     Ok((configuration::loaded(globals, Some(&document))?, secrets))
 }
 
@@ -93,7 +89,6 @@ fn to_error(error: &ComputeError) -> CliError {
     user(error).with_hint(error.hint())
 }
 
-/// An image that can be created.
 pub struct ImageBuild {
     pub compute_type: String,
     server_type: String,

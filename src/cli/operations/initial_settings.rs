@@ -1,10 +1,10 @@
 //! Copies the settings in this computer's `mutable_config.json` into a new cluster, except those about this
 //! computer.
 
-use raptor_agent::backups::restore::first_configuration;
+use raptor_agent::backups::first_configuration;
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, WriteRequest};
-use raptor_machines::config::layers::strip;
+use raptor_machines::config::load::strip;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
@@ -37,7 +37,6 @@ struct InitialSettings {
     own: Vec<String>,
 }
 
-/// Prints which settings the cluster gets that `plan` creates.
 pub(super) fn announce(globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
     let founds = plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
     // A backup contains its own configuration.

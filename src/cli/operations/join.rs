@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_agent::join::{InvalidTicket, JoinError, Ticket, client};
+use raptor_agent::join::{self, InvalidTicket, JoinError, Ticket};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
 use raptor_machines::config::Home;
 use raptor_machines::executor::{
-    AgentLocation, MachineExecutor, local_machine, open_agent, wait_until_alive,
+    AgentLocation, MachineExecutor, create, open_agent, wait_until_alive,
 };
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::{InitRequest, MachineDescription};
@@ -28,18 +28,16 @@ use raptor_sys::clock::wall_clock;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
-use crate::cli::connect::ssh_tunnel;
+use crate::cli::connect::endpoint;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::machines::MachineResult;
 
-/// Maximum length of the answer to `ticket create`, in bytes.
 const TICKET_ANSWER_MAX: usize = 64 * 1024;
 
 /// Hint when a member refused the join request.
 const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a member";
 
-/// How this machine joins a cluster.
 #[derive(Debug, Clone)]
 pub enum JoinOptions {
     /// A member accepts it through SSH.
@@ -166,7 +164,7 @@ async fn enter(executor: &MachineExecutor, ticket: Ticket, name: &Name) -> Resul
     initialise::initialise(home, &request).map_err(|error| home_error(&error))?;
     let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
     progress.stage(name.as_str(), "requesting to join");
-    let entered = client::join_with_ticket(ticket, &key, name.clone()).await;
+    let entered = join::join_with_ticket(ticket, &key, name.clone()).await;
     let bootstrap = entered.map_err(|error| refused(&error))?;
     start(home, &bootstrap, progress.as_ref()).await?;
     Ok(bootstrap.name)
@@ -179,7 +177,7 @@ async fn start(
 ) -> Result<(), CliError> {
     progress.stage(bootstrap.name.as_str(), "starting the agent");
     initialise::adopt(home, bootstrap, false).map_err(|error| home_error(&error))?;
-    let log_start = local_machine::start(home)?;
+    let log_start = create::start_local(home)?;
     wait_until_inside(home, &bootstrap.name, log_start, progress).await
 }
 
@@ -250,7 +248,7 @@ async fn ask_for_ticket(
             .with_hint("check that it is a member: `raptor --connect HOST members`")
     };
     let (host, sudo) =
-        ssh_tunnel::host(globals, &destination.clone().into()).await.map_err(failed)?;
+        endpoint::open_host(globals, &destination.clone().into()).await.map_err(failed)?;
     let layout = InstallPaths::default();
     let (program, home) = (layout.program(), layout.home());
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
@@ -268,7 +266,6 @@ async fn ask_for_ticket(
     Ok(Zeroizing::new(made.ticket))
 }
 
-/// Default port of OpenSSH.
 const SSH_PORT: u16 = 22;
 
 /// True if `home` belongs to a machine's own agent, which only root can install.
@@ -288,7 +285,7 @@ pub async fn take_over(
 ) -> Result<(Name, Vec<String>), CliError> {
     progress.stage(name.as_str(), "checking the ticket");
     let newcomer = initialise::load(executor.home()).ok().map(|(key, _)| key.node_id());
-    client::check(&ticket, newcomer).await.map_err(|error| refused(&error))?;
+    join::check_ticket(&ticket, newcomer).await.map_err(|error| refused(&error))?;
     let spec = provision_spec(executor, &ticket, name)?;
     let host = LocalHost::new(name.to_string(), "/");
     let home = executor.home();
@@ -314,7 +311,7 @@ async fn install_and_join(
     run.upload().await?;
     run.install(None).await?;
     let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
-    let entered = client::join_with_ticket(ticket, &key, run.name().clone()).await;
+    let entered = join::join_with_ticket(ticket, &key, run.name().clone()).await;
     let bootstrap = entered.map_err(|error| refused(&error))?;
     Ok(run.start(&json!(bootstrap)).await?)
 }

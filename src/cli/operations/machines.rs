@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use raptor_machines::config::Home;
 use raptor_machines::executor::{
-    ExecutorContext, ExecutorSettings, MachineExecutor, MachineFailure, MachineOutcome, failure,
+    self, ExecutorContext, ExecutorSettings, MachineExecutor, MachineFailure, MachineOutcome,
 };
 use raptor_model::{Member, Plan};
 use raptor_sys::files::OWN_PROGRAM;
@@ -18,8 +18,7 @@ use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::progress::progress;
-use crate::cli::output::table::printable;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, Text, printable};
 
 /// A change of machines. `perform` gets the plan that `--dry-run` prints.
 pub fn change<'a>(
@@ -105,7 +104,7 @@ impl From<MachineOutcome> for MachineResult {
                 ..Self::default()
             };
         };
-        let (exit_status, last_lines) = failure::output(&error);
+        let (exit_status, last_lines) = executor::error_output(&error);
         let mut details = Vec::new();
         details.extend(exit_status.map(|status| format!("exit status {status}")));
         details.extend(last_lines.iter().map(|line| format!("| {line}")));
@@ -113,17 +112,16 @@ impl From<MachineOutcome> for MachineResult {
         details.extend(rollback.left.iter().map(|what| format!("not rolled back: {what}")));
         Self {
             machine,
-            step: failure::step(&error),
-            error: Some(failure::cause(&error)),
-            hint: failure::hint(&error),
+            step: executor::failed_step(&error),
+            error: Some(executor::error_cause(&error)),
+            hint: executor::error_hint(&error),
             details,
-            is_interrupted: failure::is_interrupted(&error),
+            is_interrupted: executor::is_interrupted(&error),
             is_rolled_back: rollback.left.is_empty(),
         }
     }
 }
 
-/// The result of a plan that was performed.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub struct RunReport {

@@ -10,14 +10,12 @@ mod initial_settings;
 pub mod join;
 pub mod machines;
 pub mod removal;
-pub mod restart_agents;
 pub mod secrets;
 pub mod survivors;
 pub mod volumes;
 
 use crate::cli::error::{CliError, ErrorKind};
 
-/// Machines destroyed in parallel.
 const DESTROY_CONCURRENT: usize = 32;
 
 /// Refuses an unknown name before anything is started.

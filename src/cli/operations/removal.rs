@@ -9,7 +9,7 @@ use raptor_api::error::chain;
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::Home;
-use raptor_machines::executor::uninstall::uninstall_on;
+use raptor_machines::executor::destroy::uninstall_on;
 use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster, UninstallError};
 use raptor_machines::machine_file::MachineFile;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use crate::cli::configuration;
 use crate::cli::connect::reconnect_members::{others, warn_if_cut_off};
-use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, ssh_tunnel};
+use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, endpoint};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
@@ -211,11 +211,9 @@ async fn end_rules(client: &ApiClient) -> Result<(), CliError> {
     }
 }
 
-/// What a compute type answered.
 struct Listed {
     /// Where it looked.
     scope: String,
-    /// The running machines.
     running: BTreeSet<RequestId>,
 }
 
@@ -286,11 +284,9 @@ async fn list_running(
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum HostState {
-    /// A member of the cluster.
     Member,
     /// Not a member of the cluster.
     Nothing,
-    /// It could not be checked.
     Unknown(String),
 }
 
@@ -362,7 +358,7 @@ async fn check_host(
     endpoint: &SshEndpoint,
     genesis: &Genesis,
 ) -> HostState {
-    let (host, sudo) = match ssh_tunnel::host(globals, endpoint).await {
+    let (host, sudo) = match endpoint::open_host(globals, endpoint).await {
         Ok(host) => host,
         Err(why) => return HostState::Unknown(why),
     };
@@ -396,7 +392,7 @@ async fn uninstall_host(
     let why = match found {
         HostState::Nothing => None,
         HostState::Unknown(why) => Some(why),
-        HostState::Member => match ssh_tunnel::host(globals, &endpoint).await {
+        HostState::Member => match endpoint::open_host(globals, &endpoint).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo).await {
                 Ok(()) => None,
                 Err(UninstallError::Raptor(why)) => Some(why),

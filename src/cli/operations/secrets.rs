@@ -1,13 +1,20 @@
-//! Encrypts a secret for the members that may read it, and finds the apps and settings that need one.
+//! Encrypts a secret for the members that may read it, decrypts it with a key in this home, and finds the
+//! apps and settings that need one.
 
-use raptor_api::DocumentChange;
-use raptor_api::deploy::records;
+use std::sync::Arc;
+
+use raptor_agent::secrets::Vault;
+use raptor_api::{DocumentChange, deploy};
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::{Home, identity_file};
 use raptor_machines::recovery_key;
-use raptor_model::{AppRecord, FieldPath, Member, Name, NodeId, Role, SecretRecord, Selector};
+use raptor_model::{
+    AppRecord, ClusterId, FieldPath, Member, Name, NodeId, Role, SecretRecord, SecretRecords,
+    Selector,
+};
 use raptor_planner::machines::RecipientCandidate;
 use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
-use raptor_store::secrets::AgeRecipient;
-use raptor_store::secrets::envelope_encryption::seal;
+use raptor_store::secrets::{AgeRecipient, Decryptor, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Value, json};
 
@@ -62,7 +69,6 @@ fn holders(document: &Value, members: &[Member], select: &Selector) -> Vec<NodeI
     holders
 }
 
-/// The public halves of the recovery keys in the document.
 pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CliError> {
     recovery_key::recipients(document).map_err(|error| {
         CliError::caused(ErrorKind::User, &error)
@@ -73,9 +79,8 @@ pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CliError> {
 /// What the keys of settings that name a secret end with.
 const KEYS: [&str; 2] = ["secret", "sealed_with"];
 
-/// The apps and settings that need the secret `name`.
 pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
-    let apps = records(document).into_iter().filter(|(_, record)| needs(record, name));
+    let apps = deploy::records(document).into_iter().filter(|(_, record)| needs(record, name));
     let mut users: Vec<String> = apps.map(|(app, _)| format!("the app {app}")).collect();
     if let Some(config) = document.get(CONFIG) {
         search(config, &FieldPath::root(), name, &mut users);
@@ -118,6 +123,33 @@ fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>)
         }
         search(value, &path, name, found);
     }
+}
+
+/// Opens the secrets of `document` with the keys of this home.
+pub fn open(
+    globals: &GlobalOptions,
+    document: &Value,
+    cluster: ClusterId,
+) -> Result<SecretLookup, CliError> {
+    let home = Home::new(&globals.home);
+    let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+    let member = identity_file::load(&home.identity_file()).map_err(|error| failed(&error))?;
+    let recovery =
+        recovery_key::load(&home.recovery_file(cluster)).map_err(|error| failed(&error))?;
+    let member = member.as_ref().map(Decryptor::member);
+    let openers = member.into_iter().chain(recovery.map(Decryptor::Recovery));
+    let vault = Arc::new(Vault::new(openers.collect()));
+    vault.replace(Arc::new(records(document)));
+    Ok(vault.source())
+}
+
+/// The secrets in `document`. Leaves out secrets that cannot be read.
+pub fn records(document: &Value) -> SecretRecords {
+    let record = |(name, value): (&String, &Value)| -> Option<(Name, SecretRecord)> {
+        Some((name.parse().ok()?, serde_json::from_value(value.clone()).ok()?))
+    };
+    let section = document.get(SECRETS).and_then(Value::as_object);
+    section.into_iter().flatten().filter_map(record).collect()
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ use anyhow::anyhow;
 use futures_util::StreamExt;
 use raptor_agent::secrets::Vault;
 use raptor_api::error::chain;
-use raptor_machines::compute::local::supervisor;
-use raptor_machines::compute::{Driver, SecretLookup};
+use raptor_machines::compute::{Driver, SecretLookup, local};
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{
@@ -36,9 +35,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::{configuration, input_file, secret_decryption};
+use crate::cli::operations::secrets;
+use crate::cli::{configuration, input_file};
 
-/// Time limit for a machine to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Machines checked in parallel, and in total.
@@ -50,19 +49,14 @@ const ASKED_MAX: usize = 256;
 pub struct Survivors {
     /// What was found, one sentence each.
     pub found: Vec<String>,
-    /// What could not be checked, and why.
     pub unchecked: Vec<String>,
     /// The machines that a driver still lists, with that driver.
     pub machines: Vec<(Arc<dyn Driver>, Machine)>,
 }
 
-/// Result of checking one machine or member.
 enum SurvivorCheck {
-    /// It exists.
     Found(String),
-    /// It is certainly gone.
     Gone,
-    /// It cannot be checked from here.
     Unchecked(String),
 }
 
@@ -78,7 +72,7 @@ pub async fn find(globals: &GlobalOptions, archive: &Archive, key: &AgeIdentity)
         Config::default()
     });
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
-    vault.replace(Arc::new(secret_decryption::records(document)));
+    vault.replace(Arc::new(secrets::records(document)));
     let records = machines(document);
     let secrets = vault.source();
     let asked = ask_drivers(globals, &config, &secrets, cluster).await;
@@ -170,7 +164,7 @@ fn ask_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
     }
     let place = home.display();
     // Of another user's machines, only the processes are visible.
-    if supervisor::is_running(home) || runs_with_argument(home) {
+    if local::is_running(home) || runs_with_argument(home) {
         return SurvivorCheck::Found(format!("{name} is running (local, {place})"));
     }
     match home.try_exists() {
@@ -183,7 +177,7 @@ fn ask_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
 /// Members without a machine record that says how to reach them.
 fn strangers(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
     let reached = records.values().filter(|record| record.access.is_some());
-    let reached: BTreeSet<NodeId> = reached.filter_map(|it| it.node).collect();
+    let reached: BTreeSet<NodeId> = reached.filter_map(|machine| machine.node).collect();
     let members = document.get(MEMBERS).and_then(Value::as_object);
     let admission = |(node, value): (&String, &Value)| -> Option<MemberRecord> {
         let node: NodeId = node.parse().ok()?;
@@ -193,10 +187,8 @@ fn strangers(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
     members.into_iter().flatten().filter_map(admission).collect()
 }
 
-/// Time limit for a driver to list its machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The answer of a driver, with the name of its compute type.
 struct DriverAnswer {
     compute_type: String,
     answer: anyhow::Result<InstanceAnswer>,
@@ -238,9 +230,9 @@ async fn ask_driver(
     Ok(InstanceAnswer { driver, scope, machines })
 }
 
-/// True if a driver lists the machine of the machine request `request_id`.
 fn is_listed(asked: &[DriverAnswer], request_id: RequestId) -> bool {
-    let mut machines = asked.iter().flat_map(|asked| &asked.answer).flat_map(|it| &it.machines);
+    let mut machines =
+        asked.iter().flat_map(|asked| &asked.answer).flat_map(|answer| &answer.machines);
     machines.any(|machine| machine.request_id == request_id)
 }
 
@@ -255,7 +247,6 @@ fn is_gone(asked: &[DriverAnswer], record: &MachineRecord) -> bool {
     })
 }
 
-/// Time limit for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Logs in like the cluster's members, with the keys in its backup.

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
 use crate::cli::output::bytes;
-use crate::cli::terminal::session;
+use crate::cli::terminal;
 
 /// Where the volume is in the container that reads it, and what begins the names in such an archive.
 const FOLDER: &str = "volume";
@@ -127,7 +127,7 @@ impl VolumeMember<'_> {
         let (mut output, mut errors) = (Zeroizing::new(Vec::new()), Vec::new());
         let words: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
         let node = self.node.to_string();
-        let run = session::run_with(self.client, &node, words, input, &mut output, &mut errors);
+        let run = terminal::run_with(self.client, &node, words, input, &mut output, &mut errors);
         let status = run.await?;
         if status == 0 {
             return Ok(output);

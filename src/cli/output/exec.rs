@@ -17,7 +17,6 @@ const LINE_LENGTH_MAX: usize = 64 * 1024;
 /// says so.
 const KEPT_LENGTH_MAX: usize = 16 * 1024 * 1024;
 
-/// The text to write after an event.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OutputText {
     pub stdout: Vec<u8>,
@@ -72,7 +71,6 @@ impl ExecPrinter {
         self.targets.is_empty()
     }
 
-    /// True if the run includes this member.
     pub fn has_target(&self, node: &Name) -> bool {
         self.targets.contains_key(node)
     }
@@ -95,7 +93,6 @@ impl ExecPrinter {
         }
     }
 
-    /// The text to print after `event`.
     pub fn handle(&mut self, event: ExecEvent) -> OutputText {
         let mut printed = OutputText::default();
         match event {

@@ -4,8 +4,7 @@ use raptor_model::{Member, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::output::table::Table;
-use crate::cli::output::{Report, Text, duration};
+use crate::cli::output::{self, Report, Table, Text};
 
 /// The members, sorted by name.
 #[derive(Debug, Serialize)]
@@ -57,7 +56,7 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
         member.compute_type.clone(),
         member.via.as_ref().map(ToString::to_string).unwrap_or_default(),
         member.rtt_ms.map(|rtt| format!("{rtt:.1} ms")).unwrap_or_default(),
-        duration::show(now.since(member.joined_at)),
+        output::format_duration(now.since(member.joined_at)),
     ]
 }
 

@@ -1,21 +1,20 @@
-//! Prints results on standard output, and everything else on standard error.
+//! Prints results on standard output, and everything else on standard error; formats tables and durations.
+
+pub mod exec;
+pub mod members;
+pub mod progress;
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use raptor_api::WriteRequest;
 use serde::Serialize;
+use unicode_width::UnicodeWidthStr as _;
 
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 
-pub mod duration;
-pub mod exec;
-pub mod members;
-pub mod progress;
-pub mod table;
-
 pub use exec::{ExecPrinter, OutputText};
-pub use table::Table;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum OutputFormat {
@@ -29,13 +28,11 @@ pub enum OutputFormat {
 }
 
 impl OutputFormat {
-    /// True if programs read this format.
     pub fn is_json(self) -> bool {
         self == Self::Json
     }
 }
 
-/// How the user wants results to be printed.
 #[derive(Debug, Clone, Copy)]
 pub struct Style {
     pub format: OutputFormat,
@@ -120,12 +117,10 @@ impl Text {
         self.style.quiet
     }
 
-    /// Adds to standard output.
     pub fn push(&mut self, text: impl Into<String>) {
         self.parts.push(Part::Stdout(text.into()));
     }
 
-    /// Adds a line to standard output.
     pub fn line(&mut self, line: impl std::fmt::Display) {
         self.push(format!("{line}\n"));
     }
@@ -225,6 +220,80 @@ pub fn print(text: &str) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Reads `90s`, `10m`, `2h`, `1day 3h`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(Duration::ZERO) => Err("the time must be longer than 0".to_owned()),
+        Ok(duration) => Ok(duration),
+        Err(error) => Err(format!("{error}; write it as 30s, 10m or 2h")),
+    }
+}
+
+/// Prints the two largest units: `2d 3h`, `5m 7s`.
+pub fn format_duration(duration: Duration) -> String {
+    const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
+    let seconds = duration.as_secs();
+    let first = UNITS.iter().position(|(size, _)| seconds >= *size).unwrap_or(UNITS.len() - 1);
+    let (size, unit) = UNITS[first];
+    let whole = format!("{}{unit}", seconds / size);
+    match UNITS.get(first + 1) {
+        Some((next, next_unit)) if seconds % size >= *next => {
+            format!("{whole} {}{next_unit}", seconds % size / next)
+        }
+        _ => whole,
+    }
+}
+
+const GAP: &str = "  ";
+
+/// Rows below a heading. A column is as wide as its widest cell.
+#[derive(Debug, Clone, Default)]
+pub struct Table {
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    pub fn new<S: Into<String>>(headings: impl IntoIterator<Item = S>) -> Self {
+        Self { rows: vec![headings.into_iter().map(Into::into).collect()] }
+    }
+
+    /// Adds a row. An empty cell is printed as `-`, so that programs can count the columns.
+    pub fn push<S: Into<String>>(&mut self, cells: impl IntoIterator<Item = S>) {
+        let dash = |cell: String| if cell.is_empty() { "-".to_owned() } else { cell };
+        self.rows.push(cells.into_iter().map(|cell| dash(printable(&cell.into()))).collect());
+    }
+
+    /// One line per row, without trailing spaces. Widths are cells of a terminal, not characters.
+    pub fn render(&self) -> String {
+        let mut widths = vec![0; self.rows.iter().map(Vec::len).max().unwrap_or_default()];
+        for row in &self.rows {
+            for (cell, width) in row.iter().zip(&mut widths) {
+                *width = cell.width().max(*width);
+            }
+        }
+        let mut text = String::new();
+        for row in &self.rows {
+            let mut line = String::new();
+            for (cell, width) in row.iter().zip(&widths) {
+                line.extend([cell.as_str(), &" ".repeat(width - cell.width()), GAP]);
+            }
+            text.push_str(line.trim_end());
+            text.push('\n');
+        }
+        text
+    }
+}
+
+/// Text from another machine on one line, without control characters for the terminal.
+pub fn printable(text: &str) -> String {
+    let shown = |character: char| match character {
+        '\n' | '\t' => ' ',
+        character if character.is_control() => '\u{fffd}',
+        character => character,
+    };
+    text.trim_end().replace('\r', "").chars().map(shown).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -268,5 +337,44 @@ mod tests {
             let (text, status) = Partial { z: 1, a: 2 }.render(Style { format, quiet });
             assert_eq!((text.parts, status), (expected, ExitStatus::PARTIAL));
         }
+    }
+
+    #[test]
+    fn duration_is_shown_in_its_two_largest_units() {
+        for (seconds, text) in
+            [(0, "0s"), (59, "59s"), (60, "1m"), (61, "1m 1s"), (3_605, "1h"), (90_000, "1d 1h")]
+        {
+            assert_eq!(format_duration(Duration::from_secs(seconds)), text);
+        }
+    }
+
+    #[test]
+    fn valid_durations_are_parsed_and_invalid_ones_refused() {
+        assert_eq!(parse_duration("2h"), Ok(Duration::from_secs(7_200)));
+        assert!(parse_duration("soon").unwrap_err().contains("30s, 10m or 2h"));
+        assert!(parse_duration("0s").is_err());
+    }
+
+    #[test]
+    fn table_columns_are_aligned_without_trailing_spaces() {
+        let mut table = Table::new(["Node", "Status"]);
+        table.push(["web-1", "alive"]);
+        table.push(["ü", ""]);
+        assert_eq!(table.render(), "Node   Status\nweb-1  alive\nü      -\n");
+    }
+
+    #[test]
+    fn wide_and_combining_characters_do_not_shift_columns() {
+        let mut table = Table::new(["Note", "N"]);
+        table.push(["日本語", "1"]);
+        table.push(["e\u{301}", "2"]);
+        assert_eq!(table.render(), "Note    N\n日本語  1\ne\u{301}       2\n");
+    }
+
+    #[test]
+    fn table_cells_contain_no_terminal_control_characters() {
+        let mut table = Table::new(["Node"]);
+        table.push(["a\u{1b}[2J\nb"]);
+        assert_eq!(table.render(), "Node\na\u{fffd}[2J b\n");
     }
 }

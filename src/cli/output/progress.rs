@@ -10,9 +10,8 @@ use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::output::table::printable;
+use crate::cli::output::printable;
 
-/// Interval between two frames of the spinner.
 const TICK: Duration = Duration::from_millis(120);
 
 /// Selects the display: updated lines on a terminal, plain lines elsewhere, nothing with `-q`.

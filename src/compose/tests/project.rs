@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raptor_model::service::CarriedFile;
 use sha2::{Digest, Sha256};
 
-use crate::locate::below;
+use crate::load::below;
 use crate::{LocalPath, ProjectFiles, Reading, Request, read};
 
 pub(super) const FOLDER: &str = "/project";

@@ -31,7 +31,6 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 /// Why a request is refused before anybody else sees it.
 pub(super) type Refused = (StatusCode, &'static str);
 
-/// Who sent a request, and how.
 #[derive(Debug, Clone)]
 pub(crate) struct Visitor {
     pub(crate) address: IpAddr,
@@ -78,7 +77,9 @@ pub(super) fn check(parts: &Parts) -> Result<(), Refused> {
         return Err((StatusCode::METHOD_NOT_ALLOWED, "this is not a forward proxy"));
     }
     let mut encodings = parts.headers.get_all(TRANSFER_ENCODING).iter();
-    let is_plain = encodings.next().is_none_or(|it| it.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    let is_plain = encodings
+        .next()
+        .is_none_or(|encoding| encoding.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if is_plain && encodings.next().is_none() {
         Ok(())
     } else {
@@ -128,7 +129,6 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) -> bool {
     trailers
 }
 
-/// Makes the request that a backend gets.
 pub(super) fn to_backend(
     parts: &mut Parts,
     visitor: &Visitor,
@@ -285,7 +285,9 @@ mod tests {
     #[test]
     fn host_must_be_there_once_and_valid() {
         let host_of = |version, uri, headers: &[(&str, &str)]| {
-            host(&parts(version, uri, headers)).map(|host| host_name(&host)).map_err(|it| it.0)
+            host(&parts(version, uri, headers))
+                .map(|host| host_name(&host))
+                .map_err(|refusal| refusal.0)
         };
         let version = Version::HTTP_11;
         assert_eq!(

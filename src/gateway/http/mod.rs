@@ -1,7 +1,6 @@
 //! Serves HTTP/1.1 and HTTP/2 on one port. For a host that is published as `https`, the gateway answers
 //! plain HTTP itself: the challenges of ACME (RFC 8555, 8.3), and a redirect for everything else.
 
-mod connections;
 mod forward;
 mod headers;
 
@@ -30,7 +29,7 @@ use crate::listener::ConnectionGuard;
 use crate::route::Routes;
 use crate::tls;
 
-pub(crate) use connections::BackendConnections;
+pub(crate) use forward::BackendConnections;
 pub(crate) use headers::Visitor;
 
 /// How long a client may take for the header of a request, and stay idle before it.
@@ -65,7 +64,6 @@ const START_POLLS: usize = 100;
 /// How many bytes identify the protocol.
 const START_LENGTH: usize = 16;
 
-/// A client's connection.
 #[derive(Debug)]
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
@@ -73,7 +71,6 @@ pub(crate) struct HttpConnection {
     pub(crate) guard: ConnectionGuard,
 }
 
-/// Answers the requests of a connection until it ends.
 pub(crate) async fn serve(stream: TcpStream, connection: HttpConnection) {
     // Nothing is allocated for a client that sends nothing.
     let Ok(Ok(is_http2)) = timeout(HEADER_TIMEOUT, begins(&stream, is_preface)).await else {

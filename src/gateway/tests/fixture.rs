@@ -22,10 +22,8 @@ use tokio::time::timeout;
 
 use crate::client::GatewayClient;
 
-/// Longest wait in a test.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A gateway in this process.
 pub(super) struct Fixture {
     pub(super) folder: TempDir,
     pub(super) client: GatewayClient,
@@ -108,7 +106,7 @@ pub(super) async fn until(mut is_true: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(PATIENCE, waiting).await.expect("it did not happen");
+    timeout(TIMEOUT, waiting).await.expect("it did not happen");
 }
 
 /// A task that answers. Dropping it kills it with all its connections.
@@ -188,14 +186,14 @@ impl Browser {
 
     /// Sends a request and reads the whole answer: the status, and the body.
     pub(super) async fn ask(&mut self, request: &str) -> std::io::Result<(u16, String)> {
-        let asked = timeout(PATIENCE, self.ask_patiently(request)).await?;
+        let asked = timeout(TIMEOUT, self.ask_without_timeout(request)).await?;
         if asked.is_err() {
             self.connection = None;
         }
         asked
     }
 
-    async fn ask_patiently(&mut self, request: &str) -> std::io::Result<(u16, String)> {
+    async fn ask_without_timeout(&mut self, request: &str) -> std::io::Result<(u16, String)> {
         let mut stream = match self.connection.take() {
             Some(stream) => stream,
             None => BufReader::new(TcpStream::connect(self.address).await?),

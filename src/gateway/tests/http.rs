@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, until};
+use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, until};
 
 async fn named_task(name: &'static str) -> Task {
     Task::http(name, move |_| async move { Response::new(name.to_owned()) }).await
@@ -42,7 +42,7 @@ async fn websocket_task(name: &str) -> Task {
 async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut text = Vec::new();
     while !text.ends_with(end.as_bytes()) {
-        let byte = timeout(PATIENCE, stream.read_u8()).await.unwrap();
+        let byte = timeout(TIMEOUT, stream.read_u8()).await.unwrap();
         text.push(byte.unwrap_or_else(|error| panic!("{error}: {}", text.escape_ascii())));
     }
     String::from_utf8(text).unwrap()

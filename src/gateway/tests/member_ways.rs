@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
-use crate::tests::fixture::{Fixture, PATIENCE, Task, part, run, until};
+use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, run, until};
 use crate::tests::members::Member;
 
 /// Sends back each line. To a `GET` it gives half of an answer, and to a `POST` none.
@@ -34,7 +34,7 @@ async fn slow_task() -> Task {
 async fn hear(stream: &mut TcpStream, end: &str) {
     let mut heard = Vec::new();
     while !heard.ends_with(end.as_bytes()) {
-        heard.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap());
+        heard.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
     }
 }
 
@@ -64,7 +64,7 @@ async fn everything_open_to_a_member_ends_when_it_has_died() {
     let mut ends = Vec::new();
     for mut stream in [plain, begun, post] {
         let mut rest = String::new();
-        let end = timeout(PATIENCE, stream.read_to_string(&mut rest)).await.unwrap();
+        let end = timeout(TIMEOUT, stream.read_to_string(&mut rest)).await.unwrap();
         ends.push((end.is_ok(), rest));
     }
     assert!(died.elapsed() < Duration::from_secs(5), "{:?}", died.elapsed());
@@ -88,7 +88,7 @@ async fn datagrams_reach_the_tasks_of_another_member_and_the_answers_their_clien
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.send_to(&vec![7; length], address).await.unwrap();
         let (received, source) =
-            timeout(PATIENCE, task.recv_from(&mut buffer)).await.unwrap().unwrap();
+            timeout(TIMEOUT, task.recv_from(&mut buffer)).await.unwrap().unwrap();
         assert_eq!(received, length);
         clients.push(client);
         sources.push(source);
@@ -97,7 +97,7 @@ async fn datagrams_reach_the_tasks_of_another_member_and_the_answers_their_clien
         let text = source.to_string();
         task.send_to(text.as_bytes(), source).await.unwrap();
         let (length, from) =
-            timeout(PATIENCE, client.recv_from(&mut buffer)).await.unwrap().unwrap();
+            timeout(TIMEOUT, client.recv_from(&mut buffer)).await.unwrap().unwrap();
         assert_eq!((&buffer[..length], from), (text.as_bytes(), address));
     }
     assert_eq!(far.gateway.open("far").await, 3);

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, until};
+use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
@@ -137,12 +137,12 @@ async fn tcp_server_of_another_member_may_speak_first() {
     let address = near.publish(Protocol::Tcp, &[far.backend()]).await;
     let mut client = TcpStream::connect(address).await.unwrap();
     let mut text = [0; 7];
-    timeout(PATIENCE, client.read_exact(&mut text)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_exact(&mut text)).await.unwrap().unwrap();
     assert_eq!(&text, b"welcome");
     client.write_all(b"hello").await.unwrap();
     client.shutdown().await.unwrap();
     let mut rest = Vec::new();
-    timeout(PATIENCE, client.read_to_end(&mut rest)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_to_end(&mut rest)).await.unwrap().unwrap();
     assert_eq!(rest, b"hello");
 }
 

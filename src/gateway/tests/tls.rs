@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::tests::fixture::{Browser, Fixture, PATIENCE, Task, part, run, until};
+use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, run, until};
 
 const GET: &str = "GET /x?y HTTP/1.1\r\nhost: Shop.org\r\n\r\n";
 
@@ -35,7 +35,7 @@ async fn free_port() -> u16 {
 
 /// TLS for `shop.org`, whose visitors use the port 443, and `www.shop.org` at 8443.
 async fn tls(certificate: Option<&TlsCertificate>) -> GatewayTls {
-    let certificates = certificate.map(|it| ("shop.org".to_owned(), it.clone()));
+    let certificates = certificate.map(|certificate| ("shop.org".to_owned(), certificate.clone()));
     GatewayTls {
         hosts: [("shop.org".to_owned(), 443), ("www.shop.org".to_owned(), 8443)].into(),
         certificates: certificates.into_iter().collect(),
@@ -61,14 +61,14 @@ async fn connect(
     config.alpn_protocols = vec![protocol.to_vec()];
     let stream = TcpStream::connect(address).await?;
     let connector = TlsConnector::from(Arc::new(config));
-    timeout(PATIENCE, connector.connect(ServerName::try_from(host).unwrap(), stream)).await?
+    timeout(TIMEOUT, connector.connect(ServerName::try_from(host).unwrap(), stream)).await?
 }
 
 async fn ask(stream: &mut TlsStream<TcpStream>) -> String {
     stream.write_all(GET.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     while !answer.ends_with(b"https") {
-        answer.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap());
+        answer.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
     }
     String::from_utf8(answer).unwrap()
 }
@@ -138,7 +138,7 @@ async fn http2_and_websockets_work_over_tls() {
     stream.write_all(format!("{request}echo").as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     while !answer.ends_with(b"echo") {
-        answer.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap());
+        answer.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
     }
     assert!(answer.starts_with(b"HTTP/1.1 101"));
 }
@@ -149,7 +149,7 @@ async fn ask_plainly(port: u16, host: &str, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     let location = head.lines().find_map(|line| line.strip_prefix("location: "));
     format!("{} {}", &head[9..12], location.unwrap_or(body.trim_end()))

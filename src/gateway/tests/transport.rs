@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::tests::fixture::{Fixture, PATIENCE, Task, part, until};
+use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, until};
 
 /// Answers with everything that it got, once the client has ended its side.
 async fn reversing_task() -> Task {
@@ -32,7 +32,7 @@ async fn tcp_client_that_ends_its_side_still_gets_the_answer() {
     client.write_all(&text).await.unwrap();
     client.shutdown().await.unwrap();
     let mut answer = Vec::new();
-    timeout(PATIENCE, client.read_to_end(&mut answer)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap().unwrap();
     answer.reverse();
     assert!(answer == text);
     until(async || gateway.open("1").await == 0).await;
@@ -49,7 +49,7 @@ async fn broken_tcp_transfer_does_not_look_complete() {
     let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
     let mut client = TcpStream::connect(address).await.unwrap();
     let mut answer = Vec::new();
-    let read = timeout(PATIENCE, client.read_to_end(&mut answer)).await.unwrap();
+    let read = timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap();
     assert_eq!(read.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }
 
@@ -61,7 +61,7 @@ async fn udp_task(name: &'static str) -> (Backend, UdpSocket) {
 
 async fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
     let mut buffer = [0; 2000];
-    let (length, from) = timeout(PATIENCE, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
+    let (length, from) = timeout(TIMEOUT, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
     (buffer[..length].to_vec(), from)
 }
 
@@ -124,7 +124,7 @@ async fn server_that_speaks_first_is_heard() {
     let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
     let mut client = TcpStream::connect(address).await.unwrap();
     let mut text = [0; 7];
-    timeout(PATIENCE, client.read_exact(&mut text)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_exact(&mut text)).await.unwrap().unwrap();
     assert_eq!(&text, b"welcome");
 }
 
@@ -143,7 +143,7 @@ async fn silent_connection_does_not_hold_a_task_that_drains() {
     client.write_all(b"ab").await.unwrap();
     client.shutdown().await.unwrap();
     let mut answer = Vec::new();
-    timeout(PATIENCE, client.read_to_end(&mut answer)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap().unwrap();
     assert_eq!(answer, b"ba");
 }
 

@@ -11,37 +11,35 @@ pub(crate) mod ec2;
 pub mod error;
 mod hetzner;
 mod linode;
-mod retry;
-pub mod settings;
 pub(crate) mod tags;
 mod user_data;
 mod vultr;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_model::{
     ClusterId, Machine, MachineAccess, MachineSpec, RequestId, SshDestination, SshKey,
 };
+use raptor_sys::http::is_loopback;
 use raptor_sys::sync::lock;
+use serde::Deserialize;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use crate::compute::catalog::Catalog;
 use crate::compute::cloud::api::{CloudApi, CreateRequest, Server, ServerState};
-use crate::compute::cloud::client::TokenSources;
+use crate::compute::cloud::client::{RetryPolicy, TokenSources};
 use crate::compute::cloud::digitalocean::DigitalOcean;
 use crate::compute::cloud::ec2::Ec2;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::hetzner::Hetzner;
 use crate::compute::cloud::linode::Linode;
-use crate::compute::cloud::retry::RetryPolicy;
-use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{TagFilter, Tags};
 use crate::compute::cloud::vultr::Vultr;
-use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::{Availability, Driver, SecretLookup};
+use crate::compute::{Availability, Catalog, ComputeCause, ComputeError, Driver, SecretLookup};
 
 pub const DRIVERS: [&str; 5] = ["digitalocean", "ec2", "hetzner", "linode", "vultr"];
 
@@ -51,7 +49,6 @@ const LOCKS: usize = 64;
 /// Most attempts to create a machine when the provider fails and no machine appears.
 const CREATE_ATTEMPTS_MAX: u32 = 3;
 
-/// Progress of destroying a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DestroyState {
     /// The provider was asked, first at this time.
@@ -60,7 +57,6 @@ enum DestroyState {
     Certain,
 }
 
-/// A compute type with a cloud driver.
 pub struct CloudDriver {
     compute_type: String,
     provider: Box<dyn CloudApi>,
@@ -72,7 +68,6 @@ pub struct CloudDriver {
     locks: [tokio::sync::Mutex<()>; LOCKS],
 }
 
-/// Opens `compute_type` with a `driver` of [`DRIVERS`].
 pub fn open(
     compute_type: &str,
     driver: &str,
@@ -247,7 +242,6 @@ impl CloudDriver {
         }
     }
 
-    /// Machines with a tag that are not destroyed, oldest first.
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let mut found = self.provider.tagged(filter).await?;
         // Do not rely on the provider's filter.
@@ -457,6 +451,63 @@ fn create_request(spec: &MachineSpec) -> Result<CreateRequest<'_>, ComputeCause>
     };
     let name = tags::server_name(&spec.name, spec.request_id);
     Ok(CreateRequest { spec, name, tags, user_data: user_data::cloud_config(spec, &key)? })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CloudSettings {
+    /// The API's address, if it is not the provider's own.
+    pub api: Option<String>,
+    /// The cluster's secret with the token, if the environment has none.
+    pub token_secret: Option<String>,
+    /// A file of mode 0600 with the token, if there is none in the environment or the secret.
+    pub token_file: Option<PathBuf>,
+    pub region: String,
+    pub size: String,
+    /// Their image: a name, or the provider's id.
+    pub image: String,
+    /// Their private network (VPC, subnet).
+    pub network: Option<String>,
+    /// Their firewall or security group.
+    pub firewall: Option<String>,
+    pub ipv6: bool,
+    /// More tags for them, besides raptor's own.
+    pub tags: Vec<String>,
+    /// Milliseconds until a new machine must accept an SSH login.
+    pub boot_timeout_ms: Option<u64>,
+}
+
+/// Enough for the slowest provider on a bad day.
+pub const BOOT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+
+impl CloudSettings {
+    fn boot_timeout(&self) -> Duration {
+        self.boot_timeout_ms.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
+    }
+
+    /// Refuses invalid settings, and an API address that would transmit the token unencrypted.
+    pub(crate) fn check(&self) -> Result<(), ComputeCause> {
+        let refuse = |path: &str, message: String| {
+            Err(ComputeCause::Settings { path: path.to_owned(), message })
+        };
+        for (path, value) in
+            [("region", &self.region), ("size", &self.size), ("image", &self.image)]
+        {
+            let sound = |character: char| !character.is_whitespace() && !character.is_control();
+            if value.is_empty() || !value.chars().all(sound) {
+                return refuse(path, format!("{value:?} is not a valid {path}"));
+            }
+        }
+        let Some(api) = &self.api else { return Ok(()) };
+        let Ok(url) = reqwest::Url::parse(api) else {
+            return refuse("api", format!("{api:?} is not a URL"));
+        };
+        if url.scheme() != "https" && !(url.scheme() == "http" && is_loopback(&url)) {
+            let why = "expected https://, to protect the token; http:// is only allowed for this computer";
+            return refuse("api", why.to_owned());
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]

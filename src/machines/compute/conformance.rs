@@ -9,8 +9,7 @@ use data_encoding::BASE32_NOPAD;
 use futures_util::future::BoxFuture;
 use raptor_model::{ClusterId, Labels, Machine, MachineSpec, Name, RequestId};
 
-use crate::compute::Driver;
-use crate::compute::error::ComputeError;
+use crate::compute::{ComputeError, Driver};
 
 /// How often a create is interrupted at a random time.
 const CRASHES: u32 = 6;
@@ -20,14 +19,11 @@ pub struct CheckResult {
     /// The requirement, as a sentence about the driver.
     pub promise: &'static str,
     pub took: Duration,
-    /// How the driver violated it; none if it passed.
     pub fault: Option<ConformanceViolation>,
 }
 
-/// How a driver violated a requirement.
 #[derive(Debug, thiserror::Error)]
 pub enum ConformanceViolation {
-    /// It could not do what was asked.
     #[error(transparent)]
     Failed(#[from] ComputeError),
     /// It did something else.
@@ -48,7 +44,6 @@ pub type LoginCheck<'a> = dyn Fn(Machine) -> BoxFuture<'a, Result<(), String>> +
 
 #[derive(Default)]
 pub struct ConformanceOptions<'a> {
-    /// Public keys that may log in to the machines.
     pub authorized_keys: Vec<String>,
     /// Creates are interrupted at random points of this time; default: the time that the first one took.
     pub create_time: Option<Duration>,
@@ -111,7 +106,6 @@ enum Check {
 }
 
 impl Check {
-    /// Number of machines that it creates.
     fn machines(self) -> u32 {
         match self {
             Self::Available | Self::Nothing | Self::NothingLeft => 0,

@@ -4,27 +4,27 @@
 //! container's name is `raptor-<request id>`, so the engine itself prevents two for one request.
 
 mod container;
-mod image;
 mod service_containers;
-pub mod settings;
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::retry::retry_until;
+use serde::Deserialize;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::compute::docker::container::Container;
-use crate::compute::docker::image::DockerImage;
-use crate::compute::docker::settings::DockerSettings;
-use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::{Availability, Driver, host_key_parser};
+use crate::compute::{Availability, ComputeCause, ComputeError, Driver, host_key_parser};
 
 pub use service_containers::remove_service_containers;
 
@@ -69,7 +69,6 @@ const IMAGE_TIMEOUT: Duration = Duration::from_secs(900);
 /// How long a new container may be unreachable: another one may have had its address a moment ago.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit of one connection attempt, and the pause after it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -79,7 +78,6 @@ const THREADS_SINCE: [u64; 3] = [20, 10, 10];
 
 const DEFAULT_NETWORK: &str = "bridge";
 
-/// A compute type with the driver `docker`.
 #[derive(Debug)]
 pub struct DockerDriver {
     compute_type: String,
@@ -501,6 +499,167 @@ fn is_too_old(version: &str) -> bool {
     let plain = version.split(['-', '+']).next().unwrap_or_default();
     let parts: Vec<u64> = plain.split('.').map_while(|part| part.parse().ok()).collect();
     parts.len() == THREADS_SINCE.len() && parts[..] < THREADS_SINCE[..]
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DockerSettings {
+    /// The client program: `docker`, `podman`, or a path.
+    pub program: String,
+    /// A ready image with `/bin/sh`, `sshd` and `ssh-keygen`. It is pulled if the engine lacks it. Without
+    /// it, an image is built from the Dockerfile.
+    pub image: Option<String>,
+    /// A Dockerfile to use instead of the built-in one. It is built without a context.
+    pub dockerfile: Option<PathBuf>,
+    /// The base image of the Dockerfile: its `BASE` argument.
+    pub base_image: String,
+    /// The network of the machines; default: the engine's default.
+    pub network: Option<String>,
+    /// More arguments for `docker run`, such as `--memory=1g` or `--cap-add=NET_ADMIN`.
+    pub run_arguments: Vec<String>,
+}
+
+impl Default for DockerSettings {
+    fn default() -> Self {
+        Self {
+            program: "docker".to_owned(),
+            image: None,
+            dockerfile: None,
+            base_image: "debian:trixie".to_owned(),
+            network: None,
+            run_arguments: Vec::new(),
+        }
+    }
+}
+
+impl DockerSettings {
+    /// Refuses names that the client would treat as options.
+    pub(crate) fn check(&self) -> Result<(), ComputeCause> {
+        let refuse = |path: &str, value: &str, what: &str| {
+            let message = format!("{value:?} is not a valid {what}");
+            Err(ComputeCause::Settings { path: path.to_owned(), message })
+        };
+        let unsafe_word = |word: &str| {
+            word.is_empty()
+                || word.starts_with('-')
+                || word.chars().any(|character| character.is_whitespace() || character.is_control())
+        };
+        if self.program.is_empty() {
+            return refuse("program", &self.program, "program");
+        }
+        for (path, image) in
+            [("image", self.image.as_ref()), ("base_image", Some(&self.base_image))]
+        {
+            if let Some(image) = image.filter(|image| unsafe_word(image)) {
+                return refuse(path, image, "image name");
+            }
+        }
+        if let Some(network) = self.network.as_ref().filter(|network| unsafe_word(network)) {
+            return refuse("network", network, "network name");
+        }
+        Ok(())
+    }
+}
+
+const DOCKERFILE: &str = include_str!("../../../compute_types/docker/Dockerfile");
+
+/// A slow connection needs minutes for 120 MB.
+const GET_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+#[derive(Debug)]
+struct DockerImage {
+    source: ImageSource,
+    /// When many machines are created at once, one gets the image and the others wait.
+    one_gets_it: Mutex<()>,
+}
+
+#[derive(Debug)]
+enum ImageSource {
+    Ready { image: String },
+    Built { dockerfile: Option<PathBuf>, base_image: String },
+}
+
+impl DockerImage {
+    fn new(settings: &DockerSettings) -> Self {
+        let source = match &settings.image {
+            Some(image) => ImageSource::Ready { image: image.clone() },
+            None => ImageSource::Built {
+                dockerfile: settings.dockerfile.clone(),
+                base_image: settings.base_image.clone(),
+            },
+        };
+        Self { source, one_gets_it: Mutex::new(()) }
+    }
+
+    /// The image's name. For a built image, it contains a hash of everything that it is built from, so an
+    /// image with this name is always up to date.
+    async fn name(&self) -> Result<String, ComputeCause> {
+        match &self.source {
+            ImageSource::Ready { image } => Ok(image.clone()),
+            ImageSource::Built { dockerfile, base_image } => {
+                Ok(name_of_built(&read_dockerfile(dockerfile.as_ref()).await?, base_image))
+            }
+        }
+    }
+
+    async fn ensure(&self, client: &DockerClient) -> Result<(), ComputeCause> {
+        let _one = self.one_gets_it.lock().await;
+        let name = self.name().await?;
+        if is_here(client, &name).await? {
+            return Ok(());
+        }
+        let got = match &self.source {
+            ImageSource::Ready { image } => {
+                let arguments = ["pull", "--quiet", image];
+                client.run(DockerCommand::new(&arguments).timeout(GET_TIMEOUT)).await
+            }
+            ImageSource::Built { dockerfile, base_image } => {
+                let text = read_dockerfile(dockerfile.as_ref()).await?;
+                let base = format!("BASE={base_image}");
+                let arguments = ["build", "--quiet", "--tag", &name, "--build-arg", &base, "-"];
+                let call =
+                    DockerCommand::new(&arguments).input(text.as_bytes()).timeout(GET_TIMEOUT);
+                client.run(call).await
+            }
+        };
+        let Err(error) = got else { return Ok(()) };
+        Err(ComputeCause::Docker(match error.refusal() {
+            Some(why) => DockerError::ImageUnavailable { image: name, message: why.to_owned() },
+            None => error,
+        }))
+    }
+
+    /// For people: its name and whether the engine has it.
+    async fn describe(&self, client: &DockerClient) -> Result<String, ComputeCause> {
+        let name = self.name().await?;
+        let state = match (&self.source, is_here(client, &name).await?) {
+            (_, true) => "is ready",
+            (ImageSource::Ready { .. }, false) => "will be pulled",
+            (ImageSource::Built { .. }, false) => "will be built",
+        };
+        Ok(format!("image {name} {state}"))
+    }
+}
+
+async fn is_here(client: &DockerClient, name: &str) -> Result<bool, ComputeCause> {
+    let arguments = ["image", "inspect", name];
+    let found: Vec<Value> = client.inspect(DockerCommand::new(&arguments)).await?;
+    Ok(!found.is_empty())
+}
+
+async fn read_dockerfile(path: Option<&PathBuf>) -> Result<String, ComputeCause> {
+    match path {
+        None => Ok(DOCKERFILE.to_owned()),
+        Some(path) => tokio::fs::read_to_string(path)
+            .await
+            .map_err(|source| ComputeCause::io("read", path, source)),
+    }
+}
+
+fn name_of_built(dockerfile: &str, base_image: &str) -> String {
+    let digest = Sha256::new().chain_update(base_image).chain_update([0]).chain_update(dockerfile);
+    let digest = HEXLOWER.encode(&digest.finalize());
+    format!("raptor-machine:{}", &digest[..16])
 }
 
 #[cfg(test)]

@@ -7,27 +7,21 @@ use async_trait::async_trait;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId, SshDestination};
 use raptor_sys::sync::lock;
 
-use crate::compute::error::ComputeError;
-use crate::compute::{Availability, Driver};
+use crate::compute::{Availability, ComputeError, Driver};
 
 /// A requirement that a fake violates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlantedFault {
-    /// A second create returns a second machine.
     ForgetsRequests,
     /// A list contains every cluster's machines.
     ListsAllClusters,
-    /// The label with the request id is lost.
     LosesLabels,
     /// Destroy checks only the id, not the labels.
     DestroysById,
-    /// Destroying a missing machine is an error.
     MissesTheGone,
-    /// Destroy does nothing.
     KeepsMachines,
 }
 
-/// Machines in memory, by id.
 #[derive(Debug, Default)]
 pub(crate) struct FakeDriver {
     flaw: Option<PlantedFault>,

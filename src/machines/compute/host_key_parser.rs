@@ -2,7 +2,6 @@
 
 use data_encoding::BASE64;
 
-/// Most host keys to accept from one machine.
 const HOST_KEYS_MAX: usize = 8;
 
 /// The `TYPE BASE64` of each line that is a public key. Everything else is dropped, since the result is

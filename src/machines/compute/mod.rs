@@ -1,45 +1,44 @@
-//! Drivers, which create and destroy machines. One file for each.
+//! Drivers, which create and destroy machines, with their errors and catalogs. Each driver has a file of its
+//! own.
 //!
 //! A driver labels each machine with the id of its request, so that it can be found again after a crash.
 //! `conformance.rs` tests what all drivers must do.
 
-pub mod catalog;
 pub mod cloud;
 pub mod conformance;
 pub mod docker;
-pub mod error;
-#[cfg(test)]
-pub(crate) mod fake;
 mod host_key_parser;
 pub mod local;
 pub mod plugin;
 mod private_file;
 pub mod vagrant;
 
-use std::path::Path;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, RequestId};
+use raptor_sys::docker::DockerError;
+use raptor_sys::error::SystemError;
+use raptor_sys::files::FileError;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::compute::catalog::Catalog;
-use crate::compute::cloud::settings::CloudSettings;
-use crate::compute::docker::DockerDriver;
-use crate::compute::docker::settings::DockerSettings;
-use crate::compute::error::{ComputeCause, ComputeError};
+use crate::compute::cloud::CloudSettings;
+use crate::compute::cloud::error::CloudCause;
+use crate::compute::docker::{DockerDriver, DockerSettings};
 use crate::compute::local::{LocalDriver, LocalSettings};
-use crate::compute::plugin::PluginDriver;
-use crate::compute::plugin::settings::PluginSettings;
-use crate::compute::vagrant::VagrantDriver;
-use crate::compute::vagrant::settings::VagrantSettings;
+use crate::compute::plugin::{PluginCause, PluginDriver, PluginSettings};
+use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 
-pub use catalog::{CatalogEntry, MachineSize};
-pub use cloud::settings::BOOT_TIMEOUT_DEFAULT;
+pub use cloud::BOOT_TIMEOUT_DEFAULT;
 pub use conformance::{CheckResult, ConformanceOptions};
-pub use local::supervisor::SupervisorRecord;
+pub use local::SupervisorRecord;
 
 /// A compute type: creates, finds and destroys machines.
 ///
@@ -47,7 +46,6 @@ pub use local::supervisor::SupervisorRecord;
 /// was started.
 #[async_trait]
 pub trait Driver: Send + Sync {
-    /// The compute type's name in the configuration.
     fn name(&self) -> &str;
 
     /// Its error for a `step` that failed: `start the container`.
@@ -60,30 +58,19 @@ pub trait Driver: Send + Sync {
         ComputeError::new(self.name(), machine, step, cause)
     }
 
-    /// Checks whether it can create machines at the moment.
-    ///
-    /// # Errors
-    /// The cause says what prevents it.
     async fn check(&self) -> Result<Availability, ComputeError>;
 
-    /// Creates and starts the machine for `spec.request_id`. A second call returns the same machine.
-    ///
-    /// # Errors
-    /// There is no machine. The driver removes incomplete ones if it can; others can be found by their
-    /// request id.
+    /// Creates and starts the machine for `spec.request_id`. A second call returns the same machine. After an
+    /// error the driver removes an incomplete machine if it can; else its request id finds it.
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError>;
 
-    /// The machine with this request id, if it exists.
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError>;
 
     /// All machines with this cluster's id, by name.
     async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError>;
 
     /// Destroys a machine and all its data. A missing machine counts as success. It never touches a machine
-    /// with another request id or cluster.
-    ///
-    /// # Errors
-    /// The machine may still exist.
+    /// with another request id or cluster. After an error the machine may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
     /// Starts a stopped machine. Returns false if this compute type cannot start machines.
@@ -120,7 +107,6 @@ pub trait Driver: Send + Sync {
     }
 }
 
-/// A compute type that can create machines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Availability {
     /// A description for people: `Docker 28.2.2, image debian is ready`.
@@ -130,7 +116,6 @@ pub struct Availability {
 /// The driver whose machines are processes on this computer.
 pub const LOCAL_DRIVER: &str = "local";
 
-/// The drivers that [`open`] knows.
 pub const DRIVERS: [&str; 9] = [
     "digitalocean",
     "docker",
@@ -211,7 +196,6 @@ pub fn open_with(
     }
 }
 
-/// Converts a driver's settings to their type.
 fn typed<T: DeserializeOwned>(
     parameters: serde_json::Map<String, Value>,
 ) -> Result<T, ComputeCause> {
@@ -222,6 +206,194 @@ fn typed<T: DeserializeOwned>(
         }
     })
 }
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Catalog {
+    /// Regions, as `region` takes them.
+    pub regions: Vec<CatalogEntry>,
+    /// Sizes, as `size` takes them.
+    pub sizes: Vec<MachineSize>,
+    /// Images, as `image` takes them.
+    pub images: Vec<CatalogEntry>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CatalogEntry {
+    /// Its name in the configuration.
+    pub name: String,
+    #[serde(default)]
+    pub description: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct MachineSize {
+    /// Its name in the configuration.
+    pub name: String,
+    pub processors: u64,
+    pub memory_mb: u64,
+    /// Disk in GB; 0 if it has none of its own.
+    #[serde(default)]
+    pub disk_gb: u64,
+    /// Its price, if the provider publishes it.
+    #[serde(default)]
+    pub price: Option<Price>,
+}
+
+/// A price for one month, before taxes if the provider says so.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Price {
+    pub monthly: f64,
+    /// The currency's code, such as `USD`.
+    pub currency: String,
+}
+
+impl Catalog {
+    pub fn sorted(mut self) -> Self {
+        self.regions.sort();
+        self.images.sort();
+        self.sizes.sort_by(|left, right| {
+            let monthly =
+                |size: &MachineSize| size.price.as_ref().map_or(f64::MAX, |price| price.monthly);
+            monthly(left).total_cmp(&monthly(right)).then_with(|| left.name.cmp(&right.name))
+        });
+        self
+    }
+}
+
+/// A step of a driver that failed. The cause is its source.
+#[derive(Debug, thiserror::Error)]
+pub struct ComputeError {
+    pub compute_type: String,
+    pub machine: Option<Name>,
+    /// The step as an infinitive: `start the container`.
+    pub step: &'static str,
+    #[source]
+    pub cause: Box<ComputeCause>,
+}
+
+impl ComputeError {
+    /// `compute_type` could not do `step` for `machine` because of `cause`.
+    pub fn new(
+        compute_type: &str,
+        machine: Option<&Name>,
+        step: &'static str,
+        cause: ComputeCause,
+    ) -> Self {
+        let compute_type = compute_type.to_owned();
+        Self { compute_type, machine: machine.cloned(), step, cause: Box::new(cause) }
+    }
+
+    pub fn hint(&self) -> String {
+        self.cause.hint()
+    }
+}
+
+impl fmt::Display for ComputeError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}: ", self.compute_type)?;
+        if let Some(machine) = &self.machine {
+            write!(formatter, "machine {machine}: ")?;
+        }
+        write!(formatter, "could not {}", self.step)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ComputeCause {
+    #[error("{driver:?} is not a driver ({})", DRIVERS.join(", "))]
+    UnknownDriver { driver: String },
+    #[error("{path}: {message}")]
+    Settings {
+        /// The setting's path, `.` for all of them.
+        path: String,
+        message: String,
+    },
+    #[error("{what} {why}")]
+    Request { what: &'static str, why: &'static str },
+    /// Something else has the machine's name or folder.
+    #[error("{holder} is already in use by something else")]
+    NameTaken {
+        /// The container's name, or the folder.
+        holder: String,
+    },
+    /// The machine was created and stopped before its sshd answered.
+    #[error("it stopped while booting: {console}")]
+    DidNotBoot {
+        /// Its last lines.
+        console: String,
+    },
+    #[error("the container runs, but this computer cannot reach {address}: {why}")]
+    ContainerUnreachable {
+        address: IpAddr,
+        /// Known problems of the engine's setup.
+        why: String,
+    },
+    #[error(transparent)]
+    Cloud(#[from] CloudCause),
+    #[error(transparent)]
+    Plugin(#[from] PluginCause),
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error(transparent)]
+    System(#[from] SystemError),
+}
+
+impl From<FileError> for ComputeCause {
+    fn from(error: FileError) -> Self {
+        Self::io(error.action, error.path, error.source)
+    }
+}
+
+impl ComputeCause {
+    pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
+        SystemError::io(action, path, source).into()
+    }
+
+    pub(crate) fn timed_out(what: String, after: Duration) -> Self {
+        SystemError::TimedOut { what, after }.into()
+    }
+
+    pub fn hint(&self) -> String {
+        match self {
+            Self::UnknownDriver { .. } => {
+                format!("set the compute type's driver to one of: {}", DRIVERS.join(", "))
+            }
+            Self::Settings { path, .. } => format!("correct {path} in the compute type's settings"),
+            Self::Request { what, .. } => format!("correct {what} and try again"),
+            Self::Docker(DockerError::ImageUnavailable { .. }) => {
+                "check the connection to the registry, or set `image` of the compute type to a local \
+                 image with sshd (`docker image ls`)"
+                .to_owned()
+            }
+            Self::NameTaken { holder } => format!("remove or rename {holder}, or choose another name"),
+            Self::DidNotBoot { .. } => {
+                "the image needs /bin/sh, ssh-keygen and sshd: choose another `image`".to_owned()
+            }
+            Self::ContainerUnreachable { .. } => {
+                "use an engine that runs as root on this computer, or another compute type such as \
+                 `local`"
+                    .to_owned()
+            }
+            Self::Cloud(cause) => cause.hint(),
+            Self::Plugin(cause) => cause.hint(),
+            Self::System(cause) | Self::Docker(DockerError::System(cause)) => {
+                let addition = match cause {
+                    SystemError::ProgramMissing { .. } => ", or choose another compute type such as `local`",
+                    SystemError::DoesNotEnd { .. } => {
+                        ", such as a disk that does not answer; when it has ended, run `raptor destroy` again"
+                    }
+                    _ => "",
+                };
+                cause.hint() + addition
+            }
+            Self::Docker(cause) => cause.hint(),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod fake;
 
 #[cfg(test)]
 mod tests {

@@ -3,29 +3,32 @@
 //! `docs/drivers.md` describes the protocol. Answers are verified: a machine must have the requested labels,
 //! and only a machine with the right labels is destroyed.
 
-pub mod error;
-pub mod find;
-mod process;
-pub mod settings;
+pub mod process;
 pub mod wire;
 
+use std::collections::BTreeMap;
+use std::env;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use raptor_model::text_decoding::without_marks;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::sync::OnceCell;
+use zeroize::Zeroizing;
 
-use crate::compute::catalog::Catalog;
-use crate::compute::error::{ComputeCause, ComputeError};
-use crate::compute::plugin::error::PluginCause;
-use crate::compute::plugin::process::PluginCall;
-use crate::compute::plugin::settings::PluginSettings;
-use crate::compute::plugin::wire::{CallInput, Method, PluginDescription, PluginMachine, VERSION};
-use crate::compute::{Availability, Driver, SecretLookup, no_secrets};
+use crate::compute::plugin::process::{PREFIX, PluginCall};
+use crate::compute::plugin::wire::{
+    CallInput, Method, PluginDescription, PluginErrorCode, PluginMachine, VERSION,
+};
+use crate::compute::{
+    Availability, Catalog, ComputeCause, ComputeError, Driver, SecretLookup, no_secrets,
+    private_file,
+};
 
 /// Most attempts when the plug-in says that a retry may work.
 const ATTEMPTS: u32 = 4;
@@ -37,7 +40,6 @@ enum PluginLocation {
     At(PathBuf),
 }
 
-/// A compute type with the driver `plugin`.
 pub struct PluginDriver {
     compute_type: String,
     place: PluginLocation,
@@ -56,11 +58,10 @@ impl PluginDriver {
         secrets: SecretLookup,
     ) -> Self {
         let name = settings.plugin.clone().unwrap_or_else(|| compute_type.to_owned());
-        let folders = find::folders(settings.folder.as_deref(), own);
+        let folders = process::plugin_folders(settings.folder.as_deref(), own);
         Self { secrets, ..Self::of(compute_type, settings, PluginLocation::Named(name, folders)) }
     }
 
-    /// Uses the plug-in at the absolute path `path`.
     pub fn at(compute_type: &str, settings: PluginSettings, path: &Path) -> Self {
         Self::of(compute_type, settings, PluginLocation::At(path.to_owned()))
     }
@@ -72,15 +73,12 @@ impl PluginDriver {
 
     pub fn program(&self) -> Result<PathBuf, PluginCause> {
         match &self.place {
-            PluginLocation::Named(name, folders) => find::find(name, folders),
+            PluginLocation::Named(name, folders) => process::find(name, folders),
             PluginLocation::At(path) => Ok(path.clone()),
         }
     }
 
-    /// The plug-in's description of itself.
-    ///
-    /// # Errors
-    /// It fails, or does not support our protocol version.
+    /// The plug-in's description of itself. It must support our protocol version.
     pub async fn describe(&self) -> Result<&PluginDescription, ComputeCause> {
         self.description
             .get_or_try_init(|| async {
@@ -129,7 +127,7 @@ impl PluginDriver {
         timeout: Duration,
     ) -> Result<Value, ComputeCause> {
         let program = self.program()?;
-        find::examine(&program, self.settings.sha256.as_deref())?;
+        process::examine(&program, self.settings.sha256.as_deref())?;
         let secrets = self.settings.read_secrets(&self.secrets)?;
         let question = CallInput {
             parameters,
@@ -151,7 +149,7 @@ impl PluginDriver {
 
     fn malformed_response(&self, verb: Method, why: String) -> ComputeCause {
         let name = match &self.place {
-            PluginLocation::Named(name, _) => format!("{}{name}", find::PREFIX),
+            PluginLocation::Named(name, _) => format!("{}{name}", process::PREFIX),
             PluginLocation::At(path) => path.display().to_string(),
         };
         PluginCause::Malformed { call: format!("{name} {}", verb.name()), why }.into()
@@ -306,6 +304,221 @@ impl Driver for PluginDriver {
         let catalog: Catalog = self.ask(Method::Catalog, json!({}), timeout).await.map_err(fail)?;
         Ok(Some(catalog.sorted()))
     }
+}
+
+/// Why a call failed. `message` is the plug-in's own message.
+#[derive(Debug, thiserror::Error)]
+pub enum PluginCause {
+    #[error("cannot find the program {PREFIX}{name} in {}", listed(folders))]
+    Missing { name: String, folders: Vec<PathBuf> },
+    #[error("refusing to run {path:?}: {why}")]
+    Distrusted { path: PathBuf, why: String },
+    /// Its SHA-256 is not the configured one.
+    #[error("the SHA-256 of {path:?} is {found}, but the configuration requires {expected}")]
+    Digest { path: PathBuf, expected: String, found: String },
+    #[error("cannot read the secret {name:?}: {why}")]
+    Secret {
+        /// Its name in the settings.
+        name: String,
+        why: String,
+    },
+    #[error("`{call}` ended without an answer ({ending}): {message}")]
+    Silent {
+        call: String,
+        ending: String,
+        /// The last lines of its log.
+        message: String,
+    },
+    /// Its output is not valid.
+    #[error("`{call}` violated the protocol: {why}")]
+    Malformed { call: String, why: String },
+    #[error("`{call}` failed: {message}")]
+    Refused {
+        call: String,
+        code: PluginErrorCode,
+        message: String,
+        /// When a retry may work; none if it will not.
+        retry: Option<Duration>,
+    },
+}
+
+fn listed(folders: &[PathBuf]) -> String {
+    let shown: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
+    shown.join(", ")
+}
+
+impl PluginCause {
+    pub fn hint(&self) -> String {
+        match self {
+            Self::Missing { name, folders } => {
+                let folder = folders.first().map(|folder| folder.display().to_string());
+                let folder = folder.unwrap_or_else(|| "a folder of PATH".to_owned());
+                format!(
+                    "put an executable {PREFIX}{name} into {folder}; `raptor compute ls` lists the installed ones"
+                )
+            }
+            Self::Distrusted { path, .. } => {
+                format!(
+                    "check that {} is a program and that only its owner can write it (`chmod 0755`)",
+                    path.display()
+                )
+            }
+            Self::Digest { .. } => {
+                "check what changed in it, then update `sha256` of the compute type".to_owned()
+            }
+            Self::Secret { .. } => {
+                "set it in `secrets` of the compute type to a file of mode 0600 or to `$VARIABLE`"
+                    .to_owned()
+            }
+            Self::Silent { .. } | Self::Malformed { .. } => {
+                "test it with `raptor compute conformance`, or ask its author".to_owned()
+            }
+            Self::Refused { code, .. } => match code {
+                PluginErrorCode::Auth => "check that its secrets are set and still valid",
+                PluginErrorCode::Quota => {
+                    "destroy machines that you do not need, or ask the provider for a higher limit"
+                }
+                PluginErrorCode::Invalid => "correct `settings` of the compute type",
+                PluginErrorCode::NotFound => "check that everything named in its settings exists",
+                PluginErrorCode::Conflict => "remove or rename the conflicting object",
+                PluginErrorCode::Unsupported | PluginErrorCode::UnsupportedVersion => {
+                    "check whether there is a newer version of the plug-in"
+                }
+                PluginErrorCode::RateLimited
+                | PluginErrorCode::Unavailable
+                | PluginErrorCode::Timeout
+                | PluginErrorCode::Other => "try again later, or choose another compute type",
+            }
+            .to_owned(),
+        }
+    }
+}
+
+/// The largest secret: a private key has about 3 KiB.
+const SECRET_SIZE_MAX: u64 = 64 * 1024;
+/// Prefix for the name of a secret of the cluster.
+const SEALED_PREFIX: &str = "secret:";
+const DAY_MS: u64 = 24 * 3_600_000;
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PluginSettings {
+    /// The plug-in: `NAME` of `raptor-driver-NAME`. Default: the compute type's name.
+    pub plugin: Option<String>,
+    /// A folder to search before all others.
+    pub folder: Option<PathBuf>,
+    /// The program's SHA-256 in hexadecimal: no other program is run.
+    pub sha256: Option<String>,
+    pub settings: Map<String, Value>,
+    /// Secrets for the plug-in: for each a file of mode 0600, `$VARIABLE`, or `secret:NAME` for a secret of
+    /// the cluster.
+    pub secrets: BTreeMap<String, String>,
+    /// Environment variables that it gets besides the usual ones.
+    pub environment: Vec<String>,
+    /// Milliseconds until it must answer.
+    pub timeout_ms: u64,
+    /// Milliseconds for creating a machine.
+    pub create_timeout_ms: u64,
+    /// Milliseconds until a new machine must accept an SSH login.
+    pub boot_timeout_ms: Option<u64>,
+}
+
+impl Default for PluginSettings {
+    fn default() -> Self {
+        Self {
+            plugin: None,
+            folder: None,
+            sha256: None,
+            settings: Map::new(),
+            secrets: BTreeMap::new(),
+            environment: Vec::new(),
+            timeout_ms: 60_000,
+            create_timeout_ms: 600_000,
+            boot_timeout_ms: None,
+        }
+    }
+}
+
+impl PluginSettings {
+    /// Refuses names with a path, and unreasonable time limits.
+    pub fn check(&self) -> Result<(), ComputeCause> {
+        let refuse = |path: &str, message: String| {
+            Err(ComputeCause::Settings { path: path.to_owned(), message })
+        };
+        if let Some(name) = self.plugin.as_ref().filter(|name| !is_name(name)) {
+            return refuse("plugin", format!("{name:?} is not a valid plug-in name"));
+        }
+        if let Some(folder) = self.folder.as_ref().filter(|folder| !folder.is_absolute()) {
+            return refuse("folder", format!("{} does not begin with '/'", folder.display()));
+        }
+        let is_digest =
+            |text: &&String| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if let Some(text) = self.sha256.as_ref().filter(|text| !is_digest(text)) {
+            return refuse("sha256", format!("{text:?} is not a SHA-256 (64 hexadecimal digits)"));
+        }
+        for (path, value) in
+            [("timeout_ms", self.timeout_ms), ("create_timeout_ms", self.create_timeout_ms)]
+        {
+            if !(100..=DAY_MS).contains(&value) {
+                return refuse(path, format!("expected 100 to {DAY_MS}, found {value}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms)
+    }
+
+    fn create_timeout(&self) -> Duration {
+        Duration::from_millis(self.create_timeout_ms)
+    }
+
+    /// Reads the secrets for each call: a token may have been renewed. `sealed` decrypts the cluster's own.
+    fn read_secrets(&self, sealed: &SecretLookup) -> Result<Secrets, PluginCause> {
+        let read = |(name, place): (&String, &String)| {
+            let secret = if let Some(variable) = place.strip_prefix('$') {
+                env::var(variable).map(Zeroizing::new).map_err(|_| format!("{variable} is not set"))
+            } else if let Some(secret) = place.strip_prefix(SEALED_PREFIX) {
+                sealed(secret).map_err(|why| format!("{place}: {why}"))
+            } else {
+                read_secret(Path::new(place))
+            };
+            let refuse = |why| PluginCause::Secret { name: name.clone(), why };
+            Ok((name.clone(), secret.map_err(refuse)?))
+        };
+        self.secrets.iter().map(read).collect::<Result<_, _>>().map(Secrets)
+    }
+}
+
+/// Whether it is the `NAME` of a `raptor-driver-NAME`.
+fn is_name(text: &str) -> bool {
+    (1..=63).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && !text.starts_with(['-', '.'])
+}
+
+/// Secrets by name; wiped when dropped, and `Debug` does not show them.
+#[derive(Default)]
+struct Secrets(BTreeMap<String, Zeroizing<String>>);
+
+impl Secrets {
+    /// The secrets themselves. Use them only in the request to the plug-in.
+    fn reveal(&self) -> BTreeMap<&str, &str> {
+        self.0.iter().map(|(name, secret)| (name.as_str(), secret.as_str())).collect()
+    }
+
+    /// Removes the secrets from `text`, in case a plug-in repeated one.
+    fn redact(&self, text: &str) -> String {
+        let secrets = self.0.values().filter(|secret| !secret.is_empty());
+        secrets.fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "[secret]"))
+    }
+}
+
+fn read_secret(path: &Path) -> Result<Zeroizing<String>, String> {
+    let refuse = |why| format!("{}: {why}", path.display());
+    let text = private_file::read(path, SECRET_SIZE_MAX).map_err(refuse)?;
+    Ok(Zeroizing::new(without_marks(&text).to_owned()))
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 //! unknown; the next caller waits for it.
 
 mod project;
-pub mod settings;
 
 use std::fs::{self, File};
 use std::io;
@@ -18,37 +17,31 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, stream};
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
-use raptor_sys::process::ProcessStat;
-use raptor_sys::process_group::ProcessGroup;
-use raptor_sys::stderr_tail::last_lines;
+use raptor_sys::process::{ProcessGroup, ProcessStat, last_lines};
 use raptor_sys::sync::lock;
 use rustix::process::Signal;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use crate::compute::error::{ComputeCause, ComputeError};
 use crate::compute::local::lock_machines;
 use crate::compute::vagrant::project::{Project, SshAddress};
-use crate::compute::vagrant::settings::VagrantSettings;
-use crate::compute::{Availability, Driver};
+use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
 
-/// Time limit for calls that create nothing.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit for the greeting of an sshd.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long Vagrant may clean up after Ctrl-C before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two attempts while another Vagrant works on the same machine.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
-/// Machines to check at the same time.
 const CONCURRENT_CHECKS: usize = 16;
 /// Vagrant's message for a machine that another Vagrant works on (2.2 to 2.4).
 const BUSY: &str = "is already executing an action on the machine";
 /// Most bytes to read from the end of a log.
 const LOG_SIZE_MAX: usize = 64 * 1024;
 
-/// A compute type with the driver `vagrant`.
 #[derive(Debug)]
 pub struct VagrantDriver {
     compute_type: String,
@@ -92,7 +85,6 @@ impl VagrantDriver {
         SystemError::cannot_run(&self.settings.program, source).into()
     }
 
-    /// Runs a call that creates nothing and returns its standard output.
     async fn ask(&self, folder: &Path, arguments: &[&str]) -> Result<String, ComputeCause> {
         let command = format!("vagrant {}", arguments[0]);
         let mut call = self.command(folder, arguments);
@@ -331,6 +323,98 @@ impl Driver for VagrantDriver {
         let done = self.remove(machine).await;
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
+}
+
+/// The provider that creates containers from images: it has no boxes.
+const DOCKER: &str = "docker";
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VagrantSettings {
+    /// The program: `vagrant`, or a path.
+    pub program: String,
+    /// Vagrant's provider; by default, Vagrant chooses.
+    pub provider: Option<String>,
+    #[serde(rename = "box")]
+    pub box_name: Option<String>,
+    pub box_version: Option<String>,
+    /// Address or file of the box, if it is not in Vagrant's catalogue.
+    pub box_url: Option<String>,
+    pub memory_mb: Option<u64>,
+    pub cpus: Option<u64>,
+    /// Settings of the provider, by their names in a Vagrantfile.
+    pub provider_settings: Map<String, Value>,
+    /// Milliseconds for creating a machine, including the download of its box.
+    pub create_timeout_ms: u64,
+    /// Milliseconds for its boot.
+    pub boot_timeout_ms: u64,
+}
+
+impl Default for VagrantSettings {
+    fn default() -> Self {
+        Self {
+            program: "vagrant".to_owned(),
+            provider: None,
+            box_name: None,
+            box_version: None,
+            box_url: None,
+            memory_mb: None,
+            cpus: None,
+            provider_settings: Map::new(),
+            create_timeout_ms: 1_800_000,
+            boot_timeout_ms: 300_000,
+        }
+    }
+}
+
+impl VagrantSettings {
+    /// Refuses values that would be more than data in the Vagrantfile or on a command line.
+    pub(crate) fn check(&self) -> Result<(), ComputeCause> {
+        let refuse = |path: &str, message: String| {
+            Err(ComputeCause::Settings { path: path.to_owned(), message })
+        };
+        if self.program.is_empty() {
+            return refuse("program", "expected a program".to_owned());
+        }
+        if let Some(provider) = self.provider.as_ref().filter(|provider| !is_word(provider)) {
+            return refuse("provider", format!("{provider:?} is not a valid provider name"));
+        }
+        if let Some(key) = self.provider_settings.keys().find(|key| !is_word(key)) {
+            return refuse("provider_settings", format!("{key:?} is not a valid setting name"));
+        }
+        let has_own = !self.provider_settings.is_empty();
+        let has_size = self.memory_mb.is_some() || self.cpus.is_some();
+        if self.provider.is_none() && (has_own || has_size) {
+            let message = "is needed for memory_mb, cpus and provider_settings";
+            return refuse("provider", message.to_owned());
+        }
+        if self.provider.as_deref() == Some(DOCKER) && has_size {
+            let message = "for the provider docker, set \"create_args\" such as [\"--memory=1g\"] in \
+                           provider_settings";
+            return refuse("memory_mb", message.to_owned());
+        }
+        if self.provider.as_deref() != Some(DOCKER) && self.box_name.is_none() {
+            return refuse("box", "is missing".to_owned());
+        }
+        Ok(())
+    }
+
+    /// The box, if the provider has boxes.
+    fn box_for_provider(&self) -> Option<&str> {
+        self.box_name.as_deref().filter(|_| self.provider.as_deref() != Some(DOCKER))
+    }
+
+    fn create_timeout(&self) -> Duration {
+        Duration::from_millis(self.create_timeout_ms)
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    (1..=63).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
+        && !text.starts_with(|character: char| character.is_ascii_digit())
 }
 
 #[cfg(test)]

@@ -34,11 +34,7 @@ pub enum ArtefactError {
     NoDigest(String),
     /// The content has another SHA-256.
     #[error("its SHA-256 is {found}, not {expected}")]
-    OtherBytes {
-        /// The expected digest.
-        expected: String,
-        found: String,
-    },
+    OtherBytes { expected: String, found: String },
     /// Larger than a file of the store may be.
     #[error("it is larger than {} MiB", .0 >> 20)]
     TooLong(u64),
@@ -67,7 +63,6 @@ impl ArtefactStore {
         &self.folder
     }
 
-    /// The path of the artefact `digest`, if it is stored.
     pub fn find(&self, digest: &str) -> Option<PathBuf> {
         let path = self.folder.join(digest);
         (is_digest(digest) && path.is_file()).then_some(path)
@@ -84,7 +79,6 @@ impl ArtefactStore {
         self.open(digest, name, true)
     }
 
-    /// Stores `bytes` and returns their digest.
     pub fn keep(&self, bytes: &[u8]) -> Result<String, ArtefactError> {
         let digest = digest_of(bytes);
         let mut incoming = self.begin(&digest)?;
@@ -162,7 +156,6 @@ impl ArtefactStore {
     }
 }
 
-/// The digest of `bytes`, which is the artefact's name.
 pub fn digest_of(bytes: &[u8]) -> String {
     HEXLOWER.encode(&Sha256::digest(bytes))
 }
@@ -173,7 +166,6 @@ fn is_younger(path: &Path, than: Timestamp) -> bool {
     age.is_none_or(|age| age.as_millis() > u128::from(than.as_millis()))
 }
 
-/// A file that is still being written.
 #[derive(Debug)]
 pub struct IncomingArtefact {
     file: File,

@@ -11,11 +11,9 @@ use raptor_sys::files::FileError;
 
 use crate::config::jsonc::SYNTAX;
 
-/// Where a layer comes from.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LayerSource {
     File(PathBuf),
-    /// A module built into this program.
     Bundled(String),
     Document,
     /// All layers together: no single one is wrong.
@@ -49,14 +47,11 @@ pub enum Severity {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Problem {
     pub source: LayerSource,
-    /// The position in its text.
     pub position: Option<Position>,
     pub path: FieldPath,
-    /// What is wrong and what was expected.
     pub what: String,
     /// The known key that is most similar to this one.
     pub nearest: Option<String>,
-    /// The known keys at this place.
     pub known: Vec<String>,
     pub severity: Severity,
     /// The change of the document that fixes it.

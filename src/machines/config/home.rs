@@ -41,12 +41,10 @@ impl Home {
         &self.root
     }
 
-    /// The user's layer of the configuration.
     pub fn config_file(&self) -> PathBuf {
         self.root.join("mutable_config.json")
     }
 
-    /// Known clusters and the addresses of their members.
     pub fn contexts_file(&self) -> PathBuf {
         self.root.join("contexts.json")
     }
@@ -68,7 +66,6 @@ impl Home {
         self.root.join("images")
     }
 
-    /// Driver plug-ins (`raptor-driver-NAME`).
     pub fn drivers_folder(&self) -> PathBuf {
         self.root.join("drivers")
     }
@@ -119,7 +116,6 @@ impl Home {
         self.root.join("founding").join(format!("{cluster}.json"))
     }
 
-    /// The recovery keys.
     pub fn recovery_folder(&self) -> PathBuf {
         self.root.join("recovery")
     }
@@ -129,7 +125,6 @@ impl Home {
         self.recovery_folder().join(format!("{cluster}.key"))
     }
 
-    /// Last known addresses of the other members.
     pub fn peers_file(&self) -> PathBuf {
         self.agent_folder().join("peers.json")
     }
@@ -138,7 +133,6 @@ impl Home {
         self.agent_folder().join("document")
     }
 
-    /// The document as readable JSON.
     pub fn export_file(&self) -> PathBuf {
         self.agent_folder().join("mutable_config.json")
     }
@@ -152,12 +146,10 @@ impl Home {
         self.agent_folder().join("agent.lock")
     }
 
-    /// The tasks of services, with their files.
     pub fn services_folder(&self) -> PathBuf {
         self.root.join("services")
     }
 
-    /// The volumes of services that run as processes.
     pub fn volumes_folder(&self) -> PathBuf {
         self.root.join("volumes")
     }

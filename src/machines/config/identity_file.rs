@@ -58,7 +58,6 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityF
     Ok(Some(Zeroizing::new(read_bounded(path, SIZE_MAX)?)))
 }
 
-/// Reads the key, or generates one from `random` and stores it.
 pub(crate) fn load_or_create(
     path: &Path,
     random: impl FnMut(&mut [u8; 32]),

@@ -9,18 +9,15 @@ use crate::config::error::{self, LayerSource, Problem, Severity, nearest};
 
 const PROBLEMS_MAX: usize = 50;
 
-/// Where a value is, for messages.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ValueLocation<'p> {
     pub(super) source: &'p LayerSource,
-    /// The text of the value, if there is one.
     pub(super) text: Option<&'p str>,
     /// Path of the value in that text.
     pub(super) path: &'p FieldPath,
 }
 
 impl ValueLocation<'_> {
-    /// A problem at `path` below this place.
     pub(super) fn problem(&self, path: &FieldPath, what: impl Into<String>) -> Problem {
         let path = path.under(self.path);
         Problem {
@@ -91,7 +88,6 @@ fn find_lists(here: &FieldPath, given: &Value, read: &Value, found: &mut Vec<Fie
     }
 }
 
-/// Rewrites serde's message for users.
 pub(super) fn explain(problem: Problem, message: &str, unknown: Option<UnknownKey<'_>>) -> Problem {
     let Some(unknown) = unknown else {
         return Problem { what: explain_type(message), ..problem };

@@ -1,7 +1,7 @@
-//! Loads the merged, validated configuration that every command uses.
+//! Merges the layers of the configuration, and loads the validated result that every command uses.
 
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use raptor_model::{FieldPath, text_decoding};
 use raptor_sys::files::{FileError, read_bounded};
@@ -11,7 +11,6 @@ use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity
 use crate::config::home::Home;
 use crate::config::json_decoding::{ValueLocation, read_strictly};
 use crate::config::jsonc::{self, inexact};
-use crate::config::layers::{Layer, LayerName, Layers, merge, strip};
 use crate::config::module::{InlineModule, Modules};
 use crate::config::schema::Config;
 use crate::config::usable::BaseLayers;
@@ -19,15 +18,12 @@ use crate::config::usable::BaseLayers;
 /// Larger than any configuration file.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
-/// A valid configuration.
 #[derive(Debug, Clone)]
 pub struct LoadedConfig {
-    /// All layers merged.
     pub config: Config,
     pub layers: Layers,
     /// Problems in the document: invalid values that are ignored, contradictions, and unknown names.
     pub warnings: Vec<Problem>,
-    /// The modules, including those in the configuration.
     pub modules: Modules,
 }
 
@@ -204,6 +200,130 @@ fn locate(layers: &Layers, problem: Problem) -> Problem {
         path = path.parent();
     }
     problem
+}
+
+/// The layers, weakest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum LayerName {
+    Bundled,
+    /// Modules in the home folder.
+    Installed,
+    /// `mutable_config.json`.
+    File,
+    /// `config` in the replicated document.
+    Document,
+}
+
+impl LayerName {
+    pub const ALL: [Self; 4] = [Self::Bundled, Self::Installed, Self::File, Self::Document];
+
+    /// The name as `config show --layer` takes it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Bundled => "bundled",
+            Self::Installed => "installed",
+            Self::File => "file",
+            Self::Document => "document",
+        }
+    }
+}
+
+impl fmt::Display for LayerName {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(self.as_str())
+    }
+}
+
+impl std::str::FromStr for LayerName {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::ALL.into_iter().find(|name| name.as_str() == text).ok_or_else(|| {
+            format!("{text:?} is not a layer; choose bundled, installed, file or document")
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Layer {
+    pub name: LayerName,
+    pub source: LayerSource,
+    /// Its text, if it comes from a file, for line numbers.
+    pub text: Option<String>,
+    pub value: Value,
+}
+
+/// All layers, weakest first.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Layers(pub Vec<Layer>);
+
+impl Layers {
+    pub fn merged(&self) -> Value {
+        let mut merged = Value::Object(Map::new());
+        for layer in &self.0 {
+            merge(&mut merged, &layer.value);
+        }
+        merged
+    }
+
+    /// One layer's values; an empty object when there is none.
+    pub fn value(&self, name: LayerName) -> Value {
+        let mut value = Value::Object(Map::new());
+        for layer in self.0.iter().filter(|layer| layer.name == name) {
+            merge(&mut value, &layer.value);
+        }
+        value
+    }
+
+    /// One layer's values exactly as written, including nulls: for `config show --layer` and for changes to
+    /// the layer.
+    pub fn value_raw(&self, name: LayerName) -> Value {
+        let mut layers = self.0.iter().filter(|layer| layer.name == name);
+        match (layers.next(), layers.next()) {
+            (Some(only), None) => only.value.clone(),
+            _ => self.value(name),
+        }
+    }
+
+    /// The layer that determines the value at `path`: the strongest that sets it.
+    pub fn origin(&self, path: &FieldPath) -> Option<&Layer> {
+        self.0.iter().rev().find(|layer| path.find(&layer.value).is_some())
+    }
+}
+
+/// Merges `over` into `base`: objects merge key by key, null deletes, everything else replaces. This is the
+/// merge patch of RFC 7396.
+pub fn merge(base: &mut Value, over: &Value) {
+    let Value::Object(over) = over else {
+        *base = over.clone();
+        return;
+    };
+    if !base.is_object() {
+        *base = Value::Object(Map::new());
+    }
+    let Value::Object(base) = base else { return };
+    for (key, value) in over {
+        if value.is_null() {
+            base.remove(key);
+        } else {
+            merge(base.entry(key.clone()).or_insert(Value::Null), value);
+        }
+    }
+}
+
+const COMMENT: &str = "_comment";
+
+/// `value` without comments and without nulls, which only have a meaning in a merge.
+pub fn strip(value: &Value) -> Value {
+    match value {
+        Value::Object(map) => Value::Object(
+            map.iter()
+                .filter(|(key, value)| !key.starts_with(COMMENT) && !value.is_null())
+                .map(|(key, value)| (key.clone(), strip(value)))
+                .collect(),
+        ),
+        other => other.clone(),
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ pub mod home;
 pub mod identity_file;
 mod json_decoding;
 pub mod jsonc;
-pub mod layers;
 pub mod load;
 pub mod module;
 pub mod schema;
@@ -18,8 +17,7 @@ pub use artefact_store::{ArtefactError, ArtefactStore};
 pub use error::{ConfigError, Problem, Severity};
 pub use home::Home;
 pub use identity_file::IdentityFileError;
-pub use layers::LayerName;
-pub use load::LoadedConfig;
+pub use load::{LayerName, LoadedConfig};
 pub use module::manifest::{ModuleStep, PlacedFile, Script};
 pub use module::{InlineModule, Modules, ProvisioningModule};
 pub use schema::{

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::config::error::{LayerSource, Problem};
 use crate::config::json_decoding::{ValueLocation, read_strictly};
-use crate::config::layers::{merge, strip};
+use crate::config::load::{merge, strip};
 use crate::config::module::ModuleVariables;
 use crate::config::schema::Config;
 use crate::config::validate::validate;
@@ -27,7 +27,6 @@ const CANDIDATES_MAX: usize = 1_000;
 /// A valid configuration, and the problems in the document.
 pub(super) struct UsableConfig {
     pub(super) config: Config,
-    /// Invalid values, contradictions and unknown names.
     pub(super) problems: Vec<Problem>,
 }
 

@@ -7,12 +7,11 @@ use rustls::pki_types::pem::PemObject;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::compute::cloud::DRIVERS as CLOUDS;
-use crate::compute::cloud::settings::CloudSettings;
-use crate::compute::docker::settings::DockerSettings;
+use crate::compute::cloud::{CloudSettings, DRIVERS as CLOUDS};
+use crate::compute::docker::DockerSettings;
 use crate::compute::local::LocalSettings;
-use crate::compute::plugin::settings::PluginSettings;
-use crate::compute::vagrant::settings::VagrantSettings;
+use crate::compute::plugin::PluginSettings;
+use crate::compute::vagrant::VagrantSettings;
 use crate::compute::{DRIVERS, LOCAL_DRIVER};
 use crate::config::error::{LayerSource, Problem, Severity, nearest};
 use crate::config::json_decoding::{ValueLocation, read};
@@ -57,7 +56,6 @@ pub(super) fn validate(config: &Config, modules: &ModuleVariables) -> Vec<Proble
     check.problems
 }
 
-/// Whether a text is `ADDRESS/LENGTH`.
 fn is_range(text: &str) -> bool {
     let Some((address, length)) = text.split_once('/') else { return false };
     let longest = match address.parse::<std::net::IpAddr>() {

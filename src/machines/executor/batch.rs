@@ -1,31 +1,33 @@
 //! Creates the machines of a plan in parallel. Each machine request is recorded first. If there is no cluster
 //! yet, one of the machines bootstraps it, and the others wait and join it.
 //!
-//! A new machine may only be able to reach others of its batch, so it keeps waiting while any are in progress.
+//! A new machine may only be able to reach others of its batch, so it keeps waiting while any are in
+//! progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_model::{
-    ClusterId, Genesis, MachineRecord, MachineRecords, Member, RequestId, Tombstone,
+    ClusterId, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord, MachineRecords, Member,
+    Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Timestamp, Tombstone,
 };
+use raptor_planner::machines::ADOPTED;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::compute::Driver;
-use crate::executor::MachineExecutor;
 use crate::executor::batching_client::batching;
-use crate::executor::failure::{self, WithHint};
-use crate::executor::job::{MachineOutcome, MachineSource, MachineToAdd};
 use crate::executor::machine_records::{joined_changes, machines};
 use crate::executor::pending_cluster::PendingCluster;
+use crate::executor::{self, MachineExecutor, WithHint};
+use crate::provision::Rollback;
 use crate::recovery_key;
 
-/// The result of creating or adding a batch of machines.
 pub struct BatchReport {
     /// One outcome per job, in the order of the jobs.
     pub outcomes: Vec<MachineOutcome>,
@@ -35,11 +37,9 @@ pub struct BatchReport {
     pub members: Option<Vec<Member>>,
     /// Warnings for the user, as sentences.
     pub notes: Vec<String>,
-    /// Connection to the cluster, if there is one.
     pub client: Option<ApiClient>,
 }
 
-/// The state that the tasks of one batch share.
 pub(super) struct BatchContext {
     pub(super) executor: MachineExecutor,
     /// Always known, except when machines are only provisioned and there is no cluster.
@@ -52,11 +52,8 @@ pub(super) struct BatchContext {
 }
 
 impl MachineExecutor {
-    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster.
-    ///
-    /// # Errors
-    /// When the machine requests cannot be recorded or a compute type does not exist. Nothing has been done
-    /// then.
+    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster. An
+    /// error means that nothing has been done.
     pub async fn build(
         &self,
         mut jobs: Vec<MachineToAdd>,
@@ -65,13 +62,13 @@ impl MachineExecutor {
         let computes = self.computes(&jobs)?;
         set_scopes(&mut jobs, &computes).await;
         let (cluster_id, founding, makes_key) = if let Some(client) = &client {
-            (cluster_of(&client).await?, None, false)
+            (cluster_of(client).await?, None, false)
         } else {
             let (founding, makes_key) = self.begin_founding(&jobs)?;
             (founding.cluster_id(), Some(founding), makes_key)
         };
         if let Some(client) = &client {
-            write_requests(&client, &jobs).await?;
+            write_requests(client, &jobs).await?;
         }
         let founder = founding.as_ref().and_then(|founding| reserved_founder(founding, &jobs));
         let batch = Arc::new(BatchContext {
@@ -116,12 +113,12 @@ impl MachineExecutor {
     /// it is returned as a sentence.
     async fn publish(&self, batch: &BatchContext, client: &ApiClient) -> Vec<String> {
         let mut notes = Vec::new();
-        if let Err(error) = self.publish_proof(batch.cluster_id, &client).await {
-            notes.push(format!("members cannot sign backups: {}", failure::cause(&error)));
+        if let Err(error) = self.publish_proof(batch.cluster_id, client).await {
+            notes.push(format!("members cannot sign backups: {}", executor::error_cause(&error)));
         }
         for compute_type in batch.computes.keys() {
-            if let Err(error) = self.publish_key(compute_type, &client).await {
-                let cause = failure::cause(&error);
+            if let Err(error) = self.publish_key(compute_type, client).await {
+                let cause = executor::error_cause(&error);
                 notes.push(format!(
                     "other members cannot log in to new {compute_type} machines: {cause}"
                 ));
@@ -243,7 +240,6 @@ pub(super) fn request_changes(request_id: RequestId, record: &MachineRecord) -> 
     DocumentChange::Set { path: format!("machines.{request_id}"), value: json!(record) }
 }
 
-/// The changes that remove a machine's record and leave a tombstone.
 pub(super) fn tombstone_changes(
     request_id: RequestId,
     tombstone: &Tombstone,
@@ -303,7 +299,6 @@ pub(super) struct BootstrapGate {
     state: watch::Sender<BootstrapState>,
 }
 
-/// How a machine gets into the cluster.
 pub(super) enum JoinMode {
     Existing(ApiClient),
     /// It bootstraps the cluster while the others wait.
@@ -344,7 +339,6 @@ impl BootstrapGate {
         }
     }
 
-    /// The cluster is ready.
     pub(super) fn open(&self, client: ApiClient) {
         self.state.send_replace(BootstrapState::Open(batching(client)));
     }
@@ -362,7 +356,6 @@ impl BootstrapGate {
         );
     }
 
-    /// The cluster's client, if the cluster is ready.
     pub(super) fn client(&self) -> Option<ApiClient> {
         match &*self.state.borrow() {
             BootstrapState::Open(client) => Some(client.clone()),
@@ -410,6 +403,182 @@ impl Drop for InFlightGuard {
         self.in_flight.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
+
+#[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::struct_excessive_bools)] // Each says one thing that holds or not, in any mixture.
+pub struct MachineToAdd {
+    pub request_id: RequestId,
+    pub record: MachineRecord,
+    /// True if the user chose the name. Otherwise the machine takes the name of its host.
+    pub is_named: bool,
+    pub origin: MachineSource,
+    /// True if the machine was already recorded in the document. A rollback must then leave the record alone.
+    pub is_recorded: bool,
+    pub provision: bool,
+    pub join: bool,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum MachineSource {
+    /// The driver of its compute type creates it.
+    Created,
+    ExistingHost {
+        destination: SshDestination,
+        via: Option<JumpHosts>,
+    },
+}
+
+impl MachineToAdd {
+    /// The SSH host keys that the document lists for the machine.
+    pub fn host_keys(&self) -> &[String] {
+        match &self.record.access {
+            Some(MachineAccess::Ssh { host_keys, .. }) => host_keys,
+            _ => &[],
+        }
+    }
+
+    pub fn title(&self) -> String {
+        match &self.origin {
+            MachineSource::ExistingHost { destination, .. } if !self.is_named => {
+                destination.to_string()
+            }
+            _ => self.record.name.to_string(),
+        }
+    }
+}
+
+/// Turns a plan into jobs: each `Create` together with the `Slave` step of the same request, and the
+/// remaining `Slave` steps. `known` are the machines of the cluster; their recorded SSH host keys are
+/// required.
+pub fn machine_jobs(plan: &Plan, known: &MachineRecords, now: Timestamp) -> Vec<MachineToAdd> {
+    let jobs = plan.steps.iter().filter_map(|step| machine_job(plan, &step.action, now));
+    let mut jobs: Vec<MachineToAdd> = jobs.collect();
+    for job in &mut jobs {
+        let record = known.get(&job.request_id).and_then(|record| record.access.as_ref());
+        if let (
+            Some(MachineAccess::Ssh { host_keys, .. }),
+            Some(MachineAccess::Ssh { host_keys: known, .. }),
+        ) = (&mut job.record.access, record)
+        {
+            host_keys.clone_from(known);
+        }
+    }
+    jobs
+}
+
+fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<MachineToAdd> {
+    match action {
+        PlanAction::Create { request_id, name, compute_type, server_type, labels, ttl_ms } => {
+            let slaved = plan.steps.iter().find_map(|step| match step.action {
+                PlanAction::Slave { request_id: of, provision, join, .. } if of == *request_id => {
+                    Some((provision, join))
+                }
+                _ => None,
+            });
+            let (provision, join) = slaved.unwrap_or((false, false));
+            let mut record = record(name, compute_type, server_type, labels, now, join);
+            record.lifecycle.expires_at = ttl_ms.map(|ttl| now.after(Duration::from_millis(ttl)));
+            let origin = MachineSource::Created;
+            Some(MachineToAdd {
+                request_id: *request_id,
+                record,
+                is_named: true,
+                origin,
+                is_recorded: false,
+                provision,
+                join,
+            })
+        }
+        PlanAction::Slave {
+            request_id,
+            name,
+            destination: Some(destination),
+            via,
+            server_type,
+            labels,
+            provision,
+            join,
+        } => {
+            let called = name.clone().unwrap_or_else(|| Name::from_hostname(&destination.host));
+            let mut record = record(&called, ADOPTED, server_type, labels, now, *join);
+            record.access = Some(MachineAccess::Ssh {
+                destination: destination.clone(),
+                via: via.clone(),
+                identity_file: None,
+                host_keys: Vec::new(),
+            });
+            Some(MachineToAdd {
+                request_id: *request_id,
+                record,
+                is_named: name.is_some(),
+                origin: MachineSource::ExistingHost {
+                    destination: destination.clone(),
+                    via: via.clone(),
+                },
+                is_recorded: false,
+                provision: *provision,
+                join: *join,
+            })
+        }
+        _ => None,
+    }
+}
+
+fn record(
+    name: &Name,
+    compute_type: &str,
+    server_type: &str,
+    labels: &Labels,
+    now: Timestamp,
+    join: bool,
+) -> MachineRecord {
+    let mut record = MachineRecord {
+        name: name.clone(),
+        compute_type: compute_type.to_owned(),
+        server_type: server_type.to_owned(),
+        labels: labels.clone(),
+        created_at: now,
+        machine: None,
+        access: None,
+        node: None,
+        lifecycle: raptor_model::Lifecycle::default(),
+        rest: serde_json::Map::default(),
+    };
+    if !join {
+        record.set_meant_to_join(false);
+    }
+    record
+}
+
+#[derive(Debug)]
+pub struct MachineOutcome {
+    /// Its name, or its SSH destination.
+    pub machine: String,
+    pub request_id: Option<RequestId>,
+    /// True if the machine existed before and was added.
+    pub is_adopted: bool,
+    pub node: Option<NodeId>,
+    pub access: Option<MachineAccess>,
+    /// The result in a word or two, such as `joined`, `repaired` or `destroyed`.
+    pub summary: String,
+    /// Warnings about a machine that succeeded.
+    pub notes: Vec<String>,
+    pub failure: Option<MachineFailure>,
+}
+
+#[derive(Debug)]
+pub struct MachineFailure {
+    pub error: anyhow::Error,
+    pub rollback: Rollback,
+}
+
+impl From<anyhow::Error> for MachineFailure {
+    fn from(error: anyhow::Error) -> Self {
+        Self { error, rollback: Rollback::default() }
+    }
+}
+
+pub(super) const INTERRUPTED: &str = "interrupted";
 
 #[cfg(test)]
 mod tests {

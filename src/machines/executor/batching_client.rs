@@ -20,7 +20,6 @@ const REQUESTS_MAX: usize = 3;
 /// How long the agent may be unreachable. An agent restarts when its machine is changed.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time between two attempts while it restarts.
 const RESTART_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn batching(client: ApiClient) -> ApiClient {

@@ -1,6 +1,14 @@
 //! Creates one machine, from the machine request until the members see it, and rolls back if that fails.
+//!
+//! Machines of the `local` driver are groups of processes on this computer, and are started here.
 
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Seek, SeekFrom};
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -8,22 +16,21 @@ use raptor_api::error::chain;
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo};
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId, Role};
 use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{OWN_PROGRAM, rotate_log};
+use tokio::sync::OwnedMutexGuard;
 
-use crate::compute::error::ComputeError;
+use crate::compute::ComputeError;
 use crate::config::Home;
 use crate::executor::batch::{
-    BatchContext, InFlightGuard, JoinMode, request_changes, tombstone_changes, write, write_joined,
+    BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
+    MachineSource, MachineToAdd, request_changes, tombstone_changes, write, write_joined,
 };
 use crate::executor::destroy::{DestroyResult, destroy_instance};
 use crate::executor::existing_host::Membership;
-use crate::executor::failure::{self, Interrupted, WithHint, is_interrupted};
-use crate::executor::job::{
-    INTERRUPTED, MachineFailure, MachineOutcome, MachineSource, MachineToAdd,
-};
-use crate::executor::local_machine::{self, HomeLockGuard};
 use crate::executor::pending_cluster::PendingCluster;
-use crate::executor::wait_until_alive::{LocalProcessWatch, wait_while_others_come};
-use crate::executor::{AgentLocation, open_agent};
+use crate::executor::wait_until_alive::{LocalProcessWatch, open_agent, wait_while_others_come};
+use crate::executor::{self, AgentLocation, Interrupted, WithHint, is_interrupted};
+use crate::initialise::{self, InitResponse};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
 use crate::provision::Rollback;
 
@@ -44,7 +51,6 @@ pub(super) struct RollbackState {
     pub(super) at_work: Arc<tokio::sync::Mutex<()>>,
     /// Warnings about a machine that succeeded.
     pub(super) notes: Vec<String>,
-    /// What was rolled back after a failure.
     pub(super) rollback: Rollback,
     /// Counts the machine as in progress. `None` once it only waits for the members.
     pub(super) slot: Option<InFlightGuard>,
@@ -105,7 +111,7 @@ impl BatchContext {
                 if reached.founds {
                     self.gate.resign();
                 }
-                progress.failed(&title, &failure::text(&error));
+                progress.failed(&title, &executor::error_text(&error));
                 Some(MachineFailure { error, rollback: reached.rollback })
             }
         };
@@ -201,7 +207,7 @@ impl BatchContext {
         let progress = self.executor.progress();
         progress.stage(name, "generating its key");
         let request = self.init_request(job, self.claim_founding(job, reached)?);
-        let reply = local_machine::initialise(home.clone(), request, reached.at_work().await);
+        let reply = initialise(home.clone(), request, reached.at_work().await);
         let reply = reply.await?;
         reached.node = Some(reply.node_id);
         // A running agent does not read its file again, so it gets the endpoints through its API.
@@ -213,14 +219,14 @@ impl BatchContext {
                     self.begin_founding_by(job, reached)?;
                     let request = self.init_request(job, true);
                     let at_work = reached.at_work().await;
-                    local_machine::initialise(home.clone(), request, at_work).await?;
+                    initialise(home.clone(), request, at_work).await?;
                 }
                 JoinMode::Existing(client) => {
                     let request = admission(job, &job.record.name, reply.node_id, Vec::new());
                     let bootstrap = admit(&client, request).await?;
                     undelivered = reply.genesis.is_some().then(|| bootstrap.clone());
                     let at_work = reached.at_work().await;
-                    local_machine::adopt(home.clone(), bootstrap, at_work).await?;
+                    adopt(home.clone(), bootstrap, at_work).await?;
                 }
             }
         }
@@ -341,7 +347,6 @@ impl BatchContext {
         })
     }
 
-    /// Rolls back what a failed machine left.
     async fn undo(&self, job: &MachineToAdd, reached: &mut RollbackState) {
         if job.origin != MachineSource::Created {
             return;
@@ -419,8 +424,122 @@ pub(super) fn admission(
     }
 }
 
-/// Adds a machine's key to the cluster.
 pub(super) async fn admit(client: &ApiClient, request: AdmitRequest) -> Result<BootstrapInfo> {
     let admitted = client.call(&request).await;
     admitted.context("join the cluster")
+}
+
+/// Limit for reading an agent's log, in bytes.
+const FAULT_LENGTH_MAX: u64 = 64 * 1024;
+
+/// Locked while a thread writes into a machine's home. The thread continues when its task is cancelled, so a
+/// rollback must wait for this lock.
+pub type HomeLockGuard = OwnedMutexGuard<()>;
+
+/// Writes the machine's key and name on a blocking thread.
+pub async fn initialise(
+    home: Home,
+    request: InitRequest,
+    at_work: HomeLockGuard,
+) -> Result<InitResponse> {
+    let work = move || {
+        let _at_work = at_work;
+        initialise::initialise(&home, &request)
+    };
+    let step = "generate its key";
+    tokio::task::spawn_blocking(work).await.context(step)?.context(step)
+}
+
+/// Writes the cluster's data into the machine's home on a blocking thread.
+pub async fn adopt(home: Home, bootstrap: BootstrapInfo, at_work: HomeLockGuard) -> Result<()> {
+    let step = "write its cluster data";
+    let work = move || {
+        let _at_work = at_work;
+        initialise::adopt(&home, &bootstrap, false)
+    };
+    tokio::task::spawn_blocking(work).await.context(step)?.map(drop).context(step)
+}
+
+/// Starts the supervisor of the agent in `home` in its own session. The supervisor writes
+/// `agent/supervisor.json` before it starts the agent. Returns the offset in the log, in bytes, at which this
+/// start begins.
+pub fn start_local(home: &Home) -> Result<u64> {
+    let step = "start its agent";
+    let mut command = own_program(home, home, step)?;
+    let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
+    command.args(["agent", "supervise"]);
+    run_apart(command, step)?;
+    Ok(log_start)
+}
+
+/// The error in an agent's log after offset `start`, if the agent could not start.
+pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
+    let mut file = File::open(log).ok()?;
+    file.seek(SeekFrom::Start(start)).ok()?;
+    let mut text = String::new();
+    file.take(FAULT_LENGTH_MAX).read_to_string(&mut text).ok()?;
+    let fault = text.lines().find_map(|line| line.strip_prefix("error: "))?;
+    Some(format!("its agent does not start: {fault}"))
+}
+
+/// Starts a separate process that destroys the machine `name`. Destroying it also ends the calling agent,
+/// which runs in `own`. `operator` is the home that created the machine.
+pub fn destroy_from_outside(operator: &Home, own: &Home, name: &Name) -> Result<()> {
+    let step = "start its removal";
+    let mut command = own_program(operator, own, step)?;
+    let socket = format!("unix:{}", own.socket_file().display());
+    command.args(["--connect", &socket, "destroy", name.as_str(), "--yes"]);
+    // Its own process group, so that it survives the end of the agent's group.
+    command.process_group(0);
+    run_apart(command, step)
+}
+
+/// This program with `--home home`, logging to the log of the agent in `own`.
+fn own_program(home: &Home, own: &Home, step: &'static str) -> Result<Command> {
+    let log_path = own.log_file();
+    rotate_log(&log_path).context(step)?;
+    let log =
+        OpenOptions::new().create(true).append(true).mode(0o600).open(&log_path).context(step)?;
+    let errors = log.try_clone().context(step)?;
+    let mut command = Command::new(OWN_PROGRAM);
+    command
+        .arg0("raptor")
+        .arg("--home")
+        .arg(home.root())
+        .env_remove("RAPTOR_HOME")
+        .env_remove("RAPTOR_CLUSTER")
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(log)
+        .stderr(errors);
+    Ok(command)
+}
+
+/// The home for creating more machines. A local machine's home is inside the folder of all machines of its
+/// computer, and the new homes must be there, too.
+pub fn sibling_home(home: &Home) -> Home {
+    let above = home.root().parent().and_then(Path::parent);
+    let root = above.and_then(Path::parent);
+    match root {
+        Some(root) if above == Some(Home::new(root).machines_folder().as_path()) => Home::new(root),
+        _ => home.clone(),
+    }
+}
+
+fn run_apart(command: Command, step: &'static str) -> Result<()> {
+    // tokio reaps the child if it ends before this program.
+    let started = tokio::process::Command::from(command).spawn();
+    started.map(drop).context(step)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn home_of_a_local_machine_leads_to_the_home_that_contains_it() {
+        assert_eq!(sibling_home(&Home::new("/h/machines/abc/local-1")), Home::new("/h"));
+        assert_eq!(sibling_home(&Home::new("/var/lib/raptor")), Home::new("/var/lib/raptor"));
+        assert_eq!(sibling_home(&Home::new("/")), Home::new("/"));
+    }
 }

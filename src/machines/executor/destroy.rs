@@ -1,54 +1,48 @@
-//! Destroys machines and evicts members, and reports the machines on which raptor stays installed.
+//! Destroys machines and evicts members. Machines that were added stay: raptor is uninstalled from them
+//! through SSH, and those on which it stays installed are reported.
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
+use raptor_api::error::chain;
+use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
 use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
-    RequestId, Status, Timestamp, Tombstone,
+    RequestId, SshDestination, Status, Timestamp, Tombstone,
 };
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::compute::Driver;
-use crate::compute::error::ComputeError;
+use crate::compute::{ComputeError, Driver};
 use crate::config::Home;
-use crate::executor::MachineExecutor;
-use crate::executor::batch::tombstone_changes;
-use crate::executor::failure::{self, Interrupted, WithHint};
-use crate::executor::job::{INTERRUPTED, MachineFailure, MachineOutcome};
-use crate::executor::uninstall::{UninstallError, uninstall_here, uninstall_through_agent};
+use crate::executor::batch::{INTERRUPTED, MachineFailure, MachineOutcome, tombstone_changes};
+use crate::executor::{self, Interrupted, MachineExecutor, WithHint};
+use crate::provision::install;
+use crate::ssh::{Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget};
 
-/// Why a machine went that is destroyed by hand.
 const DESTROYED: &str = "destroyed by a user";
 
-/// The work on one machine of a plan that removes machines.
 #[derive(Debug, Clone)]
 struct DestroyJob {
     name: Name,
     evict: Option<NodeId>,
     destroy: Option<(RequestId, String)>,
-    /// The machine's record in the document.
     record: Option<Box<MachineRecord>>,
     /// For a machine that was added, not created: only its records are removed.
     forget: Vec<RequestId>,
 }
 
-/// A plan that removes machines, and what is needed to execute it.
 pub struct DestroyContext<'a> {
-    /// The steps.
     pub plan: &'a Plan,
-    /// The machines of the cluster.
     pub known: &'a MachineRecords,
     pub cluster: ClusterId,
     /// The member that the requests go through. It is removed last.
     pub executor: Option<NodeId>,
-    /// True if no member remains.
     pub ends_cluster: bool,
     /// True if members may follow rules. One that does not learn of the end would create machines again.
     pub has_rules: bool,
@@ -58,11 +52,9 @@ pub struct DestroyContext<'a> {
     pub own: Option<NodeId>,
 }
 
-/// What became of a machine that was to be destroyed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DestroyResult {
     Destroyed,
-    /// Its driver does not list it.
     NotFound,
     /// It belongs to this other cluster, so it was left alone.
     OfOtherCluster(ClusterId),
@@ -90,7 +82,6 @@ pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), Client
     }
 }
 
-/// Options for one job.
 #[derive(Debug, Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
 struct DestroyOptions {
@@ -98,7 +89,6 @@ struct DestroyOptions {
     uninstalls: bool,
     /// True if the member must learn that the cluster ends, because it follows rules.
     must_know: bool,
-    /// True if no member remains.
     ends_cluster: bool,
     /// True if the cluster ends with this machine.
     is_last: bool,
@@ -249,7 +239,7 @@ impl MachineExecutor {
         };
         match &result {
             Ok(summary) => self.progress().done(&name, summary),
-            Err(error) => self.progress().failed(&name, &failure::text(error)),
+            Err(error) => self.progress().failed(&name, &executor::error_text(error)),
         }
         job.outcome(result)
     }
@@ -366,7 +356,6 @@ async fn close_ports(job: &DestroyJob) {
     }
 }
 
-/// The current addresses of the member `node`.
 async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAddr> {
     let Some(client) = client else { return Vec::new() };
     let members = client.members().await.unwrap_or_default();
@@ -468,6 +457,159 @@ fn not_informed(name: &str, remains: &UninstallError) -> anyhow::Error {
         "run `raptor destroy --all` again when it answers, or `sudo raptor clean` there; if it is gone for \
          good, `raptor evict {name}` first"
     ))
+}
+
+/// Runs the program `$1` detached after a second, so that it outlives the agent that starts it.
+const DETACHED: &str = r#"set -- sh -c "$1"
+if command -v setsid >/dev/null 2>&1; then set -- setsid "$@"; fi
+(sleep 1; exec "$@") </dev/null >/dev/null 2>&1 &"#;
+
+/// Time between two checks whether the agent that uninstalls itself has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// How long deleting the files takes after the agent has ended.
+const REMOVAL_TIME: Duration = Duration::from_secs(1);
+/// Limit for both.
+const END_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How many current addresses of a machine are tried besides the one it was added with.
+const ADDRESSES_MAX: usize = 3;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UninstallError {
+    /// It could not be uninstalled, for this cause.
+    Raptor(String),
+    /// Another machine, or a new installation, answers at the address. Nothing was done there.
+    OtherMachine,
+}
+
+impl UninstallError {
+    pub fn summary(&self) -> String {
+        match self {
+            Self::Raptor(why) => {
+                format!("evicted, but raptor is still installed ({why}); run `sudo raptor clean` there")
+            }
+            Self::OtherMachine => {
+                "evicted; another machine answers at its address, so raptor was not uninstalled. If it \
+                 still runs, run `sudo raptor clean` there"
+                    .to_owned()
+            }
+        }
+    }
+}
+
+impl MachineExecutor {
+    /// Stops the agent on a machine that was added, and deletes everything that raptor installed there.
+    /// `addresses` are the current ones of the machine.
+    pub(super) async fn uninstall(
+        &self,
+        record: Option<(RequestId, &MachineRecord)>,
+        addresses: &[IpAddr],
+    ) -> Result<(), UninstallError> {
+        let raptor = |why: &str| UninstallError::Raptor(why.to_owned());
+        let Some((request_id, record)) = record else {
+            return Err(raptor("it joined by itself and has no known SSH address"));
+        };
+        let Some(MachineAccess::Ssh { destination, via, identity_file, host_keys }) =
+            &record.access
+        else {
+            return Err(raptor("it has no known SSH address"));
+        };
+        let needs_sudo = !destination.is_root();
+        // Without known host keys, another machine at a new address could not be recognised.
+        let addresses: &[IpAddr] = if host_keys.is_empty() { &[] } else { addresses };
+        let mut remains = None;
+        for place in places(destination, addresses) {
+            let title = record.name.to_string();
+            let mut target = self.adopted_login(title, request_id, &place, via.as_ref(), host_keys);
+            target.identity_file = identity_file.clone().or(target.identity_file);
+            match log_in_to(target, record.node, needs_sudo).await {
+                Ok(host) => return uninstall_on(&host, needs_sudo).await,
+                Err(why) => remains = remains.or(Some(why)),
+            }
+        }
+        Err(remains.unwrap_or(UninstallError::OtherMachine))
+    }
+}
+
+/// Where to look for a machine that was added as `destination`: there first, unless the machine reports
+/// only other addresses.
+fn places(destination: &SshDestination, addresses: &[IpAddr]) -> Vec<SshDestination> {
+    let before: Option<IpAddr> = destination.host.parse().ok();
+    let others = addresses.iter().filter(|address| Some(**address) != before);
+    let others = others.take(ADDRESSES_MAX);
+    let mut places: Vec<SshDestination> = others
+        .map(|address| SshDestination { host: address.to_string(), ..destination.clone() })
+        .collect();
+    let has_moved = before.is_some_and(|before| !addresses.contains(&before));
+    places.insert(if has_moved { places.len() } else { 0 }, destination.clone());
+    places
+}
+
+/// Logs in, and checks that the machine is the one of the member `node`.
+async fn log_in_to(
+    target: SshTarget,
+    node: Option<NodeId>,
+    needs_sudo: bool,
+) -> Result<OpenSshHost, UninstallError> {
+    let host = OpenSshHost::connect(target).await.map_err(|error| match error.cause {
+        SshCause::HostKeyNotRecorded | SshCause::HostKeyChanged { .. } => {
+            UninstallError::OtherMachine
+        }
+        cause => UninstallError::Raptor(chain(&cause)),
+    })?;
+    match node {
+        Some(node) if runs_another(&host, node, needs_sudo).await => {
+            Err(UninstallError::OtherMachine)
+        }
+        _ => Ok(host),
+    }
+}
+
+/// Returns true if `host` runs the agent of another member than `node`. Addresses change, and machines
+/// created from one image may share SSH host keys.
+async fn runs_another(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
+    let mut command = InstallPaths::default().agent_command("status", needs_sudo);
+    command.argv.extend(["--output".to_owned(), "json".to_owned()]);
+    let Ok(output) = host.run(command).await else { return false };
+    let status: Option<AgentStatus> = serde_json::from_slice(&output.stdout).ok();
+    status.is_some_and(|status| status.node != node)
+}
+
+/// Asks the agent of `node` to uninstall raptor from its machine, for machines without SSH access. Returns
+/// true if it started.
+pub(super) async fn uninstall_through_agent(client: &ApiClient, node: NodeId) -> bool {
+    let script = install::uninstall_script(&InstallPaths::default());
+    let argv = ["sh", "-c", DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
+    if !matches!(client.run(node, argv).await, Ok(Some(0))) {
+        return false;
+    }
+    // Wait for the end: otherwise a machine that is added again at once could lose new files.
+    let ended = async {
+        while matches!(client.run(node, vec!["true".to_owned()]).await, Ok(Some(0))) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        tokio::time::sleep(REMOVAL_TIME).await;
+    };
+    let _ = tokio::time::timeout(END_TIMEOUT, ended).await;
+    true
+}
+
+pub(super) async fn uninstall_here() -> Result<(), UninstallError> {
+    uninstall_on(&LocalHost::new("this machine", "/"), false).await
+}
+
+/// Uninstalls raptor from `host`, whatever cluster it belongs to.
+pub async fn uninstall_on(host: &dyn Host, needs_sudo: bool) -> Result<(), UninstallError> {
+    let script = install::uninstall_script(&InstallPaths::default());
+    let mut script = Script::new("uninstalling raptor", script);
+    script.sudo = needs_sudo;
+    let output = host.script(script).await;
+    let output = output.map_err(|error| UninstallError::Raptor(chain(&error.cause)))?;
+    match install::left_after_uninstall(&output.stdout) {
+        Some(left) if left.is_empty() => Ok(()),
+        Some(left) => Err(UninstallError::Raptor(format!("could not remove {}", left.join(", ")))),
+        None => Err(UninstallError::Raptor(output.stderr_summary())),
+    }
 }
 
 #[cfg(test)]

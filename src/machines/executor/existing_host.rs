@@ -19,27 +19,23 @@ use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use crate::executor::batch::{BatchContext, JoinMode, write};
+use crate::executor::batch::{BatchContext, JoinMode, MachineSource, MachineToAdd, write};
 use crate::executor::create::{RollbackState, admission, admit};
-use crate::executor::job::{MachineSource, MachineToAdd};
-use crate::executor::key_check::{check_member, check_proof, copied};
-use crate::executor::machine_records::machines;
+use crate::executor::machine_records::{check_member, check_proof, copied, machines};
 use crate::executor::ssh_ready::{log_in, settled};
-use crate::executor::wait_until_alive::{out_of_reach, wait_until_alive};
-use crate::executor::{AgentLocation, failure, open_agent};
+use crate::executor::wait_until_alive::{open_agent, out_of_reach, wait_until_alive};
+use crate::executor::{self, AgentLocation};
 use crate::provision::{
     AgentSpec, InitResponse, ProvisionError, ProvisionRun, ProvisionSpec, Requirements,
 };
-use crate::ssh::quote::quote_all;
+use crate::ssh::shell::quote_all;
 use crate::ssh::{Command, Host, InstallPaths, SshTarget, configured_login};
 
-/// The default SSH port.
 const SSH_PORT: u16 = 22;
 
 /// How often a machine that waits to be seen gets the endpoints of newer members.
 const INTRODUCE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long an agent may take to answer.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl BatchContext {
@@ -107,7 +103,7 @@ impl BatchContext {
             if let Err(error) = renewed {
                 tracing::warn!(
                     machine = title,
-                    cause = failure::text(&error),
+                    cause = executor::error_text(&error),
                     "could not replace its first host key"
                 );
             }
@@ -487,7 +483,6 @@ pub(super) async fn is_here(
 /// Time that the members have to see the machine through UDP. Less than half of what they have in total.
 const UDP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval of the checks whether other machines are still in progress.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A machine that may need a relay.

@@ -19,10 +19,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::compute::Driver;
 use crate::config::Home;
-use crate::executor::MachineExecutor;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
-use crate::executor::failure::{Interrupted, WithHint};
 use crate::executor::ssh_ready::{LoginRetry, log_in};
+use crate::executor::{Interrupted, MachineExecutor, WithHint};
 use crate::provision::install::release_name;
 use crate::provision::{ProvisionRun, ProvisionSpec, Requirements};
 use crate::ssh::{FileContent, Host, InstallPaths, Script, Upload};
@@ -169,7 +168,6 @@ const DESTROY_STEP: &str = "destroy what a killed command left";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct CleanupRecord {
-    /// Version of the file format.
     version: u32,
     compute_type: String,
     request_id: RequestId,
@@ -238,10 +236,8 @@ impl MachineExecutor {
         left(&self.home().temporary_machines_folder()).len()
     }
 
-    /// Destroys the temporary machines of killed commands and returns their number.
-    ///
-    /// # Errors
-    /// The first failure, after all were tried. Records of machines that could not be destroyed stay.
+    /// Destroys the temporary machines of killed commands and returns their number. All are tried; the
+    /// records of those that could not be destroyed stay.
     pub async fn destroy_leftovers(&self) -> Result<usize> {
         let (mut count, mut first) = (0, None);
         for (note, temporary) in left(&self.home().temporary_machines_folder()) {

@@ -19,9 +19,8 @@ use sha2::Digest;
 
 use crate::cluster_key::{self, is_key};
 use crate::executor::MachineExecutor;
-use crate::executor::batch::{BatchContext, write};
+use crate::executor::batch::{BatchContext, MachineToAdd, write};
 use crate::executor::create::RollbackState;
-use crate::executor::job::MachineToAdd;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::ssh::{Host, Script, SshTarget};
 
@@ -32,7 +31,6 @@ const SSH_KEYS: &str = "ssh_keys";
 /// Prefix for owners that are not members.
 const USER: &str = "user-";
 
-/// Limit of additional keys for one machine.
 const KEYS_MAX: usize = 64;
 
 impl MachineExecutor {

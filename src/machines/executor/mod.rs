@@ -1,26 +1,24 @@
 //! Executes plans. The planner makes all decisions; this module only carries them out.
+//!
+//! In its errors the outermost text is the step that failed, and the causes follow. Only this file turns them
+//! into words.
 
-pub mod backup_key;
 pub mod batch;
 pub(crate) mod batching_client;
 pub mod create;
 pub mod destroy;
 pub(crate) mod existing_host;
-pub mod failure;
 pub(crate) mod image;
-pub mod job;
-pub(crate) mod key_check;
-pub mod local_machine;
 pub mod login_keys;
 pub mod machine_records;
-mod open_agent;
 pub mod pending_cluster;
 mod provisioning_files;
 pub(crate) mod ssh_ready;
 mod ssh_tunnel;
-pub mod uninstall;
 pub mod wait_until_alive;
 
+use std::error::Error;
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -28,33 +26,37 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_model::{JumpHosts, Name, NodeId, Progress, RequestId, SshDestination};
-use serde_json::Value;
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_model::{
+    ClusterId, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord, SshDestination,
+};
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::{AgeIdentity, BackupMacKey, PROOF_SECRET, seal};
+use raptor_sys::clock::{self, wall_clock};
+use serde_json::{Value, json};
 use tokio::sync::watch;
+use zeroize::Zeroizing;
 
-use crate::cluster_key::CLUSTER_KEY;
+use crate::cluster_key::{CLUSTER_KEY, full_members};
 use crate::compute::cloud::DRIVERS as CLOUDS;
-use crate::compute::{self, BOOT_TIMEOUT_DEFAULT, Driver, LOCAL_DRIVER, SecretLookup};
+use crate::compute::{
+    self, BOOT_TIMEOUT_DEFAULT, ComputeError, Driver, LOCAL_DRIVER, SecretLookup,
+};
 use crate::config::{Config, Home, Modules};
-use crate::executor::failure::WithHint;
-use crate::ssh::{SecretFile, SshTarget, SudoPassword};
+use crate::provision::{ProvisionCause, ProvisionError};
+use crate::recovery_key;
+use crate::ssh::{HostError, SecretFile, SshTarget, SudoPassword};
 
-pub use batch::BatchReport;
-pub use destroy::{DestroyContext, destroy_instance, evict_member};
-pub use job::{MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
-pub use open_agent::{AgentLocation, OpenAgentError, open_agent};
+pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
+pub use destroy::{DestroyContext, UninstallError, destroy_instance, evict_member};
 pub use pending_cluster::PendingCluster;
 pub use ssh_tunnel::{SshTunnel, TunnelError};
-pub use uninstall::UninstallError;
+pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 
-/// Options for executing plans.
 #[derive(Clone)]
 pub struct ExecutorSettings {
-    /// How many machines are handled at the same time.
     pub concurrent: usize,
-    /// The SSH identity file that the user chose.
     pub identity_file: Option<PathBuf>,
-    /// The password for `sudo`.
     pub sudo_password: Option<SudoPassword>,
     /// True to accept machines that belong to another cluster.
     pub force: bool,
@@ -64,7 +66,6 @@ pub struct ExecutorSettings {
     pub member: Option<NodeId>,
 }
 
-/// Executes plans about machines. Cheap to clone.
 #[derive(Clone)]
 pub struct MachineExecutor {
     inner: Arc<Inner>,
@@ -75,20 +76,13 @@ struct Inner {
     program_sha256: OnceLock<String>,
 }
 
-/// What the executor needs.
 pub struct ExecutorContext {
-    /// The operator's home.
     pub home: Home,
     pub cluster: Name,
-    /// The merged configuration.
     pub config: Config,
-    /// The available modules.
     pub modules: Modules,
-    /// Decrypts the cluster's secrets.
     pub secrets: SecretLookup,
-    /// Options for executing plans.
     pub settings: ExecutorSettings,
-    /// Receives progress messages.
     pub progress: Arc<dyn Progress>,
     /// Becomes true when the user interrupts. Unfinished work stops then.
     pub interrupt: watch::Receiver<bool>,
@@ -104,7 +98,6 @@ impl MachineExecutor {
         &self.inner.program_sha256
     }
 
-    /// The operator's home.
     pub fn home(&self) -> &Home {
         &self.inner.parts.home
     }
@@ -113,27 +106,22 @@ impl MachineExecutor {
         &self.inner.parts.cluster
     }
 
-    /// The merged configuration.
     pub fn config(&self) -> &Config {
         &self.inner.parts.config
     }
 
-    /// The available modules.
     pub fn modules(&self) -> &Modules {
         &self.inner.parts.modules
     }
 
-    /// Options for executing plans.
     pub fn settings(&self) -> &ExecutorSettings {
         &self.inner.parts.settings
     }
 
-    /// Receives progress messages.
     pub fn progress(&self) -> &Arc<dyn Progress> {
         &self.inner.parts.progress
     }
 
-    /// Returns once the user interrupts.
     pub async fn interrupted(&self) {
         let mut interrupt = self.inner.parts.interrupt.clone();
         if interrupt.wait_for(|asked| *asked).await.is_err() {
@@ -146,7 +134,6 @@ impl MachineExecutor {
         &self.inner.parts.interrupt
     }
 
-    /// Opens the driver of a compute type.
     pub fn compute(&self, name: &str) -> Result<Arc<dyn Driver>> {
         let settings = driver_settings(&self.inner.parts.config, name)?;
         let (folder, secrets) = (self.home().machines_folder(), &self.inner.parts.secrets);
@@ -164,7 +151,7 @@ impl MachineExecutor {
     pub fn boot_timeout(&self, compute_type: &str) -> Duration {
         let settings = self.inner.parts.config.compute_types.get(compute_type);
         let boots = |driver: &str| CLOUDS.contains(&driver) || BOOTING_DRIVERS.contains(&driver);
-        let Some(settings) = settings.filter(|it| boots(&it.driver)) else {
+        let Some(settings) = settings.filter(|settings| boots(&settings.driver)) else {
             return Duration::ZERO;
         };
         let given = settings.parameters.get("boot_timeout_ms").and_then(Value::as_u64);
@@ -223,7 +210,6 @@ impl MachineExecutor {
         target
     }
 
-    /// A login with the options of the configuration and the user.
     pub fn target(&self, destination: SshDestination) -> SshTarget {
         let ssh = &self.inner.parts.config.ssh;
         let mut target = SshTarget::new(destination, self.home().known_hosts_file());
@@ -300,7 +286,6 @@ fn make_key_blocking(file: &Path) -> Result<()> {
 
 const OPEN_STEP: &str = "open the driver";
 
-/// The settings of a compute type's driver: its name and its parameters.
 pub fn driver_settings(config: &Config, name: &str) -> Result<Value> {
     let types = &config.compute_types;
     let entry = types.get(name).ok_or_else(|| {
@@ -319,9 +304,125 @@ pub fn spawned_key_file(home: &Home) -> PathBuf {
     home.root().join("ssh").join("id_ed25519")
 }
 
+const STEP: &str = "publish the backup signing key";
+
+const NOTE: &str = "signs backups; derived from the recovery key";
+
+impl MachineExecutor {
+    /// Gives the members the key that signs backups, unless they have it or this computer has no recovery
+    /// key.
+    async fn publish_proof(&self, cluster: ClusterId, client: &ApiClient) -> Result<()> {
+        let key = recovery_key::load(&self.home().recovery_file(cluster));
+        let Some(key) = key.context(STEP)? else { return Ok(()) };
+        let document = client.document().await.context(STEP)?;
+        let is_known = document.pointer(&format!("/{SECRETS}/{PROOF_SECRET}")).is_some();
+        let recipients = recovery_key::recipients(&document).unwrap_or_default();
+        if is_known || !recipients.contains(&key.recipient()) {
+            return Ok(());
+        }
+        let changes = vec![proof_of(&key, &document)?];
+        let note = "backup signing key".to_owned();
+        client.write(&WriteRequest { note, changes }).await.context(STEP)
+    }
+}
+
+/// The change to `document` that lets full members sign backups for the recovery `key`.
+pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<DocumentChange> {
+    let seed = Zeroizing::new(clock::random().context(STEP)?);
+    let id = clock::value_id().context(STEP)?;
+    let text = BackupMacKey::of(key).to_text();
+    let recovery = [key.recipient()];
+    let value = seal(&text, full_members(document), &recovery, wall_clock(), &seed);
+    let value = value.context(STEP)?;
+    let values = [(id, value)].into();
+    let record = SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() };
+    let path = format!("{SECRETS}.{PROOF_SECRET}");
+    Ok(DocumentChange::Set { path, value: json!(record) })
+}
+
+/// Ctrl-C stopped the work.
+#[derive(Debug, thiserror::Error)]
+#[error("stopped by the user")]
+pub struct Interrupted;
+
+#[derive(Debug)]
+struct HintedError {
+    error: anyhow::Error,
+    hint: String,
+}
+
+impl fmt::Display for HintedError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.error)
+    }
+}
+
+impl Error for HintedError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.error.source()
+    }
+}
+
+pub trait WithHint {
+    fn with_hint(self, hint: impl Into<String>) -> anyhow::Error;
+}
+
+impl<E: Into<anyhow::Error>> WithHint for E {
+    fn with_hint(self, hint: impl Into<String>) -> anyhow::Error {
+        HintedError { error: self.into(), hint: hint.into() }.into()
+    }
+}
+
+fn find<E: Error + 'static>(error: &anyhow::Error) -> Option<&E> {
+    error.chain().find_map(|cause| cause.downcast_ref())
+}
+
+/// True if Ctrl-C stopped the work.
+pub fn is_interrupted(error: &anyhow::Error) -> bool {
+    find::<Interrupted>(error).is_some()
+}
+
+pub fn failed_step(error: &anyhow::Error) -> String {
+    let provisioning = find::<ProvisionError>(error);
+    provisioning.map_or_else(|| error.to_string(), |error| error.step.clone())
+}
+
+pub fn error_cause(error: &anyhow::Error) -> String {
+    // These only repeat the machine and the step.
+    let is_repetition = |cause: &(dyn Error + 'static)| {
+        cause.is::<HostError>() || matches!(cause.downcast_ref(), Some(ProvisionCause::Host(_)))
+    };
+    let causes = error.chain().skip(1).filter(|cause| !is_repetition(*cause));
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+pub fn error_hint(error: &anyhow::Error) -> Option<String> {
+    let hint = error.chain().find_map(|cause| {
+        let own = cause.downcast_ref().map(|error: &HintedError| error.hint.clone());
+        own.or_else(|| cause.downcast_ref().map(ProvisionError::hint))
+            .or_else(|| cause.downcast_ref().map(HostError::hint))
+            .or_else(|| cause.downcast_ref().map(ComputeError::hint))
+    });
+    hint.filter(|hint| !hint.is_empty())
+}
+
+pub fn error_text(error: &anyhow::Error) -> String {
+    let (step, cause) = (failed_step(error), error_cause(error));
+    if cause.is_empty() { step } else { format!("{step}: {cause}") }
+}
+
+/// The exit status of the command that failed on a machine, and the last lines of its output.
+pub fn error_output(error: &anyhow::Error) -> (Option<i32>, &[String]) {
+    let provisioning = find::<ProvisionError>(error);
+    provisioning.map_or((None, &[]), |error| (error.exit_status, &error.last_lines))
+}
+
 #[cfg(test)]
 mod tests {
+    use anyhow::anyhow;
+
     use super::*;
+    use crate::ssh::SshCause;
 
     #[tokio::test]
     async fn concurrent_attempts_to_create_the_ssh_key_all_succeed() {
@@ -332,5 +433,24 @@ mod tests {
             assert!(made.is_ok());
         }
         assert!(file.exists() && file.with_extension("pub").exists());
+    }
+
+    #[test]
+    fn failure_names_the_step_the_causes_and_the_outermost_hint() {
+        let lost = SshCause::Disconnected { detail: "gone".to_owned() };
+        let failed = || HostError::new("web-1", "copying", SshCause::SessionRefused);
+        let error = Err::<(), _>(failed()).context("copy raptor").unwrap_err();
+        assert_eq!(failed_step(&error), "copy raptor");
+        assert_eq!(error_cause(&error), SshCause::SessionRefused.to_string());
+        assert_eq!(error_hint(&error), Some(failed().hint()));
+        let error = error.with_hint("wait");
+        assert_eq!(
+            (error_text(&error), error_hint(&error).unwrap()),
+            (format!("copy raptor: {}", SshCause::SessionRefused), "wait".to_owned())
+        );
+        let error = anyhow::Error::from(lost).context("log in");
+        assert!(error_text(&error).starts_with("log in: ") && !is_interrupted(&error));
+        assert_eq!(error_hint(&anyhow!("no").context("try")), None);
+        assert!(is_interrupted(&anyhow!(Interrupted).context("create it").with_hint("again")));
     }
 }

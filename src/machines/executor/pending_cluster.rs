@@ -11,10 +11,8 @@ use crate::config::Home;
 
 const SIZE_MAX: u64 = 16 * 1024 * 1024;
 
-/// A cluster that is being bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingCluster {
-    /// Version of the file format.
     pub version: u32,
     pub cluster: Name,
     /// Random number that makes the cluster's id unique.
@@ -22,7 +20,6 @@ pub struct PendingCluster {
     /// Public half of the recovery key. The secret half is in the same home.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<String>,
-    /// The requested machines.
     pub machines: MachineRecords,
     /// The machine that was chosen to bootstrap the cluster. A resumed attempt must use the same one, because
     /// it may already have the first document.
@@ -31,7 +28,6 @@ pub struct PendingCluster {
 }
 
 impl PendingCluster {
-    /// Creates a pending cluster with a new unique id.
     pub fn new(cluster: Name) -> Result<Self> {
         let nonce = u64::from_le_bytes(clock::random()?);
         let machines = MachineRecords::new();
@@ -54,7 +50,6 @@ impl PendingCluster {
             .with_context(|| format!("{} cannot be read", path.display()))
     }
 
-    /// Writes the file and syncs it to disk.
     pub fn save(&self, home: &Home) -> Result<()> {
         let path = home.founding_file(&self.cluster);
         let text = serde_json::to_vec_pretty(self)?;

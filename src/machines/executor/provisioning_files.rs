@@ -13,9 +13,8 @@ use sha2::{Digest, Sha256};
 use crate::config::module::ordered;
 use crate::config::module::variable::fill;
 use crate::config::{Artefact, ArtefactStore, ModuleStep, PlacedFile, ProvisioningModule, Script};
-use crate::executor::MachineExecutor;
 use crate::executor::batch::BatchContext;
-use crate::executor::failure::WithHint;
+use crate::executor::{MachineExecutor, WithHint};
 use crate::provision::{FileSpec, ModuleInput, RaptorBinary, StepSpec};
 
 const STEP: &str = "read the server type";
@@ -25,10 +24,6 @@ const FILLED: &str = ".filled/";
 
 impl MachineExecutor {
     /// Returns the modules of a server type and everything they require, in order.
-    ///
-    /// # Errors
-    /// When the server type or a module does not exist, when modules require each other, or when a variable
-    /// has no valid value.
     pub fn module_inputs(&self, server_type: &str) -> Result<Vec<ModuleInput>> {
         let types = &self.config().server_types;
         let entry = types.get(server_type).ok_or_else(|| {
@@ -72,7 +67,6 @@ impl MachineExecutor {
         })
     }
 
-    /// The variables for a module's scripts and templates.
     fn values(
         &self,
         module: &ProvisioningModule,

@@ -7,11 +7,10 @@ use anyhow::{Context as _, Result, anyhow};
 use raptor_api::error::chain;
 use raptor_model::Progress;
 
-use crate::executor::batch::BatchContext;
-use crate::executor::failure::WithHint;
-use crate::executor::job::{MachineSource, MachineToAdd};
+use crate::executor::WithHint;
+use crate::executor::batch::{BatchContext, MachineSource, MachineToAdd};
 use crate::provision::runner::wait_for_cloud_init;
-use crate::ssh::quote::quote_all;
+use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, OpenSshHost, SshCause, SshTarget};
 
 /// Limit for cloud-init, which may update packages.
@@ -42,7 +41,6 @@ const REACH_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct LoginRetry {
     /// While the machine boots, for any cause.
     boot: Duration,
-    /// While the machine is unreachable.
     reach: Duration,
 }
 
@@ -78,7 +76,6 @@ impl LoginRetry {
 }
 
 impl BatchContext {
-    /// How long to retry the login for this job. Zero for an existing machine.
     pub(super) fn login_retry(&self, job: &MachineToAdd) -> LoginRetry {
         match job.origin {
             MachineSource::Created => {

@@ -70,7 +70,6 @@ impl SshTunnel {
         Ok(Self { _folder: folder, socket, failure, task })
     }
 
-    /// A client that keeps the tunnel open.
     pub fn client(self: &Arc<Self>) -> Result<ApiClient, ClientError> {
         ApiClient::through(&self.socket, Arc::clone(self))
     }
@@ -99,6 +98,7 @@ impl Drop for SshTunnel {
 #[async_trait]
 trait SessionOpener: Send + Sync {
     /// The name by which the user knows the machine.
+    #[allow(clippy::unnecessary_literal_bound, reason = "other implementations borrow the name")]
     fn machine(&self) -> &str {
         "the machine"
     }

@@ -1,30 +1,30 @@
-//! Waits until the members see a new machine whose agent answers, and detects that the machine has ended
-//! meanwhile, so that nobody waits in vain.
+//! Connects to an agent that was just started, and waits until the members see it. Detects that the machine
+//! has ended meanwhile, so that nobody waits in vain.
 
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use raptor_api::ApiClient;
 use raptor_api::error::chain;
+use raptor_api::{ApiClient, ClientError};
 use raptor_model::{Member, NodeId, Status};
 use tokio::time::Instant;
 
 use crate::compute::SupervisorRecord;
 use crate::config::Home;
-use crate::executor::batch::BatchContext;
-use crate::executor::failure::WithHint;
-use crate::executor::job::MachineToAdd;
-use crate::executor::local_machine::{self, startup_error_in};
+use crate::executor::WithHint;
+use crate::executor::batch::{BatchContext, MachineToAdd};
+use crate::executor::create::{self, startup_error_in};
+use crate::executor::ssh_tunnel::{SshTunnel, TunnelError};
 use crate::ssh::{Command, Host};
 
 /// How long the members may take to see one more machine. The time starts again whenever another member
 /// appears, because a busy computer sees many new machines one after the other.
 const SEEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time between two requests.
 const SEEN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until the cluster reports the machine as alive and has its facts.
 pub async fn wait_until_alive(client: &ApiClient, node: NodeId) -> Result<()> {
     wait_while_others_come(client, node, || false).await
 }
@@ -97,7 +97,6 @@ const REMOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of failed checks in a row that count as an end.
 const MISSES_MAX: u32 = 2;
 
-/// The processes of a local machine.
 pub(super) struct LocalProcessWatch<'a> {
     home: &'a Home,
     before: Option<SupervisorRecord>,
@@ -106,10 +105,9 @@ pub(super) struct LocalProcessWatch<'a> {
 }
 
 impl<'a> LocalProcessWatch<'a> {
-    /// Starts the machine with this home.
     pub(super) fn start(home: &'a Home) -> Result<Self> {
         let before = SupervisorRecord::read(home.root());
-        Ok(Self { home, before, log_start: local_machine::start(home)? })
+        Ok(Self { home, before, log_start: create::start_local(home)? })
     }
 
     /// A failure whose hint names the agent's log.
@@ -154,8 +152,88 @@ pub(super) async fn out_of_reach(host: &dyn Host) -> anyhow::Error {
     }
 }
 
+/// Time limit for the API of a new agent to answer: a computer that starts a hundred agents at once is
+/// slow. It is shorter if the agent reports why it does not start.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Time limit for an agent that reported why it does not start. Its supervisor tries again, and the
+/// cause may have been the previous agent.
+const FAULT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const OPEN_INTERVAL: Duration = Duration::from_millis(10);
+
+pub enum AgentLocation {
+    Local {
+        home: Home,
+        /// Offset in its log, in bytes, at which this start begins.
+        log_start: u64,
+    },
+    Host {
+        host: Arc<dyn Host>,
+        /// True if the agent runs as root and the login user is not root.
+        sudo: bool,
+    },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum OpenAgentError {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("{}; {}", .0, TunnelError::HINT)]
+    Tunnel(TunnelError),
+    /// What the agent's log or SSH gives as the reason.
+    #[error("{0}")]
+    NotStarted(String),
+}
+
+pub async fn open_agent(location: AgentLocation) -> Result<ApiClient, OpenAgentError> {
+    match location {
+        AgentLocation::Local { home, log_start } => {
+            let client = ApiClient::new(&home.socket_file())?;
+            wait_until_ready(&client, Some((home.log_file(), log_start)), || None).await?;
+            Ok(client)
+        }
+        AgentLocation::Host { host, sudo } => {
+            let tunnel = SshTunnel::open(host, sudo).map_err(OpenAgentError::Tunnel)?;
+            let client = tunnel.client()?;
+            wait_until_ready(&client, None, || tunnel.permanent_failure()).await?;
+            Ok(client)
+        }
+    }
+}
+
+async fn wait_until_ready(
+    client: &ApiClient,
+    log: Option<(PathBuf, u64)>,
+    permanent_failure: impl Fn() -> Option<String>,
+) -> Result<(), OpenAgentError> {
+    let mut deadline = Instant::now() + OPEN_TIMEOUT;
+    let mut fault = None;
+    loop {
+        let error = match client.status().await {
+            Ok(_) => return Ok(()),
+            Err(error @ ClientError::Refused(_)) => return Err(error.into()),
+            Err(error) => error,
+        };
+        if let Some(why) = permanent_failure() {
+            return Err(OpenAgentError::NotStarted(why));
+        }
+        if Instant::now() > deadline {
+            return Err(fault.map_or_else(|| error.into(), OpenAgentError::NotStarted));
+        }
+        tokio::time::sleep(OPEN_INTERVAL).await;
+        if fault.is_none() {
+            fault = log.as_ref().and_then(|(path, start)| startup_error_in(path, *start));
+            if fault.is_some() {
+                deadline = deadline.min(Instant::now() + FAULT_TIMEOUT);
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::sync::{Arc, Mutex};
 
     use async_trait::async_trait;
@@ -166,7 +244,7 @@ mod tests {
     use tokio::time::{Instant, timeout};
 
     use super::*;
-    use crate::executor::failure::cause;
+    use crate::executor::error_cause;
     use crate::ssh::host::BoxedStream;
     use crate::ssh::{CommandOutput, HostError, Script, SshCause, Upload, Uploaded};
 
@@ -220,7 +298,7 @@ mod tests {
         let began = Instant::now();
         let standing = ApiClient::over(Arc::new(Slow { began, pause: SEEN_TIMEOUT * 2 }));
         let failure = wait_until_alive(&standing, node(COUNT - 1)).await.unwrap_err();
-        assert!(cause(&failure).ends_with("its status is booting"), "{failure:?}");
+        assert!(error_cause(&failure).ends_with("its status is booting"), "{failure:?}");
         assert!(began.elapsed() < SEEN_TIMEOUT * 2);
     }
 
@@ -255,10 +333,10 @@ mod tests {
 
         leader.kill().and_then(|()| leader.wait()).unwrap();
         let failure = timeout(Duration::from_secs(20), processes.ended()).await.unwrap();
-        assert_eq!(cause(&failure), "its processes have ended");
+        assert_eq!(error_cause(&failure), "its processes have ended");
         std::fs::write(home.log_file(), "error: UDP port 7 is in use\n").unwrap();
         let failure = processes.ended().await;
-        assert_eq!(cause(&failure), "its agent does not start: UDP port 7 is in use");
+        assert_eq!(error_cause(&failure), "its agent does not start: UDP port 7 is in use");
     }
 
     /// A host that answers no request. The list says whether each reconnection succeeds.
@@ -297,7 +375,54 @@ mod tests {
         let host = UnresponsiveHost(Mutex::new(vec![true, false, true, false, false]));
         let began = Instant::now();
         let failure = out_of_reach(&host).await;
-        assert!(cause(&failure).contains("no route"), "{failure:?}");
+        assert!(error_cause(&failure).contains("no route"), "{failure:?}");
         assert_eq!(began.elapsed(), REMOTE_INTERVAL * 5, "it let in twice");
+    }
+
+    #[tokio::test]
+    async fn waiting_for_an_agent_ends_when_its_log_shows_a_startup_error() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = folder.path().join("agent.log");
+        let earlier = "error: an old story\n";
+        let text = format!("{earlier}INFO it begins\nerror: UDP port 7 is in use\n");
+        std::fs::write(&log, text).unwrap();
+        let client = ApiClient::new(&folder.path().join("agent.sock")).unwrap();
+        let started = Instant::now();
+        let start = u64::try_from(earlier.len()).unwrap();
+        let error =
+            wait_until_ready(&client, Some((log.clone(), start)), || None).await.unwrap_err();
+        assert_eq!(error.to_string(), "its agent does not start: UDP port 7 is in use");
+        assert!(started.elapsed() < OPEN_TIMEOUT / 2);
+        assert_eq!(startup_error_in(&log, start + 100), None);
+    }
+
+    /// Sends any answer. The test only checks that the client waits for it.
+    async fn refuse_one(socket: &Path) {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let listener = tokio::net::UnixListener::bind(socket).unwrap();
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.read_u8().await.unwrap();
+        let answer = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n";
+        stream.write_all(answer).await.unwrap();
+        stream.read_to_end(&mut Vec::new()).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slowly_starting_agent_is_waited_for() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("agent.sock");
+        let client = ApiClient::new(&socket).unwrap();
+        let agent = tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            // From here on, time passes by itself.
+            tokio::time::resume();
+            refuse_one(&socket).await;
+        });
+        let answer = wait_until_ready(&client, None, || None).await;
+        agent.abort();
+        assert!(
+            matches!(answer, Err(OpenAgentError::Client(ClientError::Refused(_)))),
+            "{answer:?}"
+        );
     }
 }

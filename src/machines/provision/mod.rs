@@ -1,17 +1,13 @@
-//! Provisions machines. This file has the input and the result.
+//! Provisions machines. This file has the input, the result and the errors.
 //!
 //! `probe` decides whether a machine can be used. `steps`, `service` and `install` are pure and produce shell
 //! text, which `script` combines for one session. `runner` runs the whole sequence on a `Host`.
 
-pub mod elf;
-pub mod error;
 pub mod install;
 pub mod probe;
 pub mod runner;
 pub mod script;
 pub mod service;
-pub mod steps;
-pub mod uninstall;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,9 +18,10 @@ use raptor_model::{ClusterId, Genesis, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::ssh::InstallPaths;
+use crate::provision::probe::{HostProblem, ProbeError};
+use crate::provision::script::{ScriptError, UnsupportedHostError};
+use crate::ssh::{Host, HostError, InstallPaths, SshCause};
 
-pub use error::{ProvisionCause, ProvisionError};
 pub use install::Rollback;
 pub use probe::Requirements;
 pub use runner::ProvisionRun;
@@ -32,7 +29,6 @@ pub use service::NOT_INSTALLED;
 
 pub const HEALTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// raptor's program for a machine.
 #[derive(Debug, Clone)]
 pub struct RaptorBinary {
     pub path: PathBuf,
@@ -66,7 +62,6 @@ impl ProvisionSpec {
     }
 }
 
-/// The agent to install on a machine.
 #[derive(Debug, Clone)]
 pub struct AgentSpec {
     pub program: RaptorBinary,
@@ -80,10 +75,8 @@ pub struct AgentSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
     pub node_id: NodeId,
-    /// The cluster that it bootstrapped or belongs to.
     #[serde(default)]
     pub cluster_id: Option<ClusterId>,
-    /// The genesis of the cluster that it bootstrapped.
     #[serde(default)]
     pub genesis: Option<Genesis>,
     #[serde(default)]
@@ -98,7 +91,6 @@ pub struct InitResponse {
 
 #[derive(Debug, Clone)]
 pub struct Provisioned {
-    /// Warnings for the user, as sentences.
     pub notes: Vec<String>,
     pub name: Name,
 }
@@ -125,7 +117,6 @@ pub struct StepSpec {
     pub name: String,
     /// Succeeds if the step is already done.
     pub check: Option<String>,
-    /// Packages to install, by package manager.
     pub packages: BTreeMap<String, Vec<String>>,
     pub files: Vec<FileSpec>,
     pub apply: Option<String>,
@@ -146,6 +137,96 @@ pub struct FileSpec {
     pub mode: u32,
     /// `USER` or `USER:GROUP`.
     pub owner: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{machine}: {step} failed")]
+pub struct ProvisionError {
+    /// The machine's name, as the user typed it.
+    pub machine: String,
+    /// The failed step: `connecting`, `headless/hosts`, `install`, ...
+    pub step: String,
+    pub exit_status: Option<i32>,
+    pub last_lines: Vec<String>,
+    pub log_path: Option<String>,
+    #[source]
+    pub cause: ProvisionCause,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProvisionCause {
+    #[error(transparent)]
+    Host(#[from] HostError),
+    /// The login cannot run programs, or not as root.
+    #[error(transparent)]
+    Login(SshCause),
+    #[error(transparent)]
+    Probe(#[from] ProbeError),
+    #[error("{}", listed(.0))]
+    Unfit(Vec<HostProblem>),
+    #[error(transparent)]
+    Steps(#[from] UnsupportedHostError),
+    #[error(transparent)]
+    Script(#[from] ScriptError),
+    #[error("it ended with status {0}")]
+    Status(i32),
+    /// The agent printed an error instead of starting.
+    #[error("the agent does not start: {message}")]
+    AgentFault { message: String },
+    #[error("it took too long and was stopped")]
+    TimedOut,
+    #[error("another raptor command is changing this machine; wait until it has ended")]
+    Busy,
+    #[error("the script on the machine ended early, with status {0}")]
+    CutShort(i32),
+    #[error("unexpected answer of the agent: {answer:?}")]
+    BadReply { answer: String },
+}
+
+impl ProvisionError {
+    fn new(host: &dyn Host, step: &str, cause: impl Into<ProvisionCause>) -> Self {
+        Self {
+            machine: host.name().to_owned(),
+            step: step.to_owned(),
+            exit_status: None,
+            last_lines: Vec::new(),
+            log_path: None,
+            cause: cause.into(),
+        }
+    }
+
+    /// The machine's architecture, if raptor's program is for another one.
+    pub(crate) fn other_architecture(&self) -> Option<&str> {
+        let ProvisionCause::Unfit(problems) = &self.cause else { return None };
+        problems.iter().find_map(|problem| match problem {
+            HostProblem::UnsupportedArchitecture { found, .. } => Some(found.as_str()),
+            _ => None,
+        })
+    }
+
+    pub fn hint(&self) -> String {
+        match &self.cause {
+            ProvisionCause::Host(error) => error.hint(),
+            ProvisionCause::Login(cause) => cause.hint(&self.machine),
+            ProvisionCause::Unfit(problems) => {
+                let hints: Vec<&str> = problems.iter().map(HostProblem::hint).collect();
+                hints.join("; ")
+            }
+            ProvisionCause::Steps(_) => {
+                "remove the module from the server type, or add this system's packages to it"
+                    .to_owned()
+            }
+            ProvisionCause::Busy => "wait until it ends and try again".to_owned(),
+            _ => match &self.log_path {
+                Some(path) => format!("see {path} on {}, then try again", self.machine),
+                None => "try again".to_owned(),
+            },
+        }
+    }
+}
+
+fn listed(problems: &[HostProblem]) -> String {
+    problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Checks a machine before anything is changed: a script collects the facts, a parser reads them, and they
 //! are compared with the requirements. Pure.
+//!
+//! The ELF header of a program says which machines can run it (System V ABI, "Object Files").
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +12,7 @@ use serde_json::Value;
 
 use crate::provision::service::{InitSystem, all_service_files};
 use crate::ssh::InstallPaths;
-use crate::ssh::quote::quote;
+use crate::ssh::shell::quote;
 
 /// Limit for one value, in bytes. The agent's status is the longest.
 const VALUE_LENGTH_MAX: usize = 64 * 1024;
@@ -24,14 +26,12 @@ const SKEW_WARNING_S: u64 = 30;
 /// Minimum free space for the agent's document and log, in bytes.
 const STATE_BYTES_MIN: u64 = 8 << 20;
 
-/// How the login user becomes root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privilege {
     Root,
     Sudo,
     /// With `sudo` and a password.
     SudoWithPassword,
-    /// Not possible.
     None,
 }
 
@@ -62,23 +62,18 @@ pub struct HostFacts {
     pub init: InitSystem,
     /// Free bytes in the folder of raptor's program.
     pub free_bytes: Option<u64>,
-    /// True if that folder is mounted with `noexec`.
     pub noexec: bool,
     /// Free bytes in the folder of the agent's state.
     pub state_free_bytes: Option<u64>,
     /// True if raptor's library folder exists.
     pub library_there: bool,
-    /// True if the agent's home exists.
     pub home_there: bool,
     /// True if there is a file at the path of raptor's command.
     pub command_there: bool,
-    /// True if a raptor service is installed.
     pub service_there: bool,
-    /// The release that `current` points to.
     pub release: Option<String>,
     /// SHA-256 of the installed program.
     pub sha256: Option<String>,
-    /// The status of the running agent.
     pub agent: Option<Value>,
     /// The cluster id in the machine's own file, unless the machine was evicted.
     pub membership: Option<String>,
@@ -88,7 +83,6 @@ pub struct HostFacts {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the machine's answer is incomplete or mixed with other output: {start:?}")]
 pub struct ProbeError {
-    /// The start of the answer.
     pub start: String,
 }
 
@@ -180,7 +174,6 @@ impl HostFacts {
         })
     }
 
-    /// The id of the cluster that the machine is a member of.
     pub fn cluster(&self) -> Option<&str> {
         let running = self.agent.as_ref().and_then(|agent| agent.get("cluster_id")?.as_str());
         running.or(self.membership.as_deref())
@@ -210,21 +203,18 @@ pub struct Requirements {
     pub force: bool,
 }
 
-/// An unmet requirement, or a warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostProblem {
     /// The login is not root and there is no sudo.
     NoRoot {
         user: String,
     },
-    /// sudo asks for a password.
     SudoNeedsPassword {
         user: String,
     },
     UnsupportedSystem {
         kernel: String,
     },
-    /// raptor's program is for another architecture.
     UnsupportedArchitecture {
         found: String,
         needed: String,
@@ -233,7 +223,6 @@ pub enum HostProblem {
         free_bytes: u64,
         needed_bytes: u64,
     },
-    /// Not enough space for the agent's state.
     StateFull {
         free_bytes: u64,
     },
@@ -244,7 +233,6 @@ pub enum HostProblem {
         /// True if the difference is too large to continue.
         is_refused: bool,
     },
-    /// The machine belongs to another cluster.
     OtherCluster {
         cluster: String,
     },
@@ -359,4 +347,84 @@ pub fn check(
         }
     }
     if problems.iter().all(HostProblem::is_warning) { Ok(problems) } else { Err(problems) }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ElfHeader {
+    /// The architecture, as `uname -m` prints it; `None` if unknown.
+    pub architecture: Option<&'static str>,
+    /// True if the program needs shared libraries.
+    pub is_dynamic: bool,
+}
+
+/// `e_machine` and the name that `uname -m` prints.
+const ARCHITECTURES: [(u16, &str); 6] = [
+    (21, "ppc64le"),
+    (22, "s390x"),
+    (40, "armv7l"),
+    (62, "x86_64"),
+    (183, "aarch64"),
+    (243, "riscv64"),
+];
+
+/// `p_type` of the segment that names the dynamic linker.
+const PT_INTERP: u64 = 3;
+
+/// Reads the header. `None` if the file is not a complete ELF file.
+pub fn elf_header(file: &[u8]) -> Option<ElfHeader> {
+    let [0x7f, b'E', b'L', b'F', class @ (1 | 2), data @ (1 | 2)] = *file.first_chunk()? else {
+        return None;
+    };
+    let (is_wide, is_little) = (class == 2, data == 1);
+    let number = |at: usize, length: usize| -> Option<u64> {
+        let bytes = file.get(at..at.checked_add(length)?)?;
+        let fold = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
+        Some(if is_little { bytes.iter().rev().fold(0, fold) } else { bytes.iter().fold(0, fold) })
+    };
+    let machine = number(18, 2)?;
+    let (table, size, count) = if is_wide {
+        (number(32, 8)?, number(54, 2)?, number(56, 2)?)
+    } else {
+        (number(28, 4)?, number(42, 2)?, number(44, 2)?)
+    };
+    let mut is_dynamic = false;
+    for index in 0..count {
+        let at = table.checked_add(index.checked_mul(size)?)?;
+        is_dynamic |= number(usize::try_from(at).ok()?, 4)? == PT_INTERP;
+    }
+    let known = ARCHITECTURES.iter().find(|(known, _)| u64::from(*known) == machine);
+    Some(ElfHeader { architecture: known.map(|(_, name)| *name), is_dynamic })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn elf_header_gives_the_architecture_and_other_files_are_rejected() {
+        let own = std::fs::read("/proc/self/exe").unwrap();
+        let read = elf_header(&own).unwrap();
+        assert_eq!(read.architecture, Some(std::env::consts::ARCH));
+        let mut other = own;
+        other[18..20].copy_from_slice(&183u16.to_le_bytes());
+        assert_eq!(elf_header(&other).unwrap().architecture, Some("aarch64"));
+        other[18..20].copy_from_slice(&9u16.to_le_bytes());
+        assert_eq!(elf_header(&other).unwrap().architecture, None);
+        assert_eq!(elf_header(b"#!/bin/sh\n"), None);
+        assert_eq!(elf_header(&other[..40]), None);
+    }
+
+    #[test]
+    fn program_with_an_interpreter_is_recognised_as_dynamic() {
+        let shell = std::fs::read("/bin/sh").unwrap();
+        assert!(elf_header(&shell).is_none_or(|header| header.is_dynamic));
+    }
+
+    #[test]
+    fn arbitrary_elf_headers_never_panic() {
+        bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
+            let _ = elf_header(bytes);
+            let _ = elf_header(&[&b"\x7fELF\x02\x01"[..], bytes].concat());
+        });
+    }
 }

@@ -14,17 +14,18 @@ use raptor_sys::files::OWN_PROGRAM;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use crate::provision::error::{ProvisionCause, ProvisionError};
 use crate::provision::install::{
     AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script,
 };
 use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
 use crate::provision::script::{
-    ScriptBuilder, ScriptReport, begun, parse as parse_report, undo_script,
+    ProvisionStep, ScriptBuilder, ScriptReport, begun, parse as parse_report, steps, undo_script,
 };
 use crate::provision::service::{Service, service};
-use crate::provision::steps::{ProvisionStep, steps};
-use crate::provision::{AgentSpec, InitResponse, ProvisionSpec, Provisioned, RaptorBinary};
+use crate::provision::{
+    AgentSpec, InitResponse, ProvisionCause, ProvisionError, ProvisionSpec, Provisioned,
+    RaptorBinary,
+};
 use crate::ssh::{CommandOutput, FileContent, Host, HostError, Script, SshCause, Upload, Uploaded};
 
 /// Time limit of a script in addition to the limits of its steps.
@@ -49,14 +50,12 @@ pub struct ProvisionRun<'a> {
     name: Name,
     reached: Checkpoint,
     notes: Vec<String>,
-    /// The result of the upload that ran during the probe.
     copied: Option<Result<Uploaded, HostError>>,
     pub(super) uploaded: bool,
     /// True if another command is changing the machine.
     is_busy: bool,
 }
 
-/// Probes and checks the machine without changing it.
 async fn preflight(
     host: &dyn Host,
     spec: &ProvisionSpec,
@@ -208,13 +207,11 @@ impl<'a> ProvisionRun<'a> {
         Provisioned { notes: self.notes, name: self.name }
     }
 
-    /// Titles of the steps that ran.
     pub(super) fn applied(&self) -> Vec<String> {
         let applied = self.reached.applied.iter();
         applied.filter_map(|index| self.steps.get(*index)).map(ProvisionStep::title).collect()
     }
 
-    /// Restores the machine's previous state.
     pub async fn roll_back(self) -> Rollback {
         if self.is_busy {
             return Rollback::default();
@@ -290,7 +287,6 @@ impl<'a> ProvisionRun<'a> {
         }
     }
 
-    /// The first script: modules, program and identity.
     fn install_script(&self, found: Option<Value>) -> Result<String, ProvisionError> {
         let mut composer = ScriptBuilder::new(&self.spec.layout);
         composer

@@ -4,7 +4,7 @@
 //! `docs/decisions/0005-agent-confined-programs-not.md`.
 
 use crate::ssh::InstallPaths;
-use crate::ssh::quote::quote;
+use crate::ssh::shell::quote;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitSystem {
@@ -34,7 +34,6 @@ pub struct ServiceFile {
     pub text: String,
 }
 
-/// The agent's service on one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     pub files: Vec<ServiceFile>,
@@ -87,7 +86,6 @@ pub(crate) fn remove_all_services(layout: &InstallPaths) -> String {
     removals.collect()
 }
 
-/// Shell text that prints the end of the agent's log.
 fn log_end(layout: &InstallPaths) -> String {
     format!("tail -n 10 {}", quote(&format!("{}/agent/agent.log", layout.home())))
 }
@@ -383,7 +381,6 @@ const WITHOUT_NAMESPACES: &str = "\
 const WEAK_SANDBOX_NOTE: &str = "systemd cannot fully sandbox the agent here (226/NAMESPACE); in \
                     a Proxmox or LXC container, set `nesting=1` and run `raptor slave` again";
 
-/// The folder of the service's drop-ins.
 fn drop_in_folder(layout: &InstallPaths) -> String {
     layout.path("/etc/systemd/system/raptor.service.d")
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_model::SshDestination;
 
-use crate::ssh::quote::quote;
+use crate::ssh::shell::quote;
 
 #[derive(Debug, thiserror::Error)]
 #[error("{machine}: {step} failed")]
@@ -24,7 +24,6 @@ impl HostError {
         Self { machine: machine.to_owned(), step: step.into(), cause }
     }
 
-    /// What the user can do about it.
     pub fn hint(&self) -> String {
         self.cause.hint(&self.machine)
     }
@@ -32,10 +31,8 @@ impl HostError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SshCause {
-    /// Nothing listens on the port.
     #[error("the connection was refused ({detail})")]
     Refused { detail: String },
-    /// The name does not resolve.
     #[error("cannot resolve the host name {host}")]
     UnknownHost { host: String },
     /// No route, or the network is down.
@@ -49,10 +46,8 @@ pub enum SshCause {
     /// The host accepts none of our keys.
     #[error("the login was refused; the host accepts: {methods}")]
     LoginRefused { methods: String },
-    /// The host has another key than the known one.
     #[error("the host key has changed: {file} line {line} has another {key_type} key")]
     HostKeyChanged {
-        /// The file with the known key.
         file: PathBuf,
         /// Its line; 0 when ssh did not report it.
         line: u32,
@@ -132,7 +127,6 @@ pub enum SshCause {
     SudoRefused,
     #[error("sudo requires a terminal (requiretty)")]
     SudoNeedsTerminal,
-    /// The login may not use `sudo` for this.
     #[error("sudo does not allow the login to become root: {detail}")]
     SudoForbidden { detail: String },
     #[error("sudo failed: {detail}")]
@@ -152,7 +146,6 @@ pub enum SshCause {
     /// The request is invalid for any host.
     #[error("{detail}")]
     Invalid { detail: String },
-    /// A file on this computer cannot be read or written.
     #[error("cannot use {}", path.display())]
     LocalFile {
         path: PathBuf,
@@ -178,7 +171,6 @@ impl SshCause {
         }
     }
 
-    /// Whether a jump host has a key that ssh may not record.
     pub(crate) fn is_unknown_jump(&self) -> bool {
         matches!(self, Self::JumpHost { cause, .. } if matches!(**cause, Self::HostKeyUnknown))
     }

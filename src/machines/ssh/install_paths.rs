@@ -9,7 +9,6 @@ pub struct InstallPaths {
 }
 
 impl InstallPaths {
-    /// Paths below `root`; empty for the real ones.
     pub fn below(root: impl Into<String>) -> Self {
         let root: String = root.into();
         Self { root: root.trim_end_matches('/').to_owned() }
@@ -38,32 +37,26 @@ impl InstallPaths {
         self.path("/usr/local/lib/raptor")
     }
 
-    /// The `raptor` command in the `PATH`.
     pub fn command(&self) -> String {
         self.path("/usr/local/bin/raptor")
     }
 
-    /// The active program.
     pub fn program(&self) -> String {
         format!("{}/current/raptor", self.library())
     }
 
-    /// The program of one release.
     pub fn release(&self, release: &str) -> String {
         format!("{}/releases/{release}/raptor", self.library())
     }
 
-    /// The agent's home.
     pub fn home(&self) -> String {
         self.path("/var/lib/raptor")
     }
 
-    /// The log of provisioning.
     pub fn log(&self) -> String {
         self.path("/var/log/raptor/provision.log")
     }
 
-    /// An absolute path below the root.
     pub fn path(&self, path: &str) -> String {
         format!("{}{path}", self.root)
     }

@@ -142,7 +142,6 @@ async fn files(target: &SshTarget) -> Vec<PathBuf> {
     files
 }
 
-/// Whether it has a passphrase.
 async fn is_locked(file: &Path) -> bool {
     let (opens, message) =
         run(Command::new("ssh-keygen").args(["-y", "-P", "", "-f"]).arg(file)).await;

@@ -39,7 +39,6 @@ impl KnownHosts {
         Ok(keys_in(&self.read()?, name))
     }
 
-    /// Makes `keys` the only ones known under `name`.
     pub fn set(&self, name: &str, keys: &[String]) -> io::Result<()> {
         self.change(|text| {
             if keys_in(text, name) == keys {
@@ -53,7 +52,6 @@ impl KnownHosts {
         })
     }
 
-    /// Removes every key known under `name`.
     pub fn forget(&self, name: &str) -> io::Result<()> {
         self.change(|text| without(text, name))
     }

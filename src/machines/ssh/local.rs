@@ -7,10 +7,9 @@ use async_trait::async_trait;
 use tokio::process;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::host::SudoPassword;
+use crate::ssh::host::{Channel, Input, SudoPassword, Transport};
 use crate::ssh::session::lost;
 use crate::ssh::session_runner::{SessionHost, SessionRunner};
-use crate::ssh::transport::{Channel, Input, Transport};
 
 #[derive(Debug, Clone)]
 pub struct LocalHost {

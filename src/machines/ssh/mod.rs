@@ -3,7 +3,6 @@
 //! `host` is the interface, and `session_runner` implements it for any transport: `openssh` or `local`.
 //! `shell` has the shell text that runs on the other side. Tests use `mock_host`.
 
-pub mod control_path;
 pub mod error;
 pub mod host;
 pub(crate) mod install_paths;
@@ -12,8 +11,7 @@ pub(crate) mod known_hosts;
 pub(crate) mod local;
 #[cfg(test)]
 pub mod mock_host;
-pub(crate) mod openssh;
-pub mod quote;
+pub mod openssh;
 pub mod session_runner;
 pub(crate) mod stderr_parser;
 pub mod target;
@@ -21,8 +19,7 @@ pub mod upload;
 
 mod parent_death;
 mod session;
-mod shell;
-mod transport;
+pub mod shell;
 
 pub use error::{HostError, SshCause};
 pub use host::{Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, Uploaded};

@@ -28,7 +28,7 @@ pub(crate) async fn spawn_tied(command: Command) -> io::Result<Child> {
 fn starter() -> io::Result<mpsc::Sender<ForkRequest>> {
     static STARTER: OnceLock<Mutex<mpsc::Sender<ForkRequest>>> = OnceLock::new();
     if let Some(sender) = STARTER.get() {
-        return Ok(lock(&sender).clone());
+        return Ok(lock(sender).clone());
     }
     let (sender, requests) = mpsc::channel::<ForkRequest>();
     // Two first callers may both start a thread. One of them ends with its sender and has started nothing.
@@ -43,7 +43,7 @@ fn starter() -> io::Result<mpsc::Sender<ForkRequest>> {
         }
     })?;
     let stored = STARTER.get_or_init(|| Mutex::new(sender));
-    Ok(lock(&stored).clone())
+    Ok(lock(stored).clone())
 }
 
 #[cfg(target_os = "linux")]

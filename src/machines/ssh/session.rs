@@ -12,10 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::host::{CommandOutput, LineObserver};
+use crate::ssh::host::{Channel, CommandOutput, Input, LineObserver};
 use crate::ssh::shell::{Elevation, OutputMark};
 use crate::ssh::stderr_parser::{FailedLogin, first_line, refusal};
-use crate::ssh::transport::{Channel, Input};
 
 const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
@@ -45,7 +44,6 @@ pub(crate) struct Session {
 /// Standard error. It is read all the time, so that the program never blocks.
 type StderrReader = JoinSet<Result<SessionOutput, SshCause>>;
 
-/// One complete output.
 #[derive(Debug, Default)]
 struct SessionOutput {
     before: Vec<u8>,

@@ -18,13 +18,13 @@ use zeroize::Zeroizing;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{
-    BoxedStream, Command, CommandOutput, Host, LineObserver, Script, SudoPassword, Upload, Uploaded,
+    BoxedStream, Command, CommandOutput, Host, Input, LineObserver, Script, SudoPassword,
+    Transport, Upload, Uploaded,
 };
 use crate::ssh::session::{BEGIN_TIMEOUT, SUDO_TIMEOUT, Session};
 use crate::ssh::shell::{
     Elevation, MarkedProgram, OutputMark, bridged, guarded, program_of_command, program_of_script,
 };
-use crate::ssh::transport::{Input, Transport};
 use crate::ssh::upload::upload;
 
 /// Time limit for starting a stream's program. Callers give up after ten seconds, and would not know why.
@@ -47,7 +47,6 @@ pub(crate) const JUMPS_MAX: usize = 4;
 /// The semaphores of the jump hosts, by name. A program uses few of them.
 static JUMPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
-/// A host, as the helpers in this module use it.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionRunner<'a> {
     pub(crate) machine: &'a str,

@@ -7,9 +7,10 @@
 //!
 //! Every program first writes a mark to both outputs. The text before it comes from the login, such as a
 //! greeting or a warning of sudo.
+//!
+//! All data in shell text must be quoted with [`quote`] (POSIX.1-2024, XCU 2.2).
 
 use crate::ssh::error::SshCause;
-use crate::ssh::quote::{quote, quote_all};
 
 /// The end of every program: an incomplete one is not started.
 const END: &str = "#raptor-end";
@@ -112,7 +113,6 @@ const IN_TERMINAL_WITH_PASSWORD: &str = concat!(
 /// Skips the remaining password lines, up to the mark.
 const PASS_OVER: &str = "while IFS= read -r q; do test \"$q\" = \"$0\" && break; done; ";
 
-/// How a command becomes root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Elevation {
     None,
@@ -173,7 +173,6 @@ pub(crate) fn guarded(length: usize) -> MarkedProgram {
     MarkedProgram { text: GUARD, arguments: vec![length.to_string()] }
 }
 
-/// Receives a file.
 pub(crate) fn receiving(destination: &str, mode: u32, length: u64, sha256: &str) -> MarkedProgram {
     let mode = format!("{:o}", mode & 0o7777);
     let arguments = [destination, &mode, &length.to_string(), sha256].map(str::to_owned).to_vec();
@@ -221,8 +220,29 @@ pub(crate) fn line_for_waiting(command_line: &str) -> Option<String> {
     is_plain.then(|| format!("{EMPTY_LINES}{command_line}\n"))
 }
 
+/// Characters without a special meaning for a shell.
+fn is_plain(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "_-./:,+@".contains(character)
+}
+
+/// Quotes `text` as one shell word. A shell word cannot contain NUL; callers refuse it beforehand.
+pub fn quote(text: &str) -> String {
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', "'\\''"))
+}
+
+pub fn quote_all<Word: AsRef<str>>(argv: &[Word]) -> String {
+    argv.iter().map(|word| quote(word.as_ref())).collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
+    use proptest::prelude::{ProptestConfig, any, prop_assert_eq, proptest};
+
     use super::*;
 
     #[test]
@@ -245,5 +265,30 @@ mod tests {
         assert!(program_of_command(&word("cat"), &[0xff]).is_err());
         assert!(program_of_command(&word("cat"), b"a\0b").is_err());
         assert!(bridged(&[]).is_err());
+    }
+
+    fn echoed(words: &[String]) -> Vec<u8> {
+        let text = format!("for word in {}; do printf '%s\\0' \"$word\"; done", quote_all(words));
+        Command::new("sh").arg("-c").arg(text).output().unwrap().stdout
+    }
+
+    #[test]
+    fn only_words_that_need_it_are_quoted_for_the_shell() {
+        assert_eq!(quote("/usr/bin/env-2.0"), "/usr/bin/env-2.0");
+        assert_eq!(quote("it's"), r"'it'\''s'");
+        assert_eq!(quote(""), "''");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(60))]
+        #[test]
+        fn quoted_words_pass_through_a_real_shell_unchanged(
+            words in proptest::collection::vec(any::<String>(), 1..6)
+        ) {
+            let words: Vec<String> = words.iter().map(|word| word.replace('\0', "")).collect();
+            let expected: Vec<u8> =
+                words.iter().flat_map(|word| [word.as_bytes(), b"\0"].concat()).collect();
+            prop_assert_eq!(echoed(&words), expected);
+        }
     }
 }

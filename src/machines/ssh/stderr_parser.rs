@@ -75,7 +75,6 @@ fn is_named(jump: &str, text: &str) -> bool {
     text.split([' ', ':', '@', '\n']).any(|word| word == host)
 }
 
-/// The lines that describe a failure.
 fn meaningful_lines(stderr: &str) -> impl Iterator<Item = &str> {
     let lines = stderr.lines().map(str::trim);
     let is_aside =
@@ -193,7 +192,6 @@ pub(crate) struct FailedLogin<'a> {
     pub(crate) elevation: Elevation,
 }
 
-/// Why the command did not start.
 pub(crate) fn refusal(login: &FailedLogin<'_>) -> SshCause {
     let has = |text: &str| login.stderr.contains(text) || login.stdout.contains(text);
     if has("password has expired") || has("change your password") || has("Password change required")
@@ -242,7 +240,6 @@ pub(crate) fn last_lines(text: &str) -> String {
     lines[lines.len().saturating_sub(LINES_MAX)..].join("; ")
 }
 
-/// The first line with content.
 pub(crate) fn first_line(text: &str) -> String {
     printable_lines(text).next().unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use raptor_model::SshDestination;
 
 use crate::ssh::host::SudoPassword;
 use crate::ssh::keys::SecretFile;
-use crate::ssh::quote::quote_all;
+use crate::ssh::shell::quote_all;
 
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
@@ -42,7 +42,6 @@ pub struct SshTarget {
 }
 
 impl SshTarget {
-    /// A target with the defaults of the user's configuration.
     pub fn new(destination: SshDestination, known_hosts: PathBuf) -> Self {
         Self {
             name: destination.to_string(),
@@ -61,7 +60,6 @@ impl SshTarget {
         }
     }
 
-    /// The name of the host's key in a known-hosts file.
     pub fn key_name(&self) -> String {
         let host = &self.destination.host;
         match (&self.host_key_alias, self.destination.port) {

@@ -40,7 +40,6 @@ impl Sshd {
         sshd
     }
 
-    /// With more lines for its `sshd_config`.
     pub(crate) fn start_with(extra: &str) -> Self {
         assert!(Path::new(SSHD).exists(), "{SSHD} is missing: install openssh-server");
         let folder = tempfile::Builder::new().prefix("sshd").tempdir().unwrap();

@@ -12,18 +12,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::ssh::error::{HostError, SshCause};
-use crate::ssh::host::{CommandOutput, FileContent, Upload, Uploaded};
+use crate::ssh::host::{self, CommandOutput, FileContent, Input, Upload, Uploaded};
 use crate::ssh::session::{MarkedOutput, lost};
 use crate::ssh::session_runner::SessionRunner;
 use crate::ssh::shell::receiving;
-use crate::ssh::transport::{self, Input};
 
 /// Time limit of the host for one chunk, or for its answer.
 const STALL: Duration = Duration::from_secs(60);
 
 const PIECE: usize = 64 * 1024;
 
-/// Bytes of a file to move in one step.
 const MOVE: usize = 1024 * 1024;
 
 const ANSWER_LENGTH_MAX: usize = 64;
@@ -36,12 +34,10 @@ enum UploadSource {
     File(File),
 }
 
-/// SHA-256 of `bytes` in hexadecimal.
 fn sha256_of_bytes(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(bytes))
 }
 
-/// SHA-256 of a file in hexadecimal.
 pub(crate) fn sha256_of_file(path: &Path) -> io::Result<String> {
     sha256(File::open(path)?)
 }
@@ -142,7 +138,7 @@ async fn move_into(
     let mut sent = 0u64;
     while sent < length {
         let left = usize::try_from(length - sent).unwrap_or(MOVE).min(MOVE);
-        match within(transport::move_into(pipe, file, left)).await? {
+        match within(host::move_into(pipe, file, left)).await? {
             Ok(0) => return Err(unreadable(upload, io::ErrorKind::UnexpectedEof.into())),
             Ok(moved) => sent += moved as u64,
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {

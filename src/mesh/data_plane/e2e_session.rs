@@ -1,23 +1,23 @@
-//! End-to-end encryption between two members. Payloads are encrypted and decrypted in place.
+//! End-to-end encryption between two members: the two ciphers, how two machines agree on one, and its keys.
+//! Payloads are encrypted and decrypted in place.
 
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use raptor_model::Moment;
-use ring::aead;
+use ring::{aead, hmac};
+use zeroize::Zeroizing;
 
 use crate::data_plane::header::{
     AAD_OFFSET, HEADROOM, Header, OVERHEAD, PayloadType, SEALED_OFFSET, TTL,
 };
 use crate::data_plane::hop_mac::{REFUSE_AFTER_PACKETS, REKEY_AFTER_PACKETS};
-use crate::data_plane::suite::{DirectionKeys, Suite, nonce};
 use crate::session::ReplayWindow;
 use crate::wire::TAG_LENGTH;
 
 const LABEL: &[u8] = b"raptor/1 session";
 
-/// An end-to-end session, with a key for each direction.
 pub struct E2eSession {
     pub peer: Ipv6Addr,
     /// The index in the peer's packets.
@@ -25,9 +25,7 @@ pub struct E2eSession {
     /// The index in packets to the peer.
     pub remote_index: u32,
     pub suite: Suite,
-    /// When the handshake ended.
     pub created_at: Moment,
-    /// Whether this side began the handshake.
     pub initiator: bool,
     sending: aead::LessSafeKey,
     receiving: aead::LessSafeKey,
@@ -71,7 +69,6 @@ impl E2eSession {
         })
     }
 
-    /// Whether the key has to be replaced because of the number of packets.
     pub(crate) fn needs_rekey(&self) -> bool {
         self.counter.load(Ordering::Relaxed) >= REKEY_AFTER_PACKETS
     }
@@ -129,3 +126,138 @@ impl E2eSession {
 }
 
 const _: () = assert!(HEADROOM == SEALED_OFFSET + 1);
+
+/// An authenticated cipher. The numbers are part of the protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Suite {
+    /// RFC 8439. Every machine supports it.
+    ChaCha20Poly1305 = 1,
+    /// NIST SP 800-38D with a 256-bit key. Used if both processors have instructions for it.
+    Aes256Gcm = 2,
+}
+
+/// A set of ciphers, with one bit for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Suites(u8);
+
+impl Suites {
+    /// The cipher that every machine supports.
+    pub const PORTABLE: Self = Self(1 << (Suite::ChaCha20Poly1305 as u8 - 1));
+    pub const ALL: Self = Self(Self::PORTABLE.0 | 1 << (Suite::Aes256Gcm as u8 - 1));
+
+    /// The ciphers that are fast on this machine's processor.
+    pub fn detect() -> Self {
+        if has_aes_instructions() { Self::ALL } else { Self::PORTABLE }
+    }
+
+    /// Decodes the byte in a handshake. Unknown bits belong to later versions.
+    pub const fn from_byte(byte: u8) -> Self {
+        Self(byte)
+    }
+
+    pub const fn to_byte(self) -> u8 {
+        self.0
+    }
+
+    pub fn contains(self, suite: Suite) -> bool {
+        self.0 & 1 << (suite as u8 - 1) != 0
+    }
+
+    /// The cipher that a responder with this set chooses for an initiator with `offered`.
+    pub fn choose(self, offered: Self) -> Option<Suite> {
+        [Suite::Aes256Gcm, Suite::ChaCha20Poly1305]
+            .into_iter()
+            .find(|suite| self.contains(*suite) && offered.contains(*suite))
+    }
+}
+
+/// Whether the processor has instructions for AES and for the multiplication in GCM. In software they are
+/// slower than `ChaCha20`.
+fn has_aes_instructions() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    let has = std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
+    #[cfg(target_arch = "aarch64")]
+    let has = std::arch::is_aarch64_feature_detected!("aes")
+        && std::arch::is_aarch64_feature_detected!("pmull");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let has = false;
+    has
+}
+
+impl Suite {
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        match byte {
+            1 => Some(Self::ChaCha20Poly1305),
+            2 => Some(Self::Aes256Gcm),
+            _ => None,
+        }
+    }
+
+    /// Derives the key for one purpose from `secret`: HMAC-SHA-256 over `label` and the cipher's number.
+    /// Returns None only if the cipher refuses a key of its own length.
+    pub fn key(self, secret: &[u8; 32], label: &[u8]) -> Option<aead::LessSafeKey> {
+        let bytes = derive(secret, &[label, &[self as u8]].concat());
+        let algorithm = match self {
+            Self::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
+            Self::Aes256Gcm => &aead::AES_256_GCM,
+        };
+        aead::UnboundKey::new(algorithm, bytes.as_slice()).ok().map(aead::LessSafeKey::new)
+    }
+}
+
+/// Derives the key for one purpose from `secret`: HMAC-SHA-256 over `label`.
+pub(super) fn derive(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
+    let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), label);
+    let mut key = Zeroizing::new([0u8; 32]);
+    key.copy_from_slice(mac.as_ref());
+    key
+}
+
+/// Four zero bytes and the counter, little-endian. Noise defines this nonce for ChaCha20-Poly1305; here both
+/// ciphers use it.
+pub fn nonce(counter: u64) -> aead::Nonce {
+    let mut bytes = [0u8; aead::NONCE_LEN];
+    bytes[4..].copy_from_slice(&counter.to_le_bytes());
+    aead::Nonce::assume_unique_for_key(bytes)
+}
+
+/// One secret for each direction. All keys are derived from them.
+pub struct DirectionKeys {
+    pub sending: Zeroizing<[u8; 32]>,
+    pub receiving: Zeroizing<[u8; 32]>,
+    pub suite: Suite,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aes_is_chosen_only_when_both_sides_support_it() {
+        assert_eq!(Suites::ALL.choose(Suites::ALL), Some(Suite::Aes256Gcm));
+        assert_eq!(Suites::ALL.choose(Suites::PORTABLE), Some(Suite::ChaCha20Poly1305));
+        assert_eq!(Suites::PORTABLE.choose(Suites::ALL), Some(Suite::ChaCha20Poly1305));
+        assert_eq!(Suites::ALL.choose(Suites::from_byte(0b1111_1100)), None);
+        assert_eq!(Suites::ALL.choose(Suites::from_byte(0xff)), Some(Suite::Aes256Gcm));
+        assert!(Suites::detect().contains(Suite::ChaCha20Poly1305));
+        for suite in [Suite::ChaCha20Poly1305, Suite::Aes256Gcm] {
+            assert_eq!(Suite::from_byte(suite as u8), Some(suite));
+        }
+    }
+
+    #[test]
+    fn each_purpose_and_cipher_suite_has_its_own_key() {
+        let sealed = |suite: Suite, label: &[u8]| {
+            let mut bytes = [0u8; 16];
+            let key = suite.key(&[7; 32], label).unwrap();
+            let tag = key.seal_in_place_separate_tag(nonce(0), aead::Aad::empty(), &mut bytes);
+            let _ = tag.unwrap();
+            bytes
+        };
+        let suites = [Suite::ChaCha20Poly1305, Suite::Aes256Gcm];
+        let mut all = suites.map(|suite| [sealed(suite, b"one"), sealed(suite, b"two")]).concat();
+        all.sort_unstable();
+        all.dedup();
+        assert_eq!(all.len(), 4);
+    }
+}

@@ -13,7 +13,7 @@ use crate::data_plane::e2e_session::E2eSession;
 use crate::data_plane::fragment::{self, Fragments};
 use crate::data_plane::header::{self, Header, OVERHEAD, PayloadType, is_carried, write_ttl};
 use crate::data_plane::hop_mac::{CheckedPacket, HopSigner, HopVerifier};
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::wire::DATAGRAM_LENGTH_MAX;
 
 /// Datagrams longer than this count as long. The pings that prove a link are much shorter.
@@ -34,7 +34,6 @@ pub struct Traffic {
     is_loaded: AtomicBool,
 }
 
-/// [`Traffic`] at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TrafficCounts {
     /// When the last authentic datagram arrived.
@@ -76,7 +75,6 @@ impl Traffic {
         !self.is_loaded.load(Ordering::Relaxed) && !self.is_loaded.swap(true, Ordering::Relaxed)
     }
 
-    /// Records that a ping was answered.
     pub(crate) fn proved(&self) {
         self.is_loaded.store(false, Ordering::Relaxed);
     }
@@ -94,7 +92,6 @@ impl Traffic {
     }
 }
 
-/// How to send to one neighbour.
 #[derive(Clone)]
 pub struct OutboundLink {
     pub keys: Arc<HopSigner>,
@@ -114,7 +111,6 @@ pub(super) struct InboundLink {
 pub(super) struct ForwardingTables {
     pub(super) inbound: BTreeMap<u32, InboundLink>,
     outbound: BTreeMap<u128, OutboundLink>,
-    /// First hop by destination.
     routes: BTreeMap<u128, u128>,
     /// Sessions that decrypt, by local index.
     pub(super) opening: BTreeMap<u32, Arc<E2eSession>>,
@@ -127,13 +123,11 @@ impl ForwardingTables {
         self.outbound.get(&peer.to_bits())
     }
 
-    /// The first hop to `destination`, and how to send to it.
     pub(super) fn first_hop(&self, destination: Ipv6Addr) -> Option<(Ipv6Addr, &OutboundLink)> {
         let hop = self.routes.get(&destination.to_bits())?;
         Some((Ipv6Addr::from_bits(*hop), self.outbound.get(hop)?))
     }
 
-    /// The session that encrypts packets to `destination`.
     pub(super) fn sealing(&self, destination: Ipv6Addr) -> Option<&Arc<E2eSession>> {
         self.sealing.get(&destination.to_bits())
     }
@@ -346,7 +340,6 @@ impl DataPlane {
         Some(inbound.peer)
     }
 
-    /// Records an authentic datagram from a neighbour.
     pub(super) fn note(
         &self,
         tables: &ForwardingTables,
@@ -438,7 +431,6 @@ impl PacketEncryptor {
     }
 }
 
-/// What to do with a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PacketAction<'a> {
     /// Deliver it: it is for this machine, authentic and new.
@@ -465,7 +457,10 @@ pub enum PlaneEvent {
     /// There is a packet for this member, but no session, or one that must be replaced.
     SessionWanted(Ipv6Addr),
     /// The peer has used a session for the first time.
-    SessionUsed { peer: Ipv6Addr, index: u32 },
+    SessionUsed {
+        peer: Ipv6Addr,
+        index: u32,
+    },
     /// A packet arrived for a session that does not exist here.
     SessionUnknown {
         /// Its unverified source.
@@ -473,10 +468,17 @@ pub enum PlaneEvent {
         neighbour: Ipv6Addr,
     },
     /// A neighbour has used a link's keys for the first time.
-    LinkUsed { peer: Ipv6Addr, index: u32, source: Endpoint },
+    LinkUsed {
+        peer: Ipv6Addr,
+        index: u32,
+        source: Endpoint,
+    },
     /// A neighbour's newest packet came from a new address.
-    LinkMoved { peer: Ipv6Addr, index: u32, source: Endpoint },
-    /// The keys of a link must be replaced.
+    LinkMoved {
+        peer: Ipv6Addr,
+        index: u32,
+        source: Endpoint,
+    },
     LinkRekeyDue(Ipv6Addr),
     /// The first packet since the last answered ping was sent over a link.
     LinkLoaded(Ipv6Addr),

@@ -12,15 +12,13 @@ use std::collections::{BTreeSet, VecDeque};
 use raptor_model::Moment;
 
 use crate::data_plane::forwarding_table::{DataPlane, PacketAction};
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::path_mtu::DATAGRAM_MAX;
 use crate::wire::{Reader, VERSION};
 
 /// Second byte of a fragment.
 pub(crate) const KIND_FRAGMENT: u8 = 6;
-/// Length of a fragment's header.
 pub const HEADER_LENGTH: usize = 40;
-/// Most fragments of one datagram.
 const COUNT_MAX: usize = 32;
 /// Most incomplete datagrams of one neighbour. A new one replaces the oldest.
 const PENDING_MAX: usize = 16;
@@ -92,12 +90,10 @@ struct PartialDatagram {
     held: usize,
 }
 
-/// The incomplete datagrams of one neighbour.
 #[derive(Debug, Default)]
 pub(super) struct Reassembly(VecDeque<PartialDatagram>);
 
 impl Reassembly {
-    /// Adds an authentic fragment. Returns the datagram once it is complete.
     pub(super) fn take(&mut self, header: &FragmentHeader, fragment: &[u8]) -> Option<Vec<u8>> {
         let (whole, offset) = (usize::from(header.whole), usize::from(header.offset));
         let end = offset.checked_add(fragment.len())?;

@@ -15,13 +15,11 @@ use crate::wire::{TAG_LENGTH, VERSION};
 pub const KIND_CARRIED: u8 = 4;
 /// Most hops of a packet.
 pub const TTL: u8 = 32;
-/// Offset of the hop's mac.
 pub(crate) const MAC_OFFSET: usize = 16;
 /// Offset of the route. From here on only the ttl changes between the two ends.
 pub(crate) const ROUTE_OFFSET: usize = 32;
 /// Offset of the bytes that the encryption authenticates: destination, source, session.
 pub(crate) const AAD_OFFSET: usize = 34;
-/// Offset of the encrypted part.
 pub(crate) const SEALED_OFFSET: usize = 78;
 /// Bytes before a payload.
 pub const HEADROOM: usize = SEALED_OFFSET + 1;
@@ -34,7 +32,6 @@ const TTL_OFFSET: usize = ROUTE_OFFSET;
 const SOURCE_OFFSET: usize = 50;
 const SESSION_OFFSET: usize = 66;
 
-/// The type of an encrypted payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PayloadType {
     /// Empty: shows that the session works.
@@ -60,7 +57,6 @@ impl PayloadType {
         }
     }
 
-    /// Whether programs exchange such payloads, through the device.
     pub(crate) fn is_of_programs(self) -> bool {
         matches!(self, Self::Ipv6 | Self::Ipv6Partial)
     }

@@ -10,9 +10,9 @@ use std::sync::{Mutex, PoisonError};
 use siphasher::sip128::{Hasher128, SipHasher24};
 use zeroize::Zeroizing;
 
+use crate::data_plane::e2e_session::derive;
 use crate::data_plane::fragment::{self, Fragments, Reassembly};
 use crate::data_plane::header::{MAC_OFFSET, OVERHEAD, ROUTE_OFFSET, SEALED_OFFSET, write_hop};
-use crate::data_plane::suite::derive;
 use crate::session::ReplayWindow;
 use crate::wire::TAG_LENGTH;
 
@@ -26,14 +26,12 @@ const LABEL: &[u8] = b"raptor/1 hop";
 /// Length of the headers without the mac, and of the encryption's tag.
 const COVERED_LENGTH: usize = MAC_OFFSET + (SEALED_OFFSET - ROUTE_OFFSET) + TAG_LENGTH;
 
-/// Signs packets to a neighbour.
 pub struct HopSigner {
     index: u32,
     key: MacKey,
     counter: AtomicU64,
 }
 
-/// Checks packets from a neighbour.
 pub struct HopVerifier {
     index: u32,
     key: MacKey,
@@ -89,13 +87,11 @@ impl HopSigner {
         Some(Fragments { bytes, length: length + fragment::HEADER_LENGTH })
     }
 
-    /// Whether the key has to be replaced because of the number of packets.
     pub(crate) fn needs_rekey(&self) -> bool {
         self.counter.load(Ordering::Relaxed) >= REKEY_AFTER_PACKETS
     }
 }
 
-/// What is known about an authentic packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckedPacket {
     /// Whether it has the highest counter so far.
@@ -124,7 +120,6 @@ impl HopVerifier {
         self.admit(counter, datagram, self.key.mac(datagram)?)
     }
 
-    /// Authenticates a fragment with this `counter`.
     pub(super) fn check_fragment(&self, counter: u64, datagram: &[u8]) -> Option<CheckedPacket> {
         self.admit(counter, datagram, self.key.mac_of_fragment(datagram)?)
     }

@@ -12,16 +12,14 @@ pub mod forwarding_table;
 pub mod fragment;
 pub mod header;
 pub mod hop_mac;
-pub mod suite;
 
-pub use e2e_session::{E2eSession, SessionIds};
+pub use e2e_session::{DirectionKeys, E2eSession, SessionIds, Suite, Suites};
 pub use forwarding_table::{
     DataPlane, OutboundLink, PacketAction, PacketEncryptor, PlaneEvent, Traffic, TrafficCounts,
 };
 pub use fragment::Fragments;
 pub use header::{KIND_CARRIED, OVERHEAD, PayloadType, TTL};
 pub use hop_mac::{HopSigner, HopVerifier};
-pub use suite::{DirectionKeys, Suite, Suites};
 
 #[cfg(test)]
 mod tests;

@@ -7,15 +7,14 @@ use std::time::Duration;
 use raptor_model::Moment;
 use zeroize::Zeroizing;
 
-use crate::data_plane::e2e_session::{E2eSession, SessionIds};
+use crate::data_plane::e2e_session::{DirectionKeys, E2eSession, SessionIds, Suite};
 use crate::data_plane::forwarding_table::{
     DataPlane, OutboundLink, PacketAction, PacketEncryptor, PlaneEvent,
 };
 use crate::data_plane::fragment::Fragments;
 use crate::data_plane::header::PayloadType;
 use crate::data_plane::hop_mac::{HopSigner, HopVerifier};
-use crate::data_plane::suite::{DirectionKeys, Suite};
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 
 mod hostile;
 mod vectors;

@@ -136,7 +136,6 @@ struct StoredFacts {
     blob: Vec<u8>,
 }
 
-/// The latest facts by their owner's address.
 #[derive(Debug, Default)]
 pub(super) struct FactsStore {
     held: MemberTable<Ipv6Addr, StoredFacts>,

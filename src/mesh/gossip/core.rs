@@ -13,8 +13,8 @@ use crate::gossip::broadcast::{Broadcast, BroadcastQueue, EncodedFacts, FactsSto
 use crate::gossip::member_list::MemberList;
 use crate::gossip::packet::{GossipPacket, SwimPacket};
 use crate::gossip::push_pull::StateDigest;
-use crate::gossip::settings::{GossipSettings, transmissions};
 use crate::gossip::swim::{GENERATION_MAX, MemberIdentity, Swim};
+use crate::gossip::{GossipSettings, transmissions};
 
 /// Members contacted at once while some are not alive.
 const GREETINGS: usize = 3;
@@ -163,7 +163,6 @@ impl Gossip {
         self.members.iter().map(|(_, entry)| (entry.node, (entry.status, entry.since))).collect()
     }
 
-    /// A member's latest facts.
     pub fn facts(&self, node: NodeId) -> Option<&Facts> {
         let address = if node == self.me { self.address } else { self.members.address(node)? };
         self.facts.get(address)
@@ -189,7 +188,6 @@ impl Gossip {
         self.outputs.pop_front()
     }
 
-    /// When to call [`Gossip::handle_timeout`] next.
     pub fn poll_timeout(&self) -> Option<Moment> {
         self.timers.next_due(self.swim.has_news())
     }
@@ -286,7 +284,6 @@ impl Gossip {
         places.iter().filter_map(|place| seen().nth(place).copied()).collect()
     }
 
-    /// Queues a packet for the member at `address`, if the document names it.
     pub(super) fn send(&mut self, address: Ipv6Addr, packet: Vec<u8>) {
         if let Some(entry) = self.members.get(address) {
             self.outputs.push_back(GossipOutput::Send { to: entry.node, packet });
@@ -325,7 +322,6 @@ impl Gossip {
         self.was_connected = is_connected;
     }
 
-    /// Reports the status of the member at `address` if it has changed.
     pub(super) fn report(&mut self, now: Moment, address: Ipv6Addr) {
         self.state_digest.touch(address);
         let Some(member) = self.swim.get(address) else { return };

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use raptor_model::{Moment, NodeId, Timestamp};
 
+use crate::gossip::GossipSettings;
 use crate::gossip::core::Gossip;
 use crate::gossip::packet::GossipPacket;
 use crate::gossip::push_pull::{PushPullRequest, PushPullResponse, decode};
-use crate::gossip::settings::GossipSettings;
 use crate::gossip::sim::{EPOCH_MILLIS, key};
 
 static NODES: LazyLock<Vec<NodeId>> = LazyLock::new(|| (0..3).map(|i| key(i).node_id()).collect());

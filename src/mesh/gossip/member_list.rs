@@ -114,7 +114,6 @@ impl MemberList {
         is_news
     }
 
-    /// Whether this generation has left gracefully.
     pub(super) fn has_left(&self, identity: MemberIdentity) -> bool {
         self.get(identity.address)
             .and_then(|entry| entry.goodbye)

@@ -10,11 +10,103 @@ mod core;
 mod member_list;
 mod packet;
 mod push_pull;
-mod settings;
 mod swim;
 
+use std::num::{NonZeroU8, NonZeroUsize};
+use std::time::Duration;
+
+use foca::{Config, PeriodicParams};
+
+use crate::gossip::packet::SWIM_SIZE_MAX;
+
 pub use self::core::{Gossip, GossipOutput};
-pub use settings::GossipSettings;
+
+/// Members asked for an indirect probe (the `k` of the SWIM paper, section 4.1).
+const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GossipSettings {
+    /// How often one member is probed. If it has not answered by the end of the period, neither directly nor
+    /// through others, it is suspected.
+    pub probe_period: Duration,
+    /// How long to wait for a direct answer before other members are asked to probe.
+    pub probe_timeout: Duration,
+    /// How long a suspected member has to refute the suspicion, in a cluster of up to about thirty members.
+    /// Larger clusters wait longer.
+    pub suspicion: Duration,
+    /// How often updates are sent while there are any.
+    pub gossip_interval: Duration,
+    /// Number of members that get them each time.
+    pub gossip_fanout: usize,
+    /// How often the state is compared with another member while differences are found.
+    pub exchange_interval: Duration,
+    /// How often it is compared when no differences are found.
+    pub exchange_interval_max: Duration,
+}
+
+impl Default for GossipSettings {
+    fn default() -> Self {
+        Self {
+            probe_period: Duration::from_secs(1),
+            probe_timeout: Duration::from_millis(400),
+            suspicion: Duration::from_secs(3),
+            gossip_interval: Duration::from_millis(200),
+            gossip_fanout: 3,
+            exchange_interval: Duration::from_secs(2),
+            exchange_interval_max: Duration::from_secs(10),
+        }
+    }
+}
+
+impl GossipSettings {
+    fn clamped(mut self) -> Self {
+        self.probe_period = self.probe_period.max(Duration::from_millis(50));
+        self.probe_timeout =
+            self.probe_timeout.clamp(Duration::from_millis(10), self.probe_period / 2);
+        self.suspicion = self.suspicion.max(self.probe_period);
+        self.gossip_interval = self.gossip_interval.max(Duration::from_millis(20));
+        self.gossip_fanout = self.gossip_fanout.clamp(1, 16);
+        self.exchange_interval = self.exchange_interval.max(Duration::from_millis(100));
+        self.exchange_interval_max = self.exchange_interval_max.max(self.exchange_interval);
+        self
+    }
+
+    /// Foca's configuration for a cluster of `members`.
+    ///
+    /// Foca's own periodic announcements are off. They stop when no member is alive, which is when they are
+    /// needed, so [`Gossip`](crate::gossip::core::Gossip) sends them. Dead members are remembered for as long
+    /// as the document names them.
+    fn foca(&self, members: usize) -> Config {
+        Config {
+            probe_period: self.probe_period,
+            probe_rtt: self.probe_timeout,
+            num_indirect_probes: INDIRECT_PROBES,
+            max_transmissions: transmissions(members),
+            suspect_to_down_after: self.suspicion.mul_f64((digits(members) / 1.5).max(1.0)),
+            remove_down_after: None,
+            max_packet_size: SWIM_SIZE_MAX,
+            notify_down_members: true,
+            periodic_announce: None,
+            periodic_announce_to_down_members: None,
+            periodic_gossip: Some(PeriodicParams {
+                frequency: self.gossip_interval,
+                num_members: NonZeroUsize::new(self.gossip_fanout).unwrap_or(INDIRECT_PROBES),
+            }),
+        }
+    }
+}
+
+/// How often each member forwards an update: 4 log10(n + 1), as memberlist does, and at least 6, so that
+/// updates also reach every member of a small cluster on a lossy network.
+fn transmissions(members: usize) -> NonZeroU8 {
+    let wanted = (1..=u8::MAX).take_while(|count| f64::from(*count) < 4.0 * digits(members)).last();
+    NonZeroU8::new(wanted.unwrap_or(1).max(6)).unwrap_or(NonZeroU8::MIN)
+}
+
+/// log10(n + 1).
+fn digits(members: usize) -> f64 {
+    f64::from(u32::try_from(members).unwrap_or(u32::MAX)).ln_1p() / std::f64::consts::LN_10
+}
 
 #[cfg(test)]
 mod fuzz;

@@ -28,14 +28,18 @@ const SUPERSEDED: u8 = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum GossipPacket {
-    /// A packet of SWIM: a probe, an answer, or updates.
     Swim(SwimPacket),
     /// Broadcasts that are not part of SWIM.
     Broadcasts(Vec<Broadcast>),
     /// The sender's probe of the receiver has failed, and the receiver should refute the suspicion.
-    Suspected { generation: u64, incarnation: Incarnation },
+    Suspected {
+        generation: u64,
+        incarnation: Incarnation,
+    },
     /// The sender knows a later generation of the receiver and ignores this one.
-    Superseded { generation: u64 },
+    Superseded {
+        generation: u64,
+    },
 }
 
 /// A decoded packet of foca. Updates about unknown members can be removed from it.

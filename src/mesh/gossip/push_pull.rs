@@ -30,7 +30,6 @@ pub(super) const EXCHANGE_SIZE_MAX: usize = 4 * 1024 * 1024;
 /// Most bytes of facts in one message. The rest follows in the next exchange.
 pub(super) const FACTS_BUDGET: usize = 2 * 1024 * 1024;
 
-/// One side's knowledge about a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberEntry {
     pub(super) address: Ipv6Addr,
@@ -123,16 +122,11 @@ pub(super) fn decode<T: DeserializeOwned>(node: NodeId, bytes: &[u8]) -> Result<
 }
 
 impl Gossip {
-    /// The first message of an exchange.
     pub fn exchange_request(&mut self) -> Vec<u8> {
         encode(&PushPullRequest::Compare { fingerprint: self.fingerprint() })
     }
 
-    /// Answers a message of an exchange that `source` has started.
-    ///
-    /// # Errors
-    /// [`GossipError`] if the sender is not a member or the message cannot be read. The state does not change
-    /// then.
+    /// Answers a message of an exchange that `source` has started. An error changes no state.
     pub fn handle_exchange_request(
         &mut self,
         now: Moment,
@@ -161,11 +155,7 @@ impl Gossip {
     }
 
     /// Handles the answer to a message of an exchange with `source`. Returns the next message, if one is
-    /// needed.
-    ///
-    /// # Errors
-    /// [`GossipError`] if the sender is not a member or the message cannot be read. The state does not change
-    /// then.
+    /// needed. An error changes no state.
     pub fn handle_exchange_response(
         &mut self,
         now: Moment,
@@ -195,7 +185,6 @@ impl Gossip {
         Ok(next)
     }
 
-    /// The digest of everything that this member knows.
     fn fingerprint(&mut self) -> [u8; 16] {
         let others =
             self.state_digest.sum(|address| known(&self.members, &self.swim, &self.facts, address));
@@ -369,7 +358,6 @@ impl StateDigest {
     }
 }
 
-/// The hash of one member's state.
 pub(super) fn entry_hash(entry: &MemberEntry) -> u128 {
     let mut hash = Sha512::new();
     hash.update(entry.address.octets());
@@ -386,7 +374,6 @@ pub(super) fn entry_hash(entry: &MemberEntry) -> u128 {
     u128::from_le_bytes(short)
 }
 
-/// The digest of all entries.
 pub(super) fn fingerprint(digest: &[MemberEntry]) -> [u8; 16] {
     digest.iter().map(entry_hash).fold(0, u128::wrapping_add).to_le_bytes()
 }

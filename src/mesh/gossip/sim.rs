@@ -9,13 +9,12 @@ use rand::{RngExt, SeedableRng};
 use raptor_model::identity::testing;
 use raptor_model::{Facts, Moment, NodeId, SecretKey, SignedFacts, Status, Timestamp};
 
+use crate::gossip::GossipSettings;
 use crate::gossip::core::{Gossip, GossipOutput};
-use crate::gossip::settings::GossipSettings;
 
 /// The start time of the simulated agents. Any later time would work too.
 pub(super) const EPOCH_MILLIS: u64 = 1_795_246_200_000;
 
-/// The faults of the network and the machines.
 #[derive(Debug, Clone)]
 pub(super) struct FaultProfile {
     /// One-way delay in milliseconds, evenly distributed.
@@ -47,7 +46,6 @@ enum SimulationEvent {
     Run(usize),
 }
 
-/// One simulated machine.
 pub(super) struct SimulatedMember {
     key: SecretKey,
     /// None while it is stopped.
@@ -62,7 +60,6 @@ pub(super) struct SimulatedMember {
     pub(super) bytes_sent: usize,
 }
 
-/// The simulated network.
 pub(super) struct GossipSimulation {
     pub(super) machines: Vec<SimulatedMember>,
     pub(super) now: Moment,
@@ -105,7 +102,6 @@ pub(super) fn facts(key: &SecretKey, version: u64, padding: usize) -> SignedFact
 }
 
 impl GossipSimulation {
-    /// `count` machines that are all stopped.
     pub(super) fn new(count: usize, weather: FaultProfile, seed: u64) -> Self {
         let keys: Vec<SecretKey> = (0..count).map(key).collect();
         let index = keys.iter().enumerate().map(|(i, key)| (key.node_id(), i)).collect();
@@ -172,7 +168,6 @@ impl GossipSimulation {
         }
     }
 
-    /// Stops a machine as `kill -9` does.
     pub(super) fn kill(&mut self, number: usize) {
         self.machines[number].gossip = None;
     }
@@ -197,7 +192,6 @@ impl GossipSimulation {
         self.machines[observer].gossip.as_ref()?.status(self.id(subject))
     }
 
-    /// Whether all other running machines report this status of the subject.
     pub(super) fn all_see(&self, subject: usize, status: Status) -> bool {
         (0..self.machines.len())
             .filter(|observer| *observer != subject)
@@ -205,14 +199,12 @@ impl GossipSimulation {
             .all(|seen| seen == status)
     }
 
-    /// Whether all running machines see each other as alive.
     pub(super) fn all_alive(&self) -> bool {
         (0..self.machines.len())
             .filter(|number| self.machines[*number].gossip.is_some())
             .all(|number| self.all_see(number, Status::Alive))
     }
 
-    /// Whether all running machines have this version of the subject's facts.
     pub(super) fn all_hold(&self, subject: usize, version: u64) -> bool {
         let id = self.id(subject);
         let running = self.machines.iter().filter_map(|machine| machine.gossip.as_ref());

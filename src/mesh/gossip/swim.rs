@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use crate::gossip::member_list::MemberTable;
 use crate::gossip::packet::{SWIM_SIZE_MAX, SwimPacket};
 
-/// The outputs of foca during one call.
 #[derive(Debug, Default)]
 pub(super) struct SwimOutput {
     pub(super) sends: Vec<(Ipv6Addr, Vec<u8>)>,
@@ -77,7 +76,6 @@ impl Swim {
         *self.foca.identity()
     }
 
-    /// Whether any other member is alive.
     pub(super) fn is_connected(&self) -> bool {
         self.effects.is_connected
     }
@@ -197,7 +195,6 @@ impl Swim {
         changed
     }
 
-    /// Returns and clears the outputs since the last call.
     pub(super) fn take_effects(&mut self) -> SwimOutput {
         let is_connected = self.effects.is_connected;
         let touched = std::mem::take(&mut self.effects.touched);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use foca::{Member, State};
 use raptor_model::{Moment, Status, Timestamp};
 
+use crate::gossip::GossipSettings;
 use crate::gossip::core::{Gossip, GossipOutput};
 use crate::gossip::push_pull::GossipError;
-use crate::gossip::settings::GossipSettings;
 use crate::gossip::sim::{EPOCH_MILLIS, FaultProfile, GossipSimulation, facts, key};
 
 fn seconds(count: u64) -> Duration {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quinn_udp::RecvMeta;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::socket::{DatagramSender, Family, SocketCounters, endpoint_for};
 
 /// A batch is dropped if the kernel's buffer stays full for this long, as in a router's queue.
@@ -42,7 +42,6 @@ impl DataSocketCounters {
     }
 }
 
-/// A handle of the mesh's socket for the data plane.
 #[derive(Debug)]
 pub struct DataSocket {
     io: UdpSocket,
@@ -70,15 +69,12 @@ impl DataSocket {
         Ok(Self { io, sending, family, data_counters })
     }
 
-    /// Another handle of the same socket, for another thread.
     pub fn try_clone(&self) -> io::Result<Self> {
         Self::new(self.io.try_clone()?, self.family, Arc::clone(&self.data_counters))
     }
 
-    /// Receives batches of datagrams into `buffers` of 64 KiB each. Does not block.
-    ///
-    /// # Errors
-    /// `WouldBlock` if there is nothing. After any other error the socket is unusable.
+    /// Receives batches of datagrams into `buffers` of 64 KiB each. Does not block. After any error but
+    /// `WouldBlock` the socket is unusable.
     pub fn receive(
         &self,
         buffers: &mut [IoSliceMut<'_>],

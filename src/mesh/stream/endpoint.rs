@@ -1,18 +1,19 @@
 //! Opens and accepts QUIC connections between machines, keeps them by peer, and configures QUIC for the mesh.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    Connection, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, IdleTimeout,
-    Incoming, ServerConfig, TokioRuntime, TransportConfig, VarInt, VarIntBoundsExceeded,
+    ConnectError, Connection, ConnectionError, ConnectionId, ConnectionIdGenerator, Endpoint,
+    EndpointConfig, IdleTimeout, Incoming, ServerConfig, TokioRuntime, TransportConfig,
+    TransportErrorCode, VarInt, VarIntBoundsExceeded,
 };
 use raptor_model::{NodeId, SecretKey};
 use ring::hmac;
@@ -20,7 +21,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use crate::stream::error::StreamError;
 use crate::stream::packet_channel::{OverlaySocket, PacketChannel, overlay_address};
 use crate::stream::tls::{TlsIdentity, TrustPolicy, peer_of};
 
@@ -39,7 +39,6 @@ const SERVER_NAME: &str = "raptor";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
-    /// Longest time for a handshake, on either side.
     pub handshake_limit: Duration,
     /// An idle connection is closed after this time.
     pub idle_limit: Duration,
@@ -98,7 +97,6 @@ impl StreamEndpoint {
         Self::with_settings(key, trust, channel, StreamSettings::default())
     }
 
-    /// An endpoint on `channel` with these settings.
     pub(crate) fn with_settings(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
@@ -239,7 +237,7 @@ impl Acceptor {
             };
             match Arc::clone(&handshakes).try_acquire_owned() {
                 Ok(permit) => {
-                    drop(tokio::spawn(self.clone().complete_handshake(node, incoming, permit)))
+                    drop(tokio::spawn(self.clone().complete_handshake(node, incoming, permit)));
                 }
                 Err(_) => incoming.ignore(),
             }
@@ -336,7 +334,6 @@ const ACCEPTED_MAX: usize = 16;
 /// A connection attempt or its result, shared by all callers that connect to the same machine.
 pub(super) type ConnectionAttempt = Shared<BoxFuture<'static, Result<Connection, StreamError>>>;
 
-/// The error code with which a connection is closed.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum CloseCode {
     Shutdown = 0,
@@ -369,7 +366,6 @@ struct Peer {
 }
 
 impl Peer {
-    /// Removes finished attempts and closed connections.
     fn prune(&mut self) {
         if self.dial.as_ref().is_some_and(|dial| !is_usable(dial)) {
             self.dial = None;
@@ -552,9 +548,6 @@ pub(super) enum Side {
 }
 
 /// The transport settings of one side. An idle connection sends nothing and ends after `idle`.
-///
-/// # Errors
-/// If `idle` is longer than 2^62 ms.
 pub(super) fn transport(
     side: Side,
     idle: Duration,
@@ -615,3 +608,67 @@ impl ConnectionIdGenerator for RandomConnectionIds {
 
 /// The same as QUIC's default.
 const CONNECTION_ID_BYTES: usize = 8;
+
+/// TLS alert `access_denied` (RFC 8446, section 6.2). Each side sends it when it refuses a key.
+const ALERT_ACCESS_DENIED: u8 = 49;
+
+/// Why there is no connection. It is cloned for all callers that waited for the same attempt.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum StreamError {
+    #[error("the key of this machine cannot be used for TLS")]
+    Key(#[source] rustls::Error),
+    #[error("cannot start the QUIC endpoint")]
+    Start(#[source] Arc<io::Error>),
+    #[error("the QUIC endpoint of this agent is closed")]
+    Closed,
+    #[error("machine {0} is this machine: it cannot connect to itself")]
+    Itself(NodeId),
+    #[error("machine {0} is not a member")]
+    Untrusted(NodeId),
+    #[error("machine {node} did not answer within {} ms", limit.as_millis())]
+    Timeout { node: NodeId, limit: Duration },
+    #[error("machine {0} refused the connection: it does not know this machine as a member")]
+    Refused(NodeId),
+    #[error("the machine that answered for {0} does not have its key")]
+    WrongKey(NodeId),
+    #[error("cannot connect to machine {node}")]
+    Dial {
+        node: NodeId,
+        #[source]
+        source: ConnectError,
+    },
+    #[error("the connection to machine {node} failed")]
+    Connection {
+        node: NodeId,
+        #[source]
+        source: ConnectionError,
+    },
+}
+
+impl StreamError {
+    pub(super) fn from_dial(node: NodeId, source: ConnectError) -> Self {
+        match source {
+            ConnectError::EndpointStopping => Self::Closed,
+            source => Self::Dial { node, source },
+        }
+    }
+
+    /// Converts the error of a handshake with `node`. `limit` was its timeout.
+    pub(super) fn from_handshake(node: NodeId, limit: Duration, source: ConnectionError) -> Self {
+        let access_denied = TransportErrorCode::crypto(ALERT_ACCESS_DENIED);
+        match source {
+            ConnectionError::TimedOut => Self::Timeout { node, limit },
+            ConnectionError::LocallyClosed => Self::Closed,
+            ConnectionError::TransportError(ref error) if error.code == access_denied => {
+                Self::WrongKey(node)
+            }
+            ConnectionError::ConnectionClosed(ref close)
+                if close.error_code == access_denied
+                    || close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
+            {
+                Self::Refused(node)
+            }
+            source => Self::Connection { node, source },
+        }
+    }
+}

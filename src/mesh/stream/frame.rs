@@ -36,10 +36,8 @@ where
     writer.write_all(message).await.map_err(FrameError::Stream)
 }
 
-/// Reads one message of at most `limit` bytes. Returns None if the stream ends before a message begins.
-///
-/// # Errors
-/// [`FrameError::TooLong`] before any content is read, [`FrameError::Cut`], [`FrameError::Stream`].
+/// Reads one message of at most `limit` bytes. Returns None if the stream ends before a message begins. A
+/// longer one is refused before any content is read.
 pub async fn read_frame<R>(reader: &mut R, limit: usize) -> Result<Option<Bytes>, FrameError>
 where
     R: AsyncRead + Unpin + ?Sized,

@@ -8,7 +8,6 @@
 //! The side that has connected opens the streams. [`frame`] separates messages on them.
 
 pub mod endpoint;
-pub mod error;
 pub mod frame;
 pub mod packet_channel;
 

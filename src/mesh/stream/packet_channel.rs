@@ -234,7 +234,6 @@ struct State<T> {
 }
 
 impl<T> Queue<T> {
-    /// A queue of at most `capacity` items, and at least one.
     pub(super) fn new(capacity: usize) -> Self {
         let state = State {
             items: VecDeque::new(),
@@ -297,7 +296,6 @@ impl<T> Queue<T> {
         }
     }
 
-    /// The next item, without blocking.
     pub(super) fn try_pop(&self) -> Option<T> {
         let mut state = self.lock();
         let item = state.items.pop_front();

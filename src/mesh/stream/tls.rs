@@ -45,7 +45,6 @@ pub trait TrustPolicy: Send + Sync {
     fn node_at(&self, address: Ipv6Addr) -> Option<NodeId>;
 }
 
-/// The node whose key the peer of `connection` has proved.
 pub(super) fn peer_of(connection: &Connection) -> Option<NodeId> {
     let identity = connection.peer_identity()?;
     let chain = identity.downcast_ref::<Vec<CertificateDer<'static>>>()?;
@@ -100,7 +99,6 @@ impl TlsIdentity {
         Ok(config)
     }
 
-    /// Accepts only `node` as the server.
     pub(super) fn client_config(&self, node: NodeId) -> Result<ClientConfig, Error> {
         let verifier = ServerKeyVerifier { node, provider: Arc::clone(&self.provider) };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
@@ -160,7 +158,6 @@ macro_rules! raw_public_keys_only {
     };
 }
 
-/// Accepts one server key.
 #[derive(Debug)]
 struct ServerKeyVerifier {
     node: NodeId,

@@ -18,7 +18,6 @@ fn lie(liar: usize, links: &[(usize, Metric)]) -> Advertisement {
     Advertisement::sign(&key(liar), cluster(0), SEQUENCE_MAX, &links)
 }
 
-/// Sends an advertisement from `from` to its neighbour `to`.
 fn send_advertisement(sim: &mut NetworkSimulation, from: usize, to: usize, bytes: &[u8]) {
     let peer = sim.machines[to].id.address();
     assert!(sim.with(from, |mesh| mesh.transmit(peer, &Frame::LinkStateUpdate(vec![bytes]))));

@@ -6,8 +6,7 @@ use raptor_model::NatKind;
 
 use crate::core::SEND_LENGTH_MAX;
 use crate::output::{AgentProtocol, MeshOutput, Peer};
-use crate::sim::nat::SimulatedNatKind;
-use crate::sim::{NetworkSimulation, seconds};
+use crate::sim::{NetworkSimulation, SimulatedNatKind, seconds};
 use crate::tests::{delivers, is_down};
 
 /// Two machines on the internet and two that each have their own router.
@@ -113,7 +112,7 @@ fn machines_behind_two_nats_each_connect_directly() {
 }
 
 #[test]
-fn hopeless_hole_punching_is_retried_at_a_low_rate() {
+fn failing_hole_punching_is_retried_at_a_low_rate() {
     let mut sim = between(SimulatedNatKind::Symmetric, SimulatedNatKind::Symmetric, 73);
     live(&mut sim, 600);
     let before = sim.sent_count;

@@ -5,7 +5,6 @@ use super::*;
 /// The payload of an IP packet of 1,280 bytes over IPv4.
 const NARROW: usize = 1_252;
 
-/// The path MTU of a machine's only link.
 fn mtu(sim: &NetworkSimulation, index: usize) -> usize {
     sim.mesh(index).report().links.first().map_or(0, |link| link.mtu)
 }

@@ -9,7 +9,6 @@ use crate::output::Peer;
 use crate::report::AdvertisementReport;
 use crate::ring_topology::RingTopology;
 
-/// The sum of all flood counts.
 fn flooded(sim: &NetworkSimulation) -> AdvertisementReport {
     let reports = sim.machines.iter().filter_map(|machine| machine.mesh.as_ref());
     reports.map(|mesh| mesh.report().flood).fold(AdvertisementReport::default(), |sum, one| {

@@ -19,7 +19,6 @@ use crate::tun::packet::{
     pseudo_header_sum, put_u16,
 };
 
-/// Most routes that are checked in one renewal.
 const RENEW_BATCH: usize = 64;
 /// Most members in the packet filter. Beyond that only the routes protect.
 const FILTERED_MAX: usize = 5_000;
@@ -29,7 +28,6 @@ const RETRY_RENEWALS: u32 = 6;
 /// More than [`AddressProtection::lead`] creates.
 const RULES_MAX: usize = 16;
 
-/// The protection of one member's addresses on its machine.
 #[derive(Debug)]
 pub struct AddressProtection {
     own: Ipv6Addr,
@@ -39,14 +37,12 @@ pub struct AddressProtection {
     members: BTreeSet<Ipv6Addr>,
     /// The first address to check in the next renewal.
     next: Ipv6Addr,
-    /// Whether the packet filter was set already.
     is_set: bool,
     renewals: u32,
     problem: Option<String>,
 }
 
 impl AddressProtection {
-    /// The protection for the member at `own`, whose interface is `interface`.
     pub fn new(own: Ipv6Addr, interface: &str) -> io::Result<Self> {
         let (interface, members) = (interface.to_owned(), BTreeSet::new());
         let routes = Netlink::open()?;

@@ -14,7 +14,6 @@ use crate::tun::netlink::{self, Netlink};
 use crate::tun::offload::VirtioHeader;
 use crate::tun::packet::MTU_MIN;
 
-/// The kernel's file for creating TUN devices.
 const TUN_FILE: &str = "/dev/net/tun";
 
 /// The kernel's queue in packets: about 30 MB when all are full, so that a sender's window of a few megabytes
@@ -64,10 +63,8 @@ impl DeviceFile {
         Self { file: Arc::new(file) }
     }
 
-    /// Reads one virtio header and packet. Does not block.
-    ///
-    /// # Errors
-    /// `WouldBlock` if there is none. After any other error the device is unusable.
+    /// Reads one virtio header and packet. Does not block. After any error but `WouldBlock` the device is
+    /// unusable.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         Ok(rustix::io::retry_on_intr(|| rustix::io::read(&self.file, &mut *buffer))?)
     }
@@ -78,7 +75,6 @@ impl DeviceFile {
         Ok(())
     }
 
-    /// Writes one whole packet.
     pub fn write_packet(&self, packet: &[u8]) -> io::Result<()> {
         let header = VirtioHeader::WHOLE.bytes();
         self.write(&[IoSlice::new(&header), IoSlice::new(packet)])
@@ -154,10 +150,7 @@ impl Device {
     }
 
     /// Sets the routes to exactly `members`, each with its path MTU. Routes that the kernel refuses are tried
-    /// again in the next call.
-    ///
-    /// # Errors
-    /// The kernel's first error. The other routes are set nevertheless.
+    /// again in the next call. After an error the other routes are still set.
     pub fn set_members(&mut self, members: &BTreeMap<Ipv6Addr, usize>) -> io::Result<()> {
         let own = self.mtu;
         let wanted: BTreeMap<_, _> = members
@@ -186,7 +179,6 @@ impl Device {
         self.set_members(members)
     }
 
-    /// Changes the MTU and the number of packets in one piece.
     pub fn resize(&mut self, mtu: usize, segments: usize) -> io::Result<()> {
         if (mtu, segments) == (self.mtu, self.segments) {
             return Ok(());

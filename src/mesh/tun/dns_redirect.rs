@@ -41,7 +41,6 @@ pub fn lead(address: Ipv4Addr, port: u16) -> io::Result<()> {
     Netlink::open_filter()?.exchange(&replace(address, port)).map(drop)
 }
 
-/// Removes the redirection.
 pub fn release() -> io::Result<()> {
     Netlink::open_filter()?.exchange(&remove()).map(drop)
 }

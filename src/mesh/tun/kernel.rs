@@ -33,10 +33,7 @@ struct InterfaceRequest {
 }
 
 /// Creates the device `name` for the newly opened `tun`. It exists until the descriptor and its copies are
-/// closed.
-///
-/// # Errors
-/// `EPERM` without permission, `EBUSY` if the name is taken, `EINVAL` for an invalid name.
+/// closed. Fails with `EPERM` without permission, `EBUSY` if the name is taken, `EINVAL` for an invalid name.
 pub(super) fn make_device(tun: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
     let mut request = InterfaceRequest { name: [0; NAME_LENGTH], flags: FLAGS, rest: [0; 22] };
     if name.is_empty() || name.len() >= NAME_LENGTH {
@@ -49,9 +46,7 @@ pub(super) fn make_device(tun: BorrowedFd<'_>, name: &str) -> Result<(), Errno> 
 }
 
 /// Tells the kernel to leave segmentation and checksums to this program. Returns whether this includes UDP.
-///
-/// # Errors
-/// An error of the kernel if it does not even support this for TCP.
+/// Fails if the kernel cannot even do so for TCP.
 pub(super) fn set_offload(tun: BorrowedFd<'_>) -> Result<bool, Errno> {
     match leave(tun, OFFLOAD_TCP | OFFLOAD_UDP) {
         // Linux before 6.2 does not support this for UDP.

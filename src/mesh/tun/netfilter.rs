@@ -26,7 +26,6 @@ pub(super) const APPEND: u16 = 0x800;
 /// `struct nfgenmsg`: `AF_INET6`, version 0.
 const IPV6: [u8; 4] = [10, 0, 0, 0];
 
-/// Prefix of the names of raptor's tables.
 const PREFIX: &str = "raptor-";
 /// The set of the members' addresses.
 const SET: &[u8] = b"members\0";
@@ -38,7 +37,6 @@ const ELEMENTS_MAX: usize = 1_000;
 /// `NF_IP6_PRI_RAW`: before connection tracking and address translation.
 const PRIORITY: i32 = -300;
 
-/// Where a rule applies.
 #[derive(Debug, Clone, Copy)]
 enum Hook {
     Prerouting,
@@ -77,7 +75,6 @@ enum AddressField {
     Destination = 24,
 }
 
-/// What a rule does with a matching packet.
 #[derive(Debug, Clone, Copy)]
 enum Verdict {
     Drop = 0,
@@ -91,7 +88,6 @@ pub fn table_name(own: Ipv6Addr) -> String {
     format!("{PREFIX}{a:04x}{b:04x}{c:04x}")
 }
 
-/// Asks whether the table of `own` exists.
 pub fn get_table(own: Ipv6Addr) -> NetlinkRequest {
     NetlinkRequest::new(GET_TABLE, 0, &IPV6).with(1, &table(own))
 }
@@ -105,12 +101,10 @@ pub fn is_ours(table: &NetlinkResponse) -> bool {
     table.body().windows(PREFIX.len()).any(|part| part == PREFIX.as_bytes())
 }
 
-/// Adds `members` to the table of `own`.
 pub fn add(own: Ipv6Addr, members: &[Ipv6Addr]) -> Vec<NetlinkRequest> {
     batch(members.chunks(ELEMENTS_MAX).map(|some| elements(own, some)).collect())
 }
 
-/// Deletes the table of `own`.
 pub fn remove(own: Ipv6Addr) -> Vec<NetlinkRequest> {
     // Create the table first: deleting a missing one is an error.
     batch(vec![new_table(own), NetlinkRequest::new(DELETE_TABLE, 0, &IPV6).with(1, &table(own))])

@@ -52,7 +52,6 @@ impl NetlinkRequest {
         self.and(&attribute(kind, value))
     }
 
-    /// Adds an encoded attribute.
     pub(super) fn and(mut self, attribute: &[u8]) -> Self {
         self.0.extend_from_slice(attribute);
         self.sized()
@@ -86,7 +85,6 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// An attribute that contains others.
 pub(super) fn nest(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | NESTED, &parts.concat())
 }
@@ -141,10 +139,7 @@ impl Netlink {
         Self::connect(None)
     }
 
-    /// Opens a connection for the packet filter.
-    ///
-    /// # Errors
-    /// An error of the operating system. A kernel without nftables refuses such connections.
+    /// Opens a connection for the packet filter. A kernel without nftables refuses it.
     pub fn open_filter() -> io::Result<Self> {
         Self::connect(Some(netlink::NETFILTER))
     }
@@ -160,15 +155,11 @@ impl Netlink {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// Sends one request.
     pub fn ask(&mut self, message: NetlinkRequest) -> io::Result<()> {
         self.exchange(&[message]).map(drop)
     }
 
-    /// Sends many independent requests.
-    ///
-    /// # Errors
-    /// The first error other than `expected`. The other requests are made nevertheless.
+    /// Sends many independent requests. Returns the first error other than `expected`, after all are made.
     pub fn ask_each(&mut self, messages: &[NetlinkRequest], expected: Errno) -> io::Result<()> {
         let mut outcome = Ok(());
         for some in messages.chunks(BATCH) {
@@ -316,7 +307,6 @@ pub fn prepare_link(index: u32, mtu: u32, segments: u32, queue_length: u32) -> N
         .with(LINK_SPECIFIC, &specific)
 }
 
-/// Changes the MTU and the most packets in one piece.
 pub fn resize_link(index: u32, mtu: u32, segments: u32) -> NetlinkRequest {
     link(index, 0)
         .with(LINK_MTU, &mtu.to_ne_bytes())
@@ -359,7 +349,6 @@ pub fn add_route(
     }
 }
 
-/// Removes that route.
 pub fn remove_route(index: u32, destination: Ipv6Addr) -> NetlinkRequest {
     route(DELETE_ROUTE, 0, index, destination)
 }
@@ -376,7 +365,6 @@ pub fn add_unreachable(destination: Ipv6Addr) -> NetlinkRequest {
     unreachable(NEW_ROUTE, CREATE | EXCLUSIVE, destination)
 }
 
-/// Removes that route.
 pub fn remove_unreachable(destination: Ipv6Addr) -> NetlinkRequest {
     unreachable(DELETE_ROUTE, 0, destination)
 }
@@ -414,7 +402,6 @@ pub fn add_rule(preference: Option<u32>) -> NetlinkRequest {
     }
 }
 
-/// Removes one such rule.
 pub fn remove_rule() -> NetlinkRequest {
     rule(DELETE_RULE, 0)
 }

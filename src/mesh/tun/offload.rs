@@ -24,7 +24,6 @@ const GSO_UDP_L4: u8 = 5;
 /// Set together with a TCP type if the first segment has the CWR flag.
 const GSO_ECN: u8 = 0x80;
 
-/// How a packet is split, or was joined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Segmentation {
     Whole,
@@ -38,7 +37,6 @@ pub enum Segmentation {
 /// `num_buffers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VirtioHeader {
-    /// How to split the packet.
     pub segmentation: Segmentation,
     /// The checksum to complete: the first byte that it covers, and the field's offset from there.
     pub checksum: Option<(u16, u16)>,
@@ -162,7 +160,6 @@ impl<'a> Segmenter<'a> {
         };
     }
 
-    /// Length of the longest resulting packet.
     pub fn longest(&self) -> usize {
         self.packet.len().min(self.headers + self.segment)
     }
@@ -236,7 +233,6 @@ const LENGTH_MAX: usize = 65_535;
 pub struct CoalescedPackets<'a> {
     first: Option<FirstPacket<'a>>,
     payloads: Vec<IoSlice<'a>>,
-    /// Length of the joined packet.
     length: usize,
     /// FIN and PSH of the last packet.
     closing: u8,
@@ -299,10 +295,8 @@ impl<'a> CoalescedPackets<'a> {
     }
 
     /// Adds a packet. If it does not continue the run, it is returned, and the caller has to call
-    /// [`CoalescedPackets::take`] first. An empty run accepts every packet.
-    ///
-    /// # Errors
-    /// The packet that was not added.
+    /// [`CoalescedPackets::take`] first. An empty run accepts every packet. A packet that was not added is
+    /// the error.
     pub fn push(&mut self, packet: &'a mut [u8], is_partial: bool) -> Result<(), &'a mut [u8]> {
         let found = shape(packet, is_partial);
         let Some(first) = &self.first else {

@@ -19,18 +19,13 @@ pub(crate) const ICMPV6: u8 = 58;
 pub(crate) const PAYLOAD_LENGTH_AT: usize = 4;
 /// Offset of the transport protocol's number.
 pub(crate) const NEXT_HEADER_AT: usize = 6;
-/// Offset of TCP's sequence number.
 pub(crate) const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
 /// Offset of TCP's header length, in the upper half of the byte.
 pub(crate) const TCP_OFFSET_AT: usize = IPV6_HEADER + 12;
-/// Offset of TCP's flags.
 pub(crate) const TCP_FLAGS_AT: usize = IPV6_HEADER + 13;
-/// Offset of UDP's length.
 pub(crate) const UDP_LENGTH_AT: usize = IPV6_HEADER + 4;
 
-/// Offset of the checksum in the TCP header.
 pub(crate) const TCP_CHECKSUM_OFFSET: usize = 16;
-/// Offset of the checksum in the UDP header.
 pub(crate) const UDP_CHECKSUM_OFFSET: usize = 6;
 
 // TCP flags.
@@ -49,7 +44,6 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Offset of its checksum in the transport header.
     pub(crate) fn checksum_offset(self) -> usize {
         match self {
             Self::Tcp => TCP_CHECKSUM_OFFSET,

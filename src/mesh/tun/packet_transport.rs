@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use raptor_model::Moment;
 
 use crate::data_plane::{DataPlane, Fragments, PacketAction, PacketEncryptor, PayloadType};
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 
 /// Encrypts, decrypts and routes payloads. See [`DataPlane`].
 pub trait PacketTransport: Send + Sync + 'static {

@@ -8,14 +8,13 @@ use quinn_udp::RecvMeta;
 use raptor_model::Moment;
 
 use crate::data_plane::{Fragments, PacketAction, PayloadType};
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, source_of};
 use crate::tun::offload::CoalescedPackets;
 use crate::tun::packet::addresses;
 use crate::tun::packet_transport::PacketTransport;
 use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
-/// Most batches in one receive call.
 const BUFFERS: usize = 16;
 /// A batch is at most one IP packet long.
 const BUFFER_BYTES: usize = 65_536;
@@ -24,7 +23,6 @@ const BUFFER_BYTES: usize = 65_536;
 enum Destination {
     /// To the agent.
     Control,
-    /// To the next hop.
     Hop(Endpoint),
 }
 

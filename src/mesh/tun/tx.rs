@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::net::{Ipv6Addr, SocketAddr};
 
 use crate::data_plane::{Fragments, PayloadType};
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, SEND_BYTES_MAX};
 use crate::tun::offload::{HEADER_LENGTH, Segmenter, VirtioHeader, needs_completion};
 use crate::tun::packet::{MTU_MIN, addresses, complete_checksum, packet_too_big};

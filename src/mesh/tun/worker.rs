@@ -19,7 +19,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use tokio::sync::{Notify, mpsc};
 
 use crate::data_plane::PayloadType;
-use crate::endpoint::Endpoint;
+use crate::output::Endpoint;
 use crate::socket::data_socket::DataSocket;
 use crate::tun::device::DeviceFile;
 use crate::tun::packet_transport::PacketTransport;
@@ -29,7 +29,6 @@ use crate::tun::tx::TxPath;
 /// Most messages queued for the agent's loop. Further ones are dropped, as at a full socket.
 const ARRIVALS_MAX: usize = 1_024;
 
-/// A message from the threads to the agent's loop.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ControlEvent {
     /// A datagram for the mesh.
@@ -249,14 +248,12 @@ pub(super) enum PollResult {
     Idle,
     /// Something was done, but nothing was sent.
     Worked,
-    /// Something was sent to the network.
     Sent,
 }
 
 /// There was nothing to do in either direction.
 const IDLE: [PollResult; 2] = [PollResult::Idle; 2];
 
-/// Decides whether to poll for an answer.
 #[derive(Debug, Default)]
 struct SpinPolicy {
     misses: u32,
@@ -264,7 +261,6 @@ struct SpinPolicy {
 }
 
 impl SpinPolicy {
-    /// Whether to poll this time.
     fn watches(&mut self) -> bool {
         if self.misses < MISSES_MAX {
             return true;
@@ -275,7 +271,6 @@ impl SpinPolicy {
         is_turn
     }
 
-    /// Records whether an answer came during the poll.
     fn ended(&mut self, came: bool) {
         self.misses = if came { 0 } else { self.misses.saturating_add(1) };
     }
@@ -286,7 +281,6 @@ pub(super) struct Workers<C: PacketTransport> {
     device: DeviceFile,
     /// Whether the second thread does the sending.
     is_shared: AtomicBool,
-    /// Wakes the second thread.
     call: EventFd,
     /// Wakes the first thread when it has to send again.
     back: EventFd,
@@ -382,7 +376,6 @@ impl<C: PacketTransport> Workers<C> {
         Ok(false)
     }
 
-    /// Runs the second thread until it is stopped.
     pub(super) fn run_secondary(&self) -> io::Result<()> {
         while !self.stop.is_set() {
             let [called, _] = wait([self.call.as_fd(), self.stop.as_fd()], None)?;

@@ -13,7 +13,6 @@ pub const ADOPTED: &str = "adopted";
 
 /// Shortest prefix of an id that identifies a member.
 const ID_PREFIX_LENGTH_MIN: usize = 4;
-/// Most similar names that an error lists.
 const SUGGESTIONS: usize = 3;
 /// Least similarity (Jaro-Winkler, 0 to 1) of a suggested name.
 const LIKENESS_MIN: f64 = 0.7;
@@ -29,20 +28,17 @@ pub struct KnownMember {
     pub checked: Checked,
 }
 
-/// Result of checking a member directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Checked {
     /// It was not checked, or the check proves nothing.
     #[default]
     Unknown,
-    /// Its agent answers.
     Answers,
     /// Its compute type says that its machine does not run.
     NotRunning,
 }
 
 impl KnownMember {
-    /// Whether it runs, as far as the others know.
     pub fn is_alive(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
@@ -58,7 +54,6 @@ pub struct ClusterState {
     pub executor: Option<NodeId>,
 }
 
-/// A machine, its member, or both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineRef {
     pub name: Name,
@@ -200,11 +195,7 @@ impl ClusterState {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
     #[error("no machine or member is called {text:?}{}", Suggestions(nearest))]
-    Unknown {
-        text: String,
-        /// The most similar names, best first.
-        nearest: Vec<Name>,
-    },
+    Unknown { text: String, nearest: Vec<Name> },
     #[error("{text:?} matches {}; give the full id", CandidateList(candidates))]
     Ambiguous {
         text: String,

@@ -4,7 +4,6 @@
 pub mod cluster_state;
 pub mod fleet;
 pub mod remove;
-pub mod slave;
 pub mod spawn;
 
 pub use crate::secret_recipients::{

@@ -52,10 +52,8 @@ pub enum DestroyRequest {
     All,
 }
 
-/// Plans `request`. Machines that raptor did not create are evicted and forgotten, not destroyed.
-///
-/// # Errors
-/// [`ResolveError`] when a name is unknown or ambiguous; then nothing is destroyed.
+/// Plans `request`. Machines that raptor did not create are evicted and forgotten, not destroyed. One unknown
+/// or ambiguous name refuses the whole request.
 pub fn plan_destroy(
     request: &DestroyRequest,
     cluster: &ClusterState,
@@ -85,7 +83,6 @@ pub struct PruneRequest {
     pub names: Vec<String>,
     /// Also prune members that may return. If the executor may be cut off itself, this needs names.
     pub force: bool,
-    /// How long a member must have been dead.
     pub dead_for: Duration,
     /// How long to wait for a member that announced a restart.
     pub restart_timeout: Duration,
@@ -93,7 +90,6 @@ pub struct PruneRequest {
     pub now: Timestamp,
 }
 
-/// The plan, and what stays although it does not answer.
 #[derive(Debug, Default)]
 pub struct PrunePlan {
     pub plan: Plan,
@@ -112,13 +108,7 @@ pub enum PruneError {
         "{executor} does not reach {} of the {members} members: it may be cut off, and they may be healthy",
         .missed.len()
     )]
-    MayBeCutOff {
-        /// The member that would execute the plan.
-        executor: String,
-        /// The members that it misses.
-        missed: Vec<Name>,
-        members: usize,
-    },
+    MayBeCutOff { executor: String, missed: Vec<Name>, members: usize },
 }
 
 /// Plans the removal of members that failed, left or never answered, and of machines that should have a

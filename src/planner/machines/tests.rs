@@ -8,8 +8,7 @@ use raptor_model::{MachineAccess, MachineRecord, NodeId, Plan, RequestId, Status
 
 use crate::machines::cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
 use crate::machines::remove::{DestroyRequest, PruneRequest, plan_destroy, plan_evict, plan_prune};
-use crate::machines::slave::{SlaveRequest, SlaveTarget, plan_slave};
-use crate::machines::spawn::{SpawnRequest, plan_spawn};
+use crate::machines::spawn::{SlaveRequest, SlaveTarget, SpawnRequest, plan_slave, plan_spawn};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const NOW: Timestamp = Timestamp::from_millis(1_795_246_200_000);
@@ -22,7 +21,6 @@ fn request_ids() -> impl Iterator<Item = RequestId> {
     (100..).map(|number| RequestId::from_bytes([number; 10]))
 }
 
-/// A cluster state under construction.
 #[derive(Default)]
 struct Story(ClusterState);
 
@@ -102,7 +100,6 @@ fn slave_request(destinations: &[&str]) -> SlaveRequest {
     }
 }
 
-/// Compares a plan with the expected lines.
 fn assert_plan(plan: &Plan, expected: &[&str]) {
     let text = plan.to_string();
     assert_eq!(text.lines().collect::<Vec<_>>(), expected);

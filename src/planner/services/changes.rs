@@ -5,7 +5,6 @@ use raptor_model::{AppSpec, ImageReference, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// One service of the old or the new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
     pub service: String,
@@ -16,16 +15,12 @@ pub struct ServiceChange {
     pub replicas: u32,
 }
 
-/// What happens to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
     Add,
-    /// It differs.
     Update,
-    /// It stays as it is.
     Keep,
-    /// The new revision does not have it.
     Remove,
 }
 
@@ -41,7 +36,6 @@ impl ChangeKind {
     }
 }
 
-/// Compares two revisions, service by service.
 pub fn changes(old: Option<&AppSpec>, new: &AppSpec) -> Vec<ServiceChange> {
     let before = |name: &String| old.and_then(|old| old.services.get(name));
     let kept = new.services.iter().map(|(name, service)| {

@@ -185,7 +185,11 @@ fn binds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
         _ => None,
     });
     let written = holds(spec, name, service);
-    written.into_iter().filter(|it| !matches!(it, HostResource::Port(_))).chain(read).collect()
+    written
+        .into_iter()
+        .filter(|resource| !matches!(resource, HostResource::Port(_)))
+        .chain(read)
+        .collect()
 }
 
 /// The data that a task writes, and the ports on which it listens itself.
@@ -202,7 +206,6 @@ fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
     data.chain(ports).chain(exclusive).collect()
 }
 
-/// The name of a volume on its machine.
 pub fn volume_name(spec: &AppSpec, key: &str) -> String {
     let own = spec.volumes.get(key).and_then(|volume| volume.name.clone());
     own.unwrap_or_else(|| format!("{}_{key}", spec.name))

@@ -58,24 +58,19 @@ pub enum Step {
     },
 }
 
-/// A service that cannot go on yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Waiting {
     pub service: String,
     pub reason: String,
 }
 
-/// The next steps of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ServicePlan {
-    /// The revision that the steps lead to.
     pub revision: Revision,
-    /// The steps that are due now.
     pub steps: Vec<Step>,
     /// The members on which the steps create data, by [`HostResource::key`]. This must be recorded before
     /// the steps are performed.
     pub volumes: BTreeMap<String, NodeId>,
-    /// Services that cannot start yet.
     pub waiting: Vec<Waiting>,
     /// The number of tasks that each service must have.
     pub replicas: BTreeMap<String, u32>,
@@ -85,7 +80,6 @@ pub struct ServicePlan {
     pub is_settled: bool,
 }
 
-/// The next steps for `view`.
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let revision = view.target();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };

@@ -5,11 +5,9 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
 use crate::services::desired::volume_name;
 
-/// A volume that an app uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppVolume {
     pub app: String,
-    /// Its services that use the volume.
     pub services: Vec<String>,
     /// The volume's key in the Compose file.
     pub key: String,
@@ -19,7 +17,6 @@ pub struct AppVolume {
     pub is_container: bool,
     /// Whether it existed before the app, and outlives it.
     pub is_external: bool,
-    /// The member that has it; none before the first task.
     pub node: Option<NodeId>,
 }
 

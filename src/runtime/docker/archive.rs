@@ -16,22 +16,18 @@ use tar::{Archive, Builder, Header};
 /// The file that names the others.
 const MANIFEST: &str = "manifest.json";
 
-/// Largest manifest or configuration, in bytes.
 const TEXT_SIZE_MAX: u64 = 8 * 1024 * 1024;
 
 /// Size of the pieces in which layers are copied, in bytes.
 const PIECE_SIZE: usize = 256 * 1024;
 
-/// A file of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFile {
-    /// SHA-256 of its bytes.
     pub sha256: String,
     pub bytes: u64,
     pub path: PathBuf,
 }
 
-/// The files of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFiles {
     pub config: ImageFile,

@@ -8,12 +8,11 @@ use raptor_model::service::{
 };
 use raptor_model::{ClusterId, NodeId, TaskSpec};
 
-use crate::TaskCause;
 use crate::docker::status::{
     FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL, Readiness, TASK_LABEL,
 };
-use crate::names::{network_name, volume_name};
 use crate::process::{missing, targets};
+use crate::{TaskCause, network_name, volume_name};
 
 /// The client cannot read longer lines of an environment file (`bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
@@ -21,7 +20,6 @@ const LINE_LENGTH_MAX: usize = 60 * 1024;
 const LOG_OPTIONS: [&str; 3] =
     ["--log-driver=local", "--log-opt=max-size=10m", "--log-opt=max-file=3"];
 
-/// A container to create.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ContainerArguments {
     /// All arguments after `docker run --detach` or `docker create`.
@@ -32,7 +30,6 @@ pub(super) struct ContainerArguments {
     pub(super) environment: Vec<(String, String)>,
 }
 
-/// A network of the app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AppNetwork {
     pub(super) name: String,
@@ -44,7 +41,6 @@ pub(super) fn container_name(spec_id: &raptor_model::TaskId, node: &NodeId) -> S
     format!("{spec_id}-{}", node.short())
 }
 
-/// The network `key` of an app.
 pub(super) fn app_network(
     cluster: ClusterId,
     app: &str,
@@ -66,7 +62,6 @@ pub(super) fn networks(spec: &TaskSpec) -> Vec<AppNetwork> {
     spec.service.network_keys().map(network).collect()
 }
 
-/// The name of a volume.
 pub(super) struct VolumeName {
     pub(super) text: String,
     /// Whether it must exist already.
@@ -85,7 +80,6 @@ pub(super) fn named_volumes(spec: &TaskSpec) -> Vec<(VolumeName, String)> {
     spec.service.mounts.iter().filter_map(name).collect()
 }
 
-/// The names of the task in its networks.
 pub(super) fn aliases(spec: &TaskSpec) -> Vec<&str> {
     let service = [spec.id.service()].into_iter();
     service.chain(spec.service.aliases.iter().map(String::as_str)).collect()
@@ -264,7 +258,6 @@ fn volume_fields(spec: &TaskSpec, key: &str, subpath: Option<&str>) -> Vec<Strin
     fields
 }
 
-/// The labels of an app's volume.
 fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
     [
         ("raptor.cluster", spec.cluster.to_string()),

@@ -25,7 +25,6 @@ use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready}
 /// How long a new agent waits for the first results, so that it does not take running tasks for new ones.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The health of all running containers.
 #[derive(Debug, Default)]
 pub(super) struct HealthMonitors {
     /// By the container's id.
@@ -90,7 +89,6 @@ impl HealthMonitors {
     }
 }
 
-/// Checks one run of a container.
 async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) {
     let Readiness { check, port } = container.readiness();
     let address = port.and_then(|port| container.addresses().get(&port).copied());
@@ -121,7 +119,6 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     }
 }
 
-/// Runs a command in a container.
 async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, DockerError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

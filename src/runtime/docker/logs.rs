@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::docker::status::Container;
-use crate::long_lines::take_overlong;
+use crate::take_overlong;
 
 /// A stopped container's log ends. Poll interval until it runs again.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,13 +56,13 @@ pub(super) async fn send_lines(
             }
             Ok::<(), DockerError>(())
         };
-        let sent = tokio::select! {
-            sent = send => sent,
+        let outcome = tokio::select! {
+            outcome = send => outcome,
             () = lines.closed() => return Ok(()),
         };
         // A follower also continues after a broken connection, if the engine is still there.
-        if !query.follow || (sent.is_ok() && container.has_ended_for_good()) {
-            return sent;
+        if !query.follow || (outcome.is_ok() && container.has_ended_for_good()) {
+            return outcome;
         }
         sleep(RESTART_INTERVAL).await;
     }
@@ -170,7 +170,7 @@ impl Reader {
         {
             match answer.chunk().await? {
                 Some(bytes) if self.decoder.buffer.len() <= FRAME_LENGTH_MAX => {
-                    self.decoder.push(&bytes)
+                    self.decoder.push(&bytes);
                 }
                 _ => {
                     self.decoder.finish();
@@ -299,7 +299,7 @@ fn split_time(piece: &[u8]) -> Option<(SystemTime, &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::long_lines::LINE_LENGTH_MAX;
+    use crate::LINE_LENGTH_MAX;
 
     const OUT: u8 = 1;
     const ERR: u8 = 2;

@@ -8,7 +8,6 @@ mod archive;
 mod arguments;
 mod events;
 mod health;
-mod image;
 mod images;
 mod logs;
 mod networks;
@@ -39,8 +38,7 @@ use crate::docker::status::Container;
 use crate::{LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
-pub use image::Image;
-pub use images::{DockerImages, ImageRequest, ImageSource, NamedLocks, Stage};
+pub use images::{DockerImages, Image, ImageRequest, ImageSource, NamedLocks, Stage};
 
 /// Pause before events are asked for again after the engine has gone.
 const EVENTS_PAUSE: Duration = Duration::from_millis(500);
@@ -48,7 +46,6 @@ const EVENTS_PAUSE: Duration = Duration::from_millis(500);
 /// For people, fetching, creating and starting are one step.
 const START: &str = "start its container";
 
-/// Whose containers the runtime `docker` runs.
 #[derive(Debug, Clone)]
 pub struct DockerRuntimeSettings {
     /// The client program.

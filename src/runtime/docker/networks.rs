@@ -14,7 +14,6 @@ use crate::docker::DockerRuntime;
 use crate::docker::arguments::AppNetwork;
 use crate::docker::status::or_default;
 
-/// The option with the name of a network's bridge.
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
 /// The engine names bridges after this many characters of the network's id.
@@ -76,7 +75,6 @@ impl DockerRuntime {
         Ok(found.and_then(|found| found.shared()))
     }
 
-    /// Creates those that are not there.
     pub(super) async fn create_networks(
         &self,
         (cluster, app): (ClusterId, &str),

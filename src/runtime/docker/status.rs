@@ -14,7 +14,6 @@ pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
 /// The [`Readiness`] of a task as JSON, for an agent that starts later.
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 
-/// How to find out whether a task is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
 pub(super) struct Readiness {

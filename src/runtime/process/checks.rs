@@ -1,21 +1,23 @@
-//! Finds out whether a process task is ready, and where it listens.
+//! Finds out whether a process task is ready, which free ports it is given, and on which it really listens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Stdio;
 
 use futures_util::future::join_all;
-use raptor_model::service::HealthTest;
+use raptor_model::service::{HealthTest, ServiceSpec};
 use raptor_model::{Health, TaskSpec};
+use raptor_sys::process::group_members;
+use raptor_sys::sockets;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-use crate::health::{HealthSchedule, answers_http, monitor, until_ready};
+use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
 use crate::process::folder::TaskFolder;
-use crate::process::{ports, program};
+use crate::process::program;
 
-/// What a check found.
 pub(super) enum Change {
     Health(Health),
     /// The service's port, and the address where the program listens for it.
@@ -26,9 +28,7 @@ pub(super) enum Change {
 pub(super) struct Checks {
     pub(super) folder: TaskFolder,
     pub(super) spec: TaskSpec,
-    /// The free ports that the program was given.
     pub(super) ports: BTreeMap<u16, u16>,
-    /// Its process group.
     pub(super) group: i32,
     pub(super) notify: mpsc::UnboundedSender<Change>,
 }
@@ -56,7 +56,7 @@ impl Checks {
         let given = self.ports.get(&target).copied().unwrap_or(target);
         let is_main = self.spec.service.readiness_port() == Some(target);
         until_ready(|| async {
-            let Some(address) = ports::find(self.group, target, given).await else { return false };
+            let Some(address) = find(self.group, target, given).await else { return false };
             self.notify(Change::Address(target, address));
             true
         })
@@ -86,7 +86,6 @@ impl Checks {
         }
     }
 
-    /// Runs a command as a part of the task.
     async fn succeeds(&self, argv: &[String]) -> bool {
         let command = program::command(&self.folder, &self.spec, &self.ports, argv);
         let Ok(command) = command else { return false };
@@ -100,9 +99,96 @@ impl Checks {
         let Some((target, given)) = main.and_then(|main| self.ports.get_key_value(&main)) else {
             return false;
         };
-        match ports::find(self.group, *target, *given).await {
+        match find(self.group, *target, *given).await {
             Some(address) => answers_http(address, path).await,
             None => false,
         }
+    }
+}
+
+/// Where a program of this computer may listen. Some only take IPv6.
+const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+
+/// All ports that the service names.
+pub(crate) fn targets(service: &ServiceSpec) -> BTreeSet<u16> {
+    let published = service.ports.iter().map(|port| port.target);
+    published.chain(service.expose.iter().copied()).collect()
+}
+
+/// A free port for each of `targets`. Those in `before` are kept as long as they are free.
+pub(super) fn assign(
+    targets: &BTreeSet<u16>,
+    before: &BTreeMap<u16, u16>,
+) -> io::Result<BTreeMap<u16, u16>> {
+    // All stay open until the last one is chosen, so that they differ.
+    let listen = |target: &u16| {
+        let before = before.get(target).and_then(|port| listen(*port).ok());
+        let listener = before.map_or_else(|| listen(0), Ok)?;
+        Ok((*target, listener))
+    };
+    let listeners: Vec<(u16, TcpListener)> =
+        targets.iter().map(listen).collect::<io::Result<_>>()?;
+    listeners
+        .into_iter()
+        .map(|(target, listener)| Ok((target, listener.local_addr()?.port())))
+        .collect()
+}
+
+fn listen(port: u16) -> io::Result<TcpListener> {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+}
+
+/// Where a program of the process group `group` accepts connections for `target`: at the port `given`, or at
+/// `target` itself if it ignores that.
+pub(super) async fn find(group: i32, target: u16, given: u16) -> Option<SocketAddr> {
+    for port in [given, target] {
+        for ip in LOOPBACK {
+            let address = SocketAddr::new(ip, port);
+            // Something else may listen at a well-known port: only the sockets tell whose it is.
+            if accepts(address).await && listens(group, port) {
+                return Some(address);
+            }
+        }
+    }
+    None
+}
+
+fn listens(group: i32, port: u16) -> bool {
+    let inodes = sockets::tcp_listeners_at(port);
+    group_members(group).iter().any(|process| process.has_socket(&inodes))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_sys::process::ProcessStat;
+
+    use super::*;
+
+    fn own_group() -> i32 {
+        ProcessStat::read(i32::try_from(std::process::id()).unwrap()).unwrap().group
+    }
+
+    #[test]
+    fn ports_differ_and_are_kept_while_they_are_free() {
+        let targets = BTreeSet::from([80, 443, 5432]);
+        let first = assign(&targets, &BTreeMap::new()).unwrap();
+        assert_eq!(first.values().collect::<BTreeSet<_>>().len(), 3);
+        let _taken = TcpListener::bind(("127.0.0.1", first[&443])).unwrap();
+        let second = assign(&targets, &first).unwrap();
+        assert_eq!((second[&80], second[&5432]), (first[&80], first[&5432]));
+        assert_ne!(second[&443], first[&443]);
+    }
+
+    #[tokio::test]
+    async fn only_a_port_of_the_own_process_group_is_found() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let found = find(own_group(), 1, address.port()).await;
+        assert_eq!(found, Some(address));
+        // A program that ignores the given port.
+        assert_eq!(find(own_group(), address.port(), 1).await, Some(address));
+        assert_eq!(find(1, address.port(), 1).await, None, "another group's port");
+        drop(listener);
+        assert_eq!(find(own_group(), 1, address.port()).await, None);
     }
 }

@@ -12,8 +12,8 @@ use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
 use tokio::net::unix::pipe::{OpenOptions as PipeOptions, Receiver};
 use tokio::sync::mpsc;
 
-use crate::long_lines::take_overlong;
 use crate::process::folder::TaskFolder;
+use crate::take_overlong;
 
 /// Size of one file, as of Docker's logs.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;
@@ -35,7 +35,6 @@ pub(super) fn file_path(folder: &Path, number: u64) -> PathBuf {
     folder.join("log").join(number.to_string())
 }
 
-/// Copies a program's output into the log.
 pub(super) struct LogCopier {
     stdout: OutputPipe,
     stderr: OutputPipe,
@@ -96,7 +95,6 @@ impl LogCopier {
         }
     }
 
-    /// Adds a line of the supervisor itself.
     pub(super) fn note(&mut self, text: &str) {
         self.log.append(LogStream::Stderr, text.as_bytes());
     }
@@ -177,7 +175,7 @@ fn open_file(folder: &Path, number: u64) -> io::Result<(File, u64)> {
 }
 
 const READ_SIZE: usize = 32 * 1024;
-/// How often a follower looks for new lines. People do not notice this delay.
+/// How often a follower polls for new lines. People do not notice this delay.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A place in the log.

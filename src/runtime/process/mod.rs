@@ -6,8 +6,6 @@
 mod checks;
 mod folder;
 mod logs;
-mod mounts;
-mod ports;
 mod program;
 mod supervisor;
 
@@ -35,9 +33,9 @@ use crate::process::folder::listen_for_changes;
 use crate::process::logs::send_lines;
 use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
+pub(crate) use checks::targets;
 pub use folder::TaskFolder;
-pub(crate) use mounts::missing;
-pub(crate) use ports::targets;
+pub(crate) use folder::missing;
 pub use supervisor::supervise;
 
 /// First pause before a supervisor that failed is started again. It doubles each time.
@@ -55,9 +53,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Where the runtime `process` keeps its tasks, and how it starts supervisors.
 #[derive(Debug, Clone)]
 pub struct ProcessSettings {
-    /// The folder of the tasks.
     pub tasks: PathBuf,
-    /// The folder of the volumes.
     pub volumes: PathBuf,
     /// The raptor program. `/proc/self/exe` also works after its file was replaced.
     pub program: PathBuf,
@@ -74,7 +70,6 @@ pub struct ProcessRuntime {
 struct Shared {
     settings: ProcessSettings,
     changes: watch::Sender<()>,
-    /// The tasks whose supervisors are watched.
     watched: Mutex<BTreeSet<TaskId>>,
 }
 
@@ -237,7 +232,7 @@ impl TaskRuntime for ProcessRuntime {
         let mut folder = self.folder(&spec.id);
         if !folder.exists() {
             let ProcessSettings { tasks, volumes, .. } = &self.shared.settings;
-            folder = TaskFolder::create(tasks, spec, |work| mounts::prepare(work, volumes, spec))
+            folder = TaskFolder::create(tasks, spec, |work| folder::prepare(work, volumes, spec))
                 .map_err(TaskError::new::<TaskCause>(spec.id.clone(), "start its process"))?;
         }
         self.watch(spec.id.clone(), folder);

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use raptor_model::TaskSpec;
 use raptor_model::service::PORT_VARIABLE;
-use raptor_sys::process::{self, ProcessStat};
-use raptor_sys::process_group::{KILL_TIMEOUT, ProcessGroup};
+use raptor_sys::process::{self, KILL_TIMEOUT, ProcessGroup, ProcessStat};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
@@ -99,7 +98,6 @@ pub(super) fn command(
 }
 
 impl Program {
-    /// Starts the service's program.
     pub(super) fn start(
         folder: &TaskFolder,
         spec: &TaskSpec,
@@ -155,10 +153,9 @@ impl Program {
         }
     }
 
-    /// Whether another process has got the program's id.
     fn is_id_reused(&self) -> bool {
         ProcessStat::read(self.record.pid)
-            .is_some_and(|it| it.start_ticks != self.record.start_ticks)
+            .is_some_and(|stat| stat.start_ticks != self.record.start_ticks)
     }
 
     /// Ends what is left of the process group after the program has ended: asks it until `deadline`, then
@@ -181,15 +178,14 @@ fn output(folder: &TaskFolder, name: &str) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(folder.path().join(name))
 }
 
-/// Whether the process belongs to the task in `folder`, by its environment.
 fn has_folder(pid: i32, folder: &TaskFolder) -> bool {
     process::variable(pid, FOLDER_VARIABLE).is_some_and(|value| value == folder.path())
 }
 
-/// Waits until a process that is no child of this one has ended.
 pub(super) async fn wait_for_end(pid: i32, start_ticks: u64) {
-    let is_alive =
-        || ProcessStat::read(pid).is_some_and(|it| it.start_ticks == start_ticks && !it.ended);
+    let is_alive = || {
+        ProcessStat::read(pid).is_some_and(|stat| stat.start_ticks == start_ticks && !stat.ended)
+    };
     let handle = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::NONBLOCK).ok());
     // Only to wait until it is readable, as `AsyncFd` needs unsafe code.
     let handle = handle.and_then(|handle| Receiver::from_owned_fd_unchecked(handle).ok());

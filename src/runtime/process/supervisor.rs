@@ -15,10 +15,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::STOP_GRACE;
-use crate::process::checks::{Change, Checks};
+use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
-use crate::process::ports;
 use crate::process::program::{Program, parse_signal};
 use crate::restart::RestartCounter;
 
@@ -74,7 +73,6 @@ struct Supervisor {
 
 /// Why a program is not watched any more.
 enum Ended {
-    /// It ended by itself.
     ByItself(TaskExit),
     /// The task must stop, or the machine shuts down.
     Stopped(TaskExit),
@@ -160,7 +158,7 @@ impl Supervisor {
 
     fn start(&mut self) -> io::Result<Program> {
         let service = &self.spec.service;
-        let ports = ports::assign(&ports::targets(service), &self.state.ports)?;
+        let ports = checks::assign(&checks::targets(service), &self.state.ports)?;
         // Where it should listen. The checks find out where it does.
         let expected = ports.iter().map(|(target, given)| {
             let port = if service.takes_any_port() { *given } else { *target };
@@ -243,7 +241,7 @@ impl Supervisor {
         TaskExit { code, reason: None, at: Some(now()) }
     }
 
-    /// Writes the state and tells the agent, if one runs. A full disk must not stop the task.
+    /// Writes the state and notifies the agent, if one runs. A full disk must not stop the task.
     fn save(&self) {
         if self.folder.write_state(&self.state).is_ok() {
             notify_agent(&self.folder);

@@ -32,9 +32,7 @@ pub struct ArchiveHeader {
     pub cluster: Name,
     pub cluster_id: ClusterId,
     pub created_at: Timestamp,
-    /// Version of raptor that created it.
     pub build: String,
-    /// The clusters from whose backups this one was restored.
     #[serde(default, skip_serializing_if = "AncestorClusters::is_empty")]
     pub ancestors: AncestorClusters,
     #[serde(flatten)]
@@ -47,11 +45,9 @@ pub struct ArchiveContent {
     pub genesis: Genesis,
     /// The document; its secrets are encrypted once more.
     pub document: Value,
-    /// Number of updates in the document.
     pub document_updates: u64,
     /// Files of installed modules in base64, by path below `modules/`.
     pub modules: BTreeMap<String, String>,
-    /// The member that created the backup.
     pub written_by: NodeId,
     #[serde(flatten)]
     pub rest: Map<String, Value>,

@@ -28,13 +28,10 @@ const REBUILT_MAX: usize = 64;
 /// Archives to read at the same time for that.
 const CONCURRENT: usize = 4;
 
-/// Longest valid name of an archive.
 const NAME_LENGTH_MAX: usize = 200;
 
-/// Result of writing a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackupReceipt {
-    /// The archive's name at the target.
     pub name: String,
     pub bytes: usize,
     /// Older ones that were deleted.
@@ -43,10 +40,8 @@ pub struct BackupReceipt {
     pub left: Option<BackupStoreError>,
 }
 
-/// An archive that was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundArchive {
-    /// Its name at the target.
     pub name: String,
     pub bytes: Vec<u8>,
     /// Older ones at the same target, the latest first.
@@ -126,10 +121,8 @@ async fn delete_archives(
     (removed, stay, left)
 }
 
-/// Reads the archive that `target` names, or else the latest (of `cluster`).
-///
-/// # Errors
-/// There is no archive, there are those of several clusters, or the target fails.
+/// Reads the archive that `target` names, or else the latest (of `cluster`). Without `cluster`, archives of
+/// several clusters are an error.
 pub async fn read(
     target: &BackupLocation,
     cluster: Option<&Name>,
@@ -172,7 +165,6 @@ pub struct ArchiveEntry {
     pub cluster: Name,
     pub cluster_id: ClusterId,
     pub created_at: Timestamp,
-    /// The clusters from whose backups this one was restored.
     #[serde(default, skip_serializing_if = "AncestorClusters::is_empty")]
     pub ancestors: AncestorClusters,
 }
@@ -273,10 +265,8 @@ impl ArchiveIndex {
 }
 
 /// Chooses one cluster where several keep their archives: the one that was restored from backups of all the
-/// others. It replaced them, even if they kept running.
-///
-/// # Errors
-/// The latest archive of each cluster, if no cluster replaced all others. Then a person has to choose.
+/// others. It replaced them, even if they kept running. If no cluster replaced all others, the error has the
+/// latest archive of each, for a person to choose.
 pub(super) fn choose<'e>(
     archives: &'e [ArchiveEntry],
     cluster: Option<&Name>,

@@ -3,7 +3,6 @@
 mod archive;
 pub mod catalog;
 mod http_store;
-mod s3;
 mod sftp;
 pub mod store;
 

@@ -18,7 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 const CONNECT_TIMEOUT_S: u32 = 15;
 
-/// Longest message of `sftp` to show.
 const MESSAGE_LENGTH_MAX: usize = 300;
 
 pub(super) struct Sftp {
@@ -134,7 +133,6 @@ impl Drop for TemporaryFolder {
     }
 }
 
-/// Quotes a path for an sftp command.
 fn quoted(path: &Path) -> String {
     format!("\"{}\"", path.display().to_string().replace('\\', "\\\\").replace('"', "\\\""))
 }

@@ -12,11 +12,9 @@ use zeroize::Zeroizing;
 
 use crate::backup::BackupStoreError;
 use crate::backup::catalog::ARCHIVE_SIZE_MAX;
-use crate::backup::http_store::{CouchDb, WebDav};
-use crate::backup::s3::S3;
+use crate::backup::http_store::{CouchDb, S3, WebDav};
 use crate::backup::sftp::Sftp;
 
-/// Suffix of an archive's name.
 pub const ENDING: &str = ".raptor";
 
 /// The supported URL schemes; a path means a folder or file on this computer.
@@ -35,7 +33,6 @@ pub trait BackupStore: Send + Sync {
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError>;
 }
 
-/// A backup target, and possibly one file in it.
 pub struct BackupLocation {
     /// The address, for people.
     pub title: String,
@@ -44,20 +41,15 @@ pub struct BackupLocation {
     pub file: Option<String>,
 }
 
-/// What opening a target needs besides its address.
 #[derive(Debug, Clone, Default)]
 pub struct StoreAccess {
     pub credentials: Option<Credentials>,
     /// raptor's own file of known SSH host keys.
     pub known_hosts: PathBuf,
-    /// The SSH secret key to use.
     pub identity_file: Option<PathBuf>,
 }
 
-/// Opens the target at `address`. Connects to nothing yet.
-///
-/// # Errors
-/// The address is invalid or contains a password.
+/// Opens the target at `address`. Connects to nothing yet. An address with a password is refused.
 pub fn open(address: &str, access: StoreAccess) -> Result<BackupLocation, BackupStoreError> {
     let refuse = |why: &str| BackupStoreError::new(address, "use this address", why);
     if !address.contains("://") {

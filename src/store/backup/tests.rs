@@ -146,7 +146,7 @@ fn plain(kind: Kind, held: &mut Held, method: &Method, path: String, body: &[u8]
         },
         Method::PUT => {
             let folder = path.rsplit_once('/').map(|(folder, _)| format!("{folder}/"));
-            if kind == Kind::WebDav && !folder.is_some_and(|it| held.files.contains_key(&it)) {
+            if kind == Kind::WebDav && !folder.is_some_and(|path| held.files.contains_key(&path)) {
                 return StatusCode::CONFLICT.into_response();
             }
             let mut bytes = body.to_vec();

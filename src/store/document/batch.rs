@@ -7,6 +7,9 @@
 //!
 //! The certificates in a batch admit authors: they are the permission to write, signed by somebody who has
 //! it.
+//!
+//! Every read is checked against the bytes that are left, so no field can make a reader reserve more memory
+//! than it was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,20 +20,16 @@ use raptor_model::{
 };
 use sha2::{Digest, Sha256};
 
-use crate::document::bytes::{Reader, put_count, put_text, put_varint};
 use crate::document::clock::Hlc;
 use crate::document::{Document, DocumentError};
 
 /// Largest encoded batch in bytes.
 pub const BATCH_SIZE_MAX: usize = 1024 * 1024;
 
-/// Version of the layout.
 pub(crate) const BATCH_VERSION: u8 = 2;
 
-/// Most changes in one batch.
 pub const CHANGES_MAX: usize = 65_536;
 
-/// Most admission certificates in one batch.
 const CERTIFICATES_MAX: usize = 1_024;
 
 /// Longest note in characters; the rest is cut off.
@@ -74,7 +73,6 @@ pub enum BatchError {
     Malformed(&'static str),
 }
 
-/// What an author signs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct UnsignedBatch {
     pub(super) time: Hlc,
@@ -105,7 +103,6 @@ pub(super) struct ChangeBody<'b> {
     pub(super) saw: Option<u64>,
 }
 
-/// A signed batch whose format was checked.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
     id: BatchId,
@@ -181,7 +178,6 @@ impl Batch {
         self.id
     }
 
-    /// The encoded bytes, as they are stored and sent.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -191,7 +187,6 @@ impl Batch {
         self.bytes.get(SIGNED_START..).and_then(<[u8]>::first_chunk).unwrap_or(NOBODY)
     }
 
-    /// When it was written, by the author's HLC.
     pub fn time(&self) -> Hlc {
         Hlc(self.number(AUTHOR_END))
     }
@@ -210,7 +205,6 @@ impl Batch {
         Reader::new(self.bytes.get(AUTHOR_END + 16..).unwrap_or_default())
     }
 
-    /// The author's reason.
     pub fn note(&self) -> &str {
         self.after_times().text().unwrap_or_default()
     }
@@ -395,7 +389,6 @@ impl AdmissionProof {
         self.part(0)
     }
 
-    /// The public key of whoever admits it.
     pub(super) fn issuer(&self) -> [u8; 32] {
         self.part(32)
     }
@@ -495,4 +488,115 @@ pub(super) fn verify(
         }
     }
     (valid, forged)
+}
+
+/// Bytes that are read from the front. All methods return nothing when too few are left.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reader<'b> {
+    rest: &'b [u8],
+}
+
+impl<'b> Reader<'b> {
+    pub(super) fn new(bytes: &'b [u8]) -> Self {
+        Self { rest: bytes }
+    }
+
+    pub(super) fn left(&self) -> usize {
+        self.rest.len()
+    }
+
+    pub(super) fn take(&mut self, length: usize) -> Option<&'b [u8]> {
+        let (taken, rest) = self.rest.split_at_checked(length)?;
+        self.rest = rest;
+        Some(taken)
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Option<&'b [u8; N]> {
+        let (taken, rest) = self.rest.split_first_chunk::<N>()?;
+        self.rest = rest;
+        Some(taken)
+    }
+
+    pub(super) fn byte(&mut self) -> Option<u8> {
+        self.array::<1>().map(|[byte]| *byte)
+    }
+
+    pub(super) fn u64(&mut self) -> Option<u64> {
+        self.array().map(|bytes| u64::from_le_bytes(*bytes))
+    }
+
+    /// A number in groups of 7 bits, lowest first (LEB128). Longer forms than needed are refused, so that
+    /// equal content has equal bytes.
+    pub(super) fn varint(&mut self) -> Option<u64> {
+        let mut number = 0u64;
+        for shift in (0..64).step_by(7) {
+            let byte = self.byte()?;
+            let group = u64::from(byte & 0x7f);
+            if (shift == 63 && group > 1) || (byte == 0 && shift > 0) {
+                return None;
+            }
+            number |= group << shift;
+            if byte & 0x80 == 0 {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    /// The number of parts that follow, each of at least `size` bytes.
+    pub(super) fn count(&mut self, size: usize) -> Option<usize> {
+        let count = usize::try_from(self.varint()?).ok()?;
+        (count <= self.left() / size.max(1)).then_some(count)
+    }
+
+    pub(super) fn text(&mut self) -> Option<&'b str> {
+        let length = self.count(1)?;
+        std::str::from_utf8(self.take(length)?).ok()
+    }
+}
+
+pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+pub(super) fn put_count(out: &mut Vec<u8>, count: usize) {
+    put_varint(out, count as u64);
+}
+
+pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {
+    put_count(out, text.len());
+    out.extend_from_slice(text.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn numbers_have_one_form(number in any::<u64>(), shift in 0..64u32) {
+            let number = number >> shift;
+            let mut bytes = Vec::new();
+            put_varint(&mut bytes, number);
+            prop_assert_eq!(Reader::new(&bytes).varint(), Some(number));
+            if let Some(last) = bytes.last_mut() {
+                *last |= 0x80;
+            }
+            bytes.push(0);
+            prop_assert_eq!(Reader::new(&bytes).varint(), None);
+        }
+    }
+
+    #[test]
+    fn a_count_cannot_exceed_what_follows() {
+        assert_eq!(Reader::new(&[3, 0, 0, 0]).count(1), Some(3));
+        assert_eq!(Reader::new(&[4, 0, 0, 0]).count(1), None);
+        assert_eq!(Reader::new(&[2, 0, 0, 0]).count(2), None);
+    }
 }

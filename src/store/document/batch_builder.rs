@@ -113,7 +113,6 @@ fn is_empty(json: &Json) -> bool {
     json.as_str() == EMPTY_OBJECT
 }
 
-/// The changes of one batch while they are worked out.
 pub(super) struct BatchBuilder {
     time: Hlc,
     working_copy: WorkingCopy,

@@ -11,16 +11,17 @@
 //! Each step only reads the document. Both sides apply what they got in one step, after the last frame.
 //! Fingerprints and short ids depend on a salt of this exchange, so nobody can prepare two batches that are
 //! taken for one.
+//!
+//! A received batch may have to wait: for the admission of its author, or for the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::Timestamp;
 use sha2::{Digest, Sha256};
 
-use crate::document::batch::{Batch, BatchError};
-use crate::document::bytes::{Reader, put_count, put_varint};
+use crate::document::batch::{Batch, BatchError, BatchId, Reader, put_count, put_varint};
 use crate::document::clock::Hlc;
-use crate::document::{DOCUMENT_SIZE_MAX, Document};
+use crate::document::{CommitResult, DOCUMENT_SIZE_MAX, Document};
 
 /// Largest message in bytes.
 pub const MESSAGE_SIZE_MAX: usize = 4 * 1024 * 1024;
@@ -51,7 +52,6 @@ pub enum SyncError {
     Batch(#[from] BatchError),
 }
 
-/// The client's request, and what it learned from the summary.
 #[derive(Debug)]
 pub struct SyncRequest {
     pub message: Vec<u8>,
@@ -116,7 +116,6 @@ impl Document {
         Ok(message)
     }
 
-    /// The client's answer to a summary that is not empty.
     pub fn request(&self, summary: &[u8]) -> Result<SyncRequest, SyncError> {
         let mut reader = Reader::new(summary);
         let (Some(salt), Some(horizon)) = (reader.u64(), reader.u64().map(Hlc)) else {
@@ -294,7 +293,6 @@ pub fn frames(batches: &[Batch]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Collects the batches of [`frames`].
 #[derive(Debug, Default)]
 pub struct BatchReceiver {
     batches: Vec<Batch>,
@@ -322,7 +320,6 @@ impl BatchReceiver {
         Ok(more == 1)
     }
 
-    /// All batches, for [`Document::receive`].
     pub fn into_batches(self) -> Vec<Batch> {
         self.batches
     }
@@ -363,6 +360,94 @@ impl VersionVector {
 
     pub(super) fn newest(&self, author: &[u8; 32]) -> Hlc {
         self.0.get(author).map_or(Hlc::default(), |latest| latest.time)
+    }
+}
+
+const BYTES_MAX: usize = 2 * 1024 * 1024;
+
+const COUNT_MAX: usize = 1024;
+
+/// Signed batches whose author's admission has not arrived, in limited memory. Keys cost nothing, so somebody
+/// may create many.
+#[derive(Debug, Default)]
+pub(super) struct UnadmittedBatches {
+    batches: Vec<Batch>,
+    bytes: usize,
+}
+
+impl UnadmittedBatches {
+    /// Adds a batch; false when there is no room.
+    pub(super) fn insert(&mut self, batch: Batch) -> bool {
+        let size = batch.bytes().len();
+        if self.batches.len() >= COUNT_MAX || self.bytes + size > BYTES_MAX {
+            return false;
+        }
+        if !self.batches.contains(&batch) {
+            self.bytes += size;
+            self.batches.push(batch);
+        }
+        true
+    }
+
+    /// Takes out everything, to check it again.
+    pub(super) fn take(&mut self) -> Vec<Batch> {
+        self.bytes = 0;
+        std::mem::take(&mut self.batches)
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.batches.len()
+    }
+}
+
+/// Batches that have an effect here but are not on disk yet, in order. Nobody else gets them, and they are
+/// undone if the disk refuses them.
+#[derive(Debug, Default)]
+pub(super) struct UnsavedBatches {
+    numbers: BTreeMap<BatchId, u64>,
+    /// What each of them changed.
+    outcomes: BTreeMap<u64, CommitResult>,
+    next: u64,
+    /// Batches that a waiting one has replaced, with its number. They come back if the disk refuses it.
+    replaced: Vec<(u64, Batch)>,
+}
+
+impl UnsavedBatches {
+    pub(super) fn add(&mut self, id: BatchId, outcome: CommitResult, replaced: Vec<Batch>) {
+        self.replaced.extend(replaced.into_iter().map(|batch| (self.next, batch)));
+        self.numbers.insert(id, self.next);
+        self.outcomes.insert(self.next, outcome);
+        self.next += 1;
+    }
+
+    /// These batches are on disk, and all before them. Returns what they changed.
+    pub(super) fn confirm(&mut self, batches: &[Batch]) -> CommitResult {
+        let mut committed = CommitResult::default();
+        let mut last = None;
+        for number in batches.iter().filter_map(|batch| self.numbers.remove(&batch.id())) {
+            if let Some(outcome) = self.outcomes.remove(&number) {
+                committed.entries.extend(outcome.entries);
+                committed.lost.extend(outcome.lost);
+            }
+            last = last.max(Some(number));
+        }
+        self.replaced.retain(|(replacing, _)| Some(*replacing) > last);
+        committed
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.numbers.is_empty()
+    }
+
+    pub(super) fn contains(&self, id: BatchId) -> bool {
+        self.numbers.contains_key(&id)
+    }
+
+    /// Batches that are on disk and were replaced by waiting ones.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = &Batch> {
+        let batches = self.replaced.iter().map(|(_, batch)| batch);
+        batches.filter(|batch| !self.contains(batch.id()))
     }
 }
 

@@ -12,7 +12,6 @@ use crate::document::merged_tree::{LwwTimestamp, MergedTree, TreeNode};
 /// Longest recorded value in bytes.
 const VALUE_LENGTH_MAX: usize = 4 * 1024;
 
-/// Most recorded changes of one write.
 const CHANGES_MAX: usize = 1_000;
 
 /// An author is notified of lost writes that are younger than this.
@@ -29,7 +28,6 @@ pub struct HistoryEntry {
     pub changes: Vec<RecordedChange>,
 }
 
-/// What one write changed at one path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedChange {
     pub path: String,
@@ -37,7 +35,6 @@ pub struct RecordedChange {
     pub after: RecordedValue,
 }
 
-/// A value in the history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordedValue {
@@ -60,7 +57,6 @@ pub enum RevertError {
 }
 
 impl HistoryEntry {
-    /// The changes that restore the values that this write replaced.
     pub fn revert(&self) -> Result<Vec<FieldChange>, RevertError> {
         let mut changes = Vec::new();
         for change in &self.changes {
@@ -93,7 +89,6 @@ pub struct LostUpdate {
     pub note: String,
 }
 
-/// Notes the values before a batch is applied.
 pub(super) struct HistoryRecorder {
     entry: HistoryEntry,
     paths: Vec<Vec<String>>,

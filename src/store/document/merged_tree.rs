@@ -202,7 +202,6 @@ impl MergedTree {
         self.order.contains_key(&(batch.time(), batch.id()))
     }
 
-    /// The batches between two times, oldest first.
     pub(super) fn batches(&self, from: Hlc, to: Hlc) -> impl Iterator<Item = &Batch> {
         let ids = (BatchId([0; 16]), BatchId([0xff; 16]));
         let range = (from <= to).then(|| self.order.range((from, ids.0)..=(to, ids.1)));
@@ -226,7 +225,6 @@ impl MergedTree {
         self.nodes.range((node.id, 0)..=(node.id, u32::MAX)).next().is_some()
     }
 
-    /// The nodes below `node` with their keys, sorted.
     pub(super) fn children(&self, node: TreeNode) -> Vec<(&str, TreeNode)> {
         let range = self.nodes.range((node.id, 0)..=(node.id, u32::MAX));
         let mut children: Vec<_> =
@@ -332,7 +330,6 @@ impl StringInterner {
         number
     }
 
-    /// One use of `number` has ended.
     pub(super) fn release(&mut self, number: u32) {
         let Some((text, uses)) = self.texts.get_mut(number as usize) else { return };
         *uses -= 1;

@@ -10,11 +10,9 @@
 mod batch;
 mod batch_builder;
 mod batch_sync;
-mod bytes;
 mod clock;
 mod history;
 mod merged_tree;
-mod pending;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -33,10 +31,9 @@ use sha2::{Digest, Sha256};
 
 use crate::document::batch::{AdmissionProof, EMPTY_OBJECT, UnsignedBatch};
 use crate::document::batch_builder::BatchBuilder;
-use crate::document::batch_sync::VersionVector;
+use crate::document::batch_sync::{UnadmittedBatches, UnsavedBatches, VersionVector};
 use crate::document::history::HistoryRecorder;
 use crate::document::merged_tree::{LwwTimestamp, MergedTree};
-use crate::document::pending::{UnadmittedBatches, UnsavedBatches};
 
 pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
 pub use batch_sync::{
@@ -69,7 +66,6 @@ pub struct Document {
     revision: u64,
 }
 
-/// What [`Document::receive`] made of batches from other members.
 #[derive(Debug, Default)]
 pub struct ReceiveResult {
     /// New batches. Store them, then call [`Document::commit`].
@@ -84,7 +80,6 @@ pub struct ReceiveResult {
     pub reverted: BTreeSet<NodeId>,
 }
 
-/// What [`Document::commit`] changed.
 #[derive(Debug, Default)]
 pub struct CommitResult {
     /// One entry for each batch that changed a value, for the history.
@@ -118,7 +113,6 @@ impl Document {
         &self.genesis
     }
 
-    /// Whether `node` was ever allowed to write.
     pub(crate) fn is_admitted(&self, node: NodeId) -> bool {
         self.admitted.contains_key(node.as_bytes())
     }
@@ -160,13 +154,11 @@ impl Document {
         self.merged.size()
     }
 
-    /// Number of batches that wait for the admission of their authors.
     #[cfg(test)]
     pub(crate) fn waiting_count(&self) -> usize {
         self.unadmitted.len()
     }
 
-    /// Whether batches wait for the disk.
     pub fn is_staged(&self) -> bool {
         !self.staging.is_empty()
     }

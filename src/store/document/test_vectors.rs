@@ -98,7 +98,7 @@ fn any_order_gives_the_value_of_the_vectors() {
             }
             let json = merged.json(merged.way::<&str>(&[])[0]);
             let value =
-                json.map_or(Value::Object(Map::new()), |it| serde_json::from_str(&it).unwrap());
+                json.map_or(Value::Object(Map::new()), |text| serde_json::from_str(&text).unwrap());
             assert_eq!(value, history.value, "history {index}");
             batches.rotate_left(1);
             if turn % 2 == 0 {

@@ -1,6 +1,7 @@
 //! Helpers for tests of the document and its users.
 
-pub use raptor_model::identity::testing::key;
+#![allow(clippy::unwrap_used, reason = "helpers of tests report failures by panicking")]
+
 use raptor_model::{FieldChange, FieldPath, Genesis, Json, NodeId, SecretKey, Timestamp};
 use serde_json::Value;
 
@@ -9,6 +10,8 @@ use crate::document::batch::{Batch, UnsignedBatch, UnsignedChange};
 use crate::document::batch_sync::{BatchReceiver, frames};
 use crate::document::clock::Hlc;
 use crate::document::typed_records::MEMBERS;
+
+pub use raptor_model::identity::testing::key;
 
 pub fn genesis(founder: &SecretKey) -> Genesis {
     Genesis { founder: founder.node_id(), nonce: 1, name: "test".parse().unwrap() }

@@ -307,7 +307,7 @@ fn a_member_that_went_back_in_time_is_noticed_and_splits_nothing() {
 }
 
 #[test]
-fn who_lost_a_write_is_told() {
+fn who_lost_a_write_is_notified() {
     let (ka, mut a, kb, mut b) = pair();
     write_at(&mut a, &ka, 10, &[set("config.scale", 3)]);
     meet(&mut a, &mut b);
@@ -339,7 +339,7 @@ fn the_history_shows_a_write_and_reverts_it() {
     let entries = a.commit(std::slice::from_ref(&batch)).entries;
     assert_eq!((entries.len(), entries[0].note.as_str()), (1, "why"));
     assert_eq!(entries[0].id, batch.id().to_string());
-    let paths: Vec<&str> = entries[0].changes.iter().map(|it| it.path.as_str()).collect();
+    let paths: Vec<&str> = entries[0].changes.iter().map(|change| change.path.as_str()).collect();
     assert_eq!(paths, ["config.k", "config.new", "config.z"]);
     write(&mut a, &ka, &entries[0].revert().unwrap());
     assert_eq!(a.value(), before);

@@ -115,12 +115,10 @@ impl Document {
         members
     }
 
-    /// All members that ever joined, including evicted ones.
     pub fn admissions(&self) -> BTreeMap<NodeId, MemberRecord> {
         self.records(MEMBERS, &mut Vec::new())
     }
 
-    /// The machines, from their request until they are destroyed.
     pub fn machines(&self) -> MachineRecords {
         self.records::<RequestId, MachineRecord>(MACHINES, &mut Vec::new())
     }
@@ -129,7 +127,6 @@ impl Document {
         self.records::<RequestId, Tombstone>(RETIRED, &mut Vec::new())
     }
 
-    /// The tickets by id, including expired ones.
     pub fn tickets(&self) -> BTreeMap<String, TicketRecord> {
         self.records(TICKETS, &mut Vec::new())
     }
@@ -143,7 +140,6 @@ impl Document {
         self.records::<Name, SecretRecord>(SECRETS, &mut Vec::new())
     }
 
-    /// The public recovery keys.
     pub fn recovery_keys(&self) -> BTreeSet<String> {
         match self.get(&FieldPath::root().join(RECOVERY)) {
             Some(Value::Object(keys)) => keys.into_iter().map(|(key, _)| key).collect(),
@@ -213,7 +209,6 @@ impl Document {
         nodes.filter_map(|(node, _)| node.parse().ok()).collect()
     }
 
-    /// The orders of certificates.
     pub fn certificates(&self) -> CertificateRecords {
         self.records(CERTIFICATES, &mut Vec::new())
     }

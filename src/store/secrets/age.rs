@@ -10,8 +10,7 @@ use data_encoding::BASE64_NOPAD;
 use ring::{aead, hkdf, hmac};
 use zeroize::Zeroizing;
 
-use crate::secrets::SealError;
-use crate::secrets::key::{AgeIdentity, AgeRecipient};
+use crate::secrets::{AgeIdentity, AgeRecipient, SealError};
 
 const VERSION_LINE: &str = "age-encryption.org/v1\n";
 const X25519: &str = "X25519";
@@ -59,7 +58,6 @@ pub fn seal(
     Ok([header.as_bytes(), nonce.as_slice(), &payload].concat())
 }
 
-/// Decrypts a file for one of `identities`.
 pub fn open(file: &[u8], identities: &[AgeIdentity]) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let header = Header::read(file).ok_or(SealError::NotSealed)?;
     let file_key = header.file_key(identities)?;
@@ -183,7 +181,6 @@ fn payload_cipher(file_key: &[u8; 16], nonce: &[u8]) -> Option<Cipher> {
 const CHUNK_SIZE: usize = 64 * 1024;
 const TAG: usize = 16;
 
-/// ChaCha20-Poly1305 with one key.
 pub(super) struct Cipher(aead::LessSafeKey);
 
 impl Cipher {

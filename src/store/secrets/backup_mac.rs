@@ -6,8 +6,8 @@ use data_encoding::BASE64;
 use ring::hmac;
 use zeroize::Zeroizing;
 
+use crate::secrets::AgeIdentity;
 use crate::secrets::age::hkdf;
-use crate::secrets::key::AgeIdentity;
 
 /// Name of the members' secret with the MAC key.
 pub const PROOF_SECRET: &str = "backup-proof";

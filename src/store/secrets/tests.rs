@@ -5,9 +5,7 @@ use proptest::prelude::*;
 use raptor_model::Timestamp;
 use raptor_model::identity::testing::key;
 
-use crate::secrets::envelope_encryption::{self, Decryptor};
-use crate::secrets::key::{AgeIdentity, AgeRecipient};
-use crate::secrets::{SealError, age};
+use crate::secrets::{self, AgeIdentity, AgeRecipient, Decryptor, SealError, age};
 
 /// Created with age 1.1.1: a key, a file encrypted for it, and an empty one for it and another key.
 const AGE_KEY: &str = "# created: 2026-11-21T17:42:06Z
@@ -133,7 +131,7 @@ fn secret_is_decrypted_only_by_its_readers_and_the_recovery_key() {
     let holders = [key(1).node_id(), key(2).node_id()];
     let sealed = |text: &str| {
         let to = [recovery.recipient()];
-        envelope_encryption::seal(text, holders, &to, Timestamp::from_millis(1), &[4; 32]).unwrap()
+        secrets::seal(text, holders, &to, Timestamp::from_millis(1), &[4; 32]).unwrap()
     };
     let mut value = sealed("s3cret\n");
     assert!(!serde_json::to_string(&value).unwrap().contains("s3cret"));
@@ -148,15 +146,14 @@ fn secret_is_decrypted_only_by_its_readers_and_the_recovery_key() {
     // Any reader can give a new member access to the value's key.
     let value_key = Decryptor::member(&key(1)).value_key(&value).unwrap();
     let newcomer = key(3).node_id();
-    let sealed =
-        envelope_encryption::seal_key(&value_key, AgeRecipient::of(newcomer), &[5; 32]).unwrap();
+    let sealed = secrets::seal_key(&value_key, AgeRecipient::of(newcomer), &[5; 32]).unwrap();
     value.keys.insert(newcomer, sealed);
     assert_eq!(Decryptor::member(&key(3)).open(&value).unwrap().as_str(), "s3cret\n");
     // Another member's line under one's own id gives no access.
     let stolen = value.keys[&key(1).node_id()].clone();
     value.keys.insert(key(4).node_id(), stolen);
     assert_eq!(Decryptor::member(&key(4)).open(&value), Err(SealError::WrongKey));
-    let nobody = envelope_encryption::seal("x", [], &[], Timestamp::default(), &[6; 32]);
+    let nobody = secrets::seal("x", [], &[], Timestamp::default(), &[6; 32]);
     assert_eq!(nobody, Err(SealError::NoRecipient));
 }
 

@@ -7,8 +7,7 @@ use std::net::Ipv6Addr;
 use std::rc::Rc;
 
 use rand::RngExt;
-use raptor_agent::secrets::RewrappedKeys;
-use raptor_agent::secrets::rewrap::changes;
+use raptor_agent::secrets::{RewrappedKeys, rewrap_changes};
 use raptor_model::{Member, Moment, Name, NodeId, Role, Status};
 use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap};
 use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
@@ -137,7 +136,7 @@ impl World {
             let sealed = rewrap.add.iter().filter(|_| opens);
             let members = sealed.map(|node| (*node, "sealed".to_owned())).collect();
             let seals = RewrappedKeys { members, ..RewrappedKeys::default() };
-            let changes = changes(&rewrap, seals, wall);
+            let changes = rewrap_changes(&rewrap, seals, wall);
             if changes.is_empty() {
                 continue;
             }

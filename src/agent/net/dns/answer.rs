@@ -31,7 +31,6 @@ const EDNS_LENGTH: u16 = 1232;
 
 const HEADER_LENGTH: usize = 12;
 
-/// One version of the names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsZone {
     pub cluster: Name,
@@ -73,13 +72,11 @@ pub enum Transport {
     Tcp,
 }
 
-/// What to do with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DnsAction {
     Answer(Vec<u8>),
     /// The name is not ours: ask another server, or answer with this refusal.
     Foreign(Vec<u8>),
-    /// It is not a question: ignore it.
     Drop,
 }
 

@@ -2,7 +2,6 @@
 //! agent's start to its end, and keeps the system's resolver configured.
 
 pub mod answer;
-pub mod resolv_conf;
 pub mod server;
 pub mod system_resolver;
 
@@ -19,9 +18,8 @@ use raptor_sys::sync::lock;
 use tokio::task::AbortHandle;
 
 use crate::net::dns::answer::{DnsZone, SharedZone};
-use crate::net::dns::resolv_conf::{DNS_PORT, ResolvConf};
 use crate::net::dns::server::DnsServer;
-use crate::net::dns::system_resolver::{ResolverConfig, Upstreams};
+use crate::net::dns::system_resolver::{DNS_PORT, ResolvConf, ResolverConfig, Upstreams};
 
 /// How often to check that the system's resolver still uses the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,14 +44,12 @@ impl Default for DnsSettings {
     }
 }
 
-/// The parts that the rest of the agent uses.
 #[derive(Debug, Clone)]
 pub struct DnsHandle {
     pub zone: Arc<SharedZone>,
     report: Arc<Mutex<DnsReport>>,
 }
 
-/// The state of the DNS server, for `raptor status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DnsReport {
     /// How names are answered, or why not, in one line.
@@ -93,7 +89,7 @@ impl DnsService {
     ) -> (Self, DnsHandle) {
         let zone = Arc::new(SharedZone::new(DnsZone::new(cluster)));
         let handle = DnsHandle { zone, report: Arc::default() };
-        let recovered = resolv_conf::restore(&resolv_conf::backup_file(agent_folder));
+        let recovered = system_resolver::restore(&system_resolver::backup_file(agent_folder));
         let problem = recovered
             .err()
             .map(|error| format!("the original resolv.conf could not be restored: {error}"));
@@ -112,7 +108,7 @@ impl DnsService {
         // In `resolv.conf` the agent gets all questions and must forward the others.
         let is_asked_for_all = may_write && !system_resolver::is_resolved_running();
         let upstreams = if is_asked_for_all {
-            resolv_conf::upstreams(settings.listen.ip())
+            system_resolver::upstreams(settings.listen.ip())
         } else {
             Vec::new()
         };
@@ -223,7 +219,7 @@ impl ResolverKeeper {
             tracing::warn!(%error, "the original resolv.conf could not be restored");
         }
         // Read them before the file names only the agent.
-        let upstreams = resolv_conf::upstreams(self.local.ip());
+        let upstreams = system_resolver::upstreams(self.local.ip());
         *resolver = self.configure();
         let is_asked_for_all = matches!(resolver, ResolverConfig::ResolvConf(_));
         self.upstreams.replace(if is_asked_for_all { upstreams } else { Vec::new() });

@@ -14,7 +14,6 @@ use tokio::time::timeout;
 use crate::net::dns::answer::{DnsAction, SharedZone, Transport, answer};
 use crate::net::dns::system_resolver::Upstreams;
 
-/// Longest accepted datagram, in bytes.
 pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
 
 /// Limit of parallel forwarded questions and connections.

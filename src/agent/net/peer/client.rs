@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use crate::exec::ProcessEvent;
 use crate::handle::{AgentHandle, Command};
-use crate::net::peer::request::{
+use crate::net::peer::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, ConnectResult, PROCESS_FRAME_SIZE_MAX, PeerRequest,
     decode_event,
 };
@@ -34,16 +34,13 @@ use crate::net::peer::request::{
 /// Time limit for a gossip exchange, a push, and each message of a sync.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The result of a comparison with another member's document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncResult {
-    /// True if both were equal.
     pub is_equal: bool,
     /// Own updates that are too far ahead of the other member's clock.
     pub ahead: usize,
 }
 
-/// A client for other members, over streams.
 #[derive(Clone)]
 pub struct PeerClient {
     endpoint: StreamEndpoint,
@@ -85,7 +82,6 @@ impl AsyncWrite for KeepAliveStream {
 }
 
 impl PeerClient {
-    /// Creates a client. Received updates go to `handle`.
     pub fn new(endpoint: StreamEndpoint, handle: AgentHandle) -> Self {
         Self { endpoint, handle }
     }
@@ -163,11 +159,8 @@ impl PeerClient {
         .await
     }
 
-    /// Compares both documents and exchanges what either lacks.
-    ///
-    /// # Errors
-    /// When `node` cannot be reached, its answer is invalid, or the disk refuses the updates. Then neither
-    /// side has applied a part of them.
+    /// Compares both documents and exchanges what either lacks. After an error neither side has applied a
+    /// part of the updates.
     pub async fn sync(&self, node: NodeId) -> Result<SyncResult, AgentError> {
         let offer = self.handle.ask(Command::Offer).await?;
         let (mut send, mut receive) =
@@ -204,7 +197,6 @@ impl PeerClient {
         .await
     }
 
-    /// Runs a program on `node` and sends its events to `events`.
     pub async fn exec(
         &self,
         node: NodeId,
@@ -267,7 +259,6 @@ impl PeerClient {
         Ok(true)
     }
 
-    /// The mesh as `node` sees it.
     pub async fn mesh(&self, node: NodeId) -> Result<MeshView, AgentError> {
         within(EXCHANGE_TIMEOUT, async {
             let (_send, mut receive) = self.open(node, &PeerRequest::Mesh).await?;
@@ -277,7 +268,6 @@ impl PeerClient {
         .await
     }
 
-    /// Opens a terminal on `node`.
     pub async fn terminal(
         &self,
         node: NodeId,
@@ -286,7 +276,6 @@ impl PeerClient {
         self.open_duplex(node, &PeerRequest::Terminal(request)).await
     }
 
-    /// A client for the API of `node`'s agent.
     pub fn api(&self, node: NodeId) -> ApiClient {
         ApiClient::over(Arc::new(MeshTransport { client: self.clone(), node }))
     }
@@ -384,7 +373,6 @@ pub(super) async fn send_batches(
     Ok(())
 }
 
-/// Reads what [`send_batches`] sent.
 pub(super) async fn read_batches(receive: &mut RecvStream) -> Result<Vec<Batch>, AgentError> {
     let mut incoming = BatchReceiver::default();
     loop {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, SeekFrom};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,8 +12,8 @@ use quinn::{Connection, RecvStream, SendStream};
 use raptor_api::AgentError;
 use raptor_api::error::chain;
 use raptor_machines::config::ArtefactStore;
-use raptor_mesh::StreamEndpoint;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_mesh::{StreamEndpoint, TrustPolicy};
 use raptor_model::gateway::READY_BYTE;
 use raptor_model::{NodeId, Role};
 use raptor_store::document::Batch;
@@ -27,13 +27,11 @@ use tokio::time::timeout;
 use crate::exec::{ProcessEvent, process, terminal};
 use crate::handle::{AgentHandle, Command};
 use crate::net::peer::client::{read_batches, send_batches, unavailable, write};
-use crate::net::peer::request::{
+use crate::net::peer::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, ConnectResult, HEADER_SIZE_MAX, PeerRequest, encode_event,
 };
-use crate::net::peer_table::PeerTable;
 use crate::net::tcp_forward::{DialError, ServicePorts, carry, dial};
 
-/// Limit of parallel requests.
 const REQUESTS_MAX: usize = 512;
 
 /// Limit of parallel requests of one member, so that it cannot block the others.
@@ -51,16 +49,13 @@ const SERVICE_STREAMS_OF_ONE_MAX: usize = 512;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// State that all requests share.
 #[derive(Clone)]
 pub struct PeerServer {
-    /// This machine's mesh address.
     own: Ipv6Addr,
     handle: AgentHandle,
     directory: Arc<PeerTable>,
     /// Artefacts, and files of images.
     stores: [ArtefactStore; 2],
-    /// The socket of the agent's API.
     api: Arc<Path>,
     requests: Arc<Semaphore>,
     /// Number of open requests, by member.
@@ -86,7 +81,7 @@ impl RequestPermit {
         node: NodeId,
         limit: usize,
     ) -> Option<Self> {
-        let mut held = lock(&counts);
+        let mut held = lock(counts);
         let count = held.entry(node).or_default();
         if *count >= limit {
             return None;
@@ -133,7 +128,6 @@ impl PeerServer {
         }
     }
 
-    /// Accepts connections until the endpoint closes.
     pub async fn serve(self, endpoint: StreamEndpoint) {
         while let Some((node, connection)) = endpoint.accept().await {
             tokio::spawn(self.clone().serve_connection(node, connection));
@@ -439,6 +433,47 @@ async fn connect_to_task(address: SocketAddr) -> io::Result<Option<TcpStream>> {
     let mut first = [0];
     let length = socket.read(&mut first).await?;
     Ok(Some(socket).filter(|_| length == 1 && first == [READY_BYTE]))
+}
+
+/// The members and their roles. The event loop writes it, handshakes read it.
+#[derive(Debug, Default)]
+pub struct PeerTable {
+    members: RwLock<PeerEntries>,
+}
+
+#[derive(Debug, Default)]
+struct PeerEntries {
+    roles: BTreeMap<NodeId, Role>,
+    addresses: BTreeMap<Ipv6Addr, NodeId>,
+}
+
+impl PeerTable {
+    pub fn replace(&self, roles: BTreeMap<NodeId, Role>) {
+        let addresses = roles.keys().map(|node| (node.address(), *node)).collect();
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        *members = PeerEntries { roles, addresses };
+    }
+
+    pub fn addresses(&self) -> Vec<Ipv6Addr> {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        members.addresses.keys().copied().collect()
+    }
+
+    pub fn role(&self, node: NodeId) -> Option<Role> {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        members.roles.get(&node).copied()
+    }
+}
+
+impl TrustPolicy for PeerTable {
+    fn is_trusted(&self, node: NodeId) -> bool {
+        self.role(node).is_some()
+    }
+
+    fn node_at(&self, address: Ipv6Addr) -> Option<NodeId> {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        members.addresses.get(&address).copied()
+    }
 }
 
 #[cfg(test)]

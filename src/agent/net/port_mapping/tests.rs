@@ -1,4 +1,6 @@
-use std::net::{Ipv4Addr, UdpSocket};
+use std::collections::HashMap;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
@@ -144,4 +146,75 @@ fn router_is_the_gateway_of_the_preferred_default_route() {
     for garbage in ["", "x", "x\ny z", "a\n0\t0\t0\t0\t0\t0\t0\t0"] {
         assert_eq!(router_in(garbage), None, "{garbage}");
     }
+}
+
+const SERVICE: &str = "urn:schemas-upnp-org:service:WANIPConnection:1";
+
+fn value(request: &str, name: &str) -> String {
+    let rest = request.split_once(&format!("<{name}>")).unwrap().1;
+    rest.split_once('<').unwrap().0.to_owned()
+}
+
+/// The answer of a router that grants only mappings without an end, and has given away port 7000.
+fn answer(request: &str) -> (u16, String) {
+    if request.contains("GetExternalIPAddress") {
+        let address = "<NewExternalIPAddress>203.0.113.7</NewExternalIPAddress>";
+        let name = "GetExternalIPAddressResponse";
+        return (200, format!("<u:{name} xmlns:u=\"{SERVICE}\">{address}</u:{name}>"));
+    }
+    let fault = |code: u16| {
+        let error = format!("<errorCode>{code}</errorCode><errorDescription>x</errorDescription>");
+        let detail = format!("<detail><UPnPError>{error}</UPnPError></detail>");
+        (500, format!("<s:Fault>{detail}</s:Fault>"))
+    };
+    match (value(request, "NewExternalPort").as_str(), value(request, "NewLeaseDuration").as_str())
+    {
+        ("7000", _) => fault(718),
+        (_, "0") => (200, format!("<u:AddPortMappingResponse xmlns:u=\"{SERVICE}\"/>")),
+        _ => fault(725),
+    }
+}
+
+fn serve_upnp(listener: &TcpListener) {
+    for stream in listener.incoming() {
+        let mut stream = BufReader::new(stream.unwrap());
+        let mut length = 0;
+        loop {
+            let mut line = String::new();
+            stream.read_line(&mut line).unwrap();
+            let line = line.trim().to_ascii_lowercase();
+            if let Some(text) = line.strip_prefix("content-length:") {
+                length = text.trim().parse().unwrap();
+            }
+            if line.is_empty() {
+                break;
+            }
+        }
+        let mut request = vec![0; length];
+        stream.read_exact(&mut request).unwrap();
+        let (status, body) = answer(&String::from_utf8(request).unwrap());
+        let soap = "http://schemas.xmlsoap.org/soap/envelope/";
+        let body = format!("<s:Envelope xmlns:s=\"{soap}\"><s:Body>{body}</s:Body></s:Envelope>");
+        let head = format!("HTTP/1.1 {status} x\r\nContent-Length: {}\r\n", body.len());
+        write!(stream.get_mut(), "{head}Connection: close\r\n\r\n{body}").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn permanent_mapping_of_another_port_is_accepted_if_the_router_grants_no_other() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let addr = listener.local_addr().unwrap();
+    thread::spawn(move || serve_upnp(&listener));
+    let arguments = ["NewExternalPort", "NewProtocol", "NewLeaseDuration"].map(str::to_owned);
+    let gateway = UpnpGateway(Gateway {
+        addr,
+        root_url: "/".to_owned(),
+        control_url: "/control".to_owned(),
+        control_schema_url: "/schema".to_owned(),
+        control_schema: HashMap::from([("AddPortMapping".to_owned(), arguments.into())]),
+        service_type: SERVICE.to_owned(),
+    });
+    let inner = "192.168.1.2:7000".parse().unwrap();
+    let endpoint = gateway.hold(inner, 7_000, 600).await.unwrap();
+    assert_eq!(endpoint, SocketAddr::from(([203, 0, 113, 7], 7_000 + STRIDE)));
 }

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::future::BoxFuture;
-use raptor_machines::compute::error::ComputeCause;
-use raptor_machines::compute::plugin::PluginDriver;
-use raptor_machines::compute::plugin::settings::PluginSettings;
-use raptor_machines::compute::{CheckResult, ConformanceOptions, conformance, no_secrets};
+use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
+use raptor_machines::compute::{
+    CheckResult, ComputeCause, ConformanceOptions, conformance, no_secrets,
+};
 use raptor_machines::config::Home;
 use raptor_machines::executor::{own_public_key, spawned_key_file};
 use raptor_machines::ssh::{Command, Host, KnownHosts, OpenSshHost, SshTarget};

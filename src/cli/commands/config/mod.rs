@@ -1,6 +1,5 @@
 //! `raptor config`: reads the layers of the configuration and its history; `write` changes it.
 
-mod diff;
 mod edit;
 pub(super) mod write;
 
@@ -178,7 +177,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
         ConfigCommand::Apply { file, note } => {
             let patch = configuration::read_patch(InputFile::open(&file)?.path())?;
             let note = note.note.unwrap_or_else(|| format!("apply {}", file.display()));
-            write::run(globals, diff::patch(&patch), Some(note)).await
+            write::run(globals, edit::patch(&patch), Some(note)).await
         }
         ConfigCommand::Export => {
             Ok(AlwaysJson(exported(globals, &ConfigSource::open(globals).await?)?).into())
@@ -228,7 +227,6 @@ pub(super) struct ConfigSource {
 }
 
 impl ConfigSource {
-    /// Opens the layers of the selected cluster, if there is one.
     pub(super) async fn open(globals: &GlobalOptions) -> Result<Self, CliError> {
         let connection = agent::open_if_any(globals).await?;
         let document = match &connection {
@@ -294,7 +292,6 @@ fn exact(text: &str) -> Result<(), CliError> {
     Err(error.with_hint("`raptor config set` keeps all digits"))
 }
 
-/// The same change at another path.
 fn at(change: FieldChange, path: FieldPath) -> FieldChange {
     match change {
         FieldChange::Set { value, .. } => FieldChange::Set { path, value },
@@ -303,7 +300,6 @@ fn at(change: FieldChange, path: FieldPath) -> FieldChange {
     }
 }
 
-/// Converts a path in the configuration to a path in the document.
 fn in_document(path: &FieldPath) -> FieldPath {
     path.under(&FieldPath::root().join(DOCUMENT_KEY))
 }
@@ -396,7 +392,7 @@ impl Report for Difference {
                     RecordedValue::Nothing => {}
                     RecordedValue::Json(json) => text.line(format!("{sign} {path}: {json}")),
                     RecordedValue::TooLong(bytes) => {
-                        text.line(format!("{sign} {path}: {bytes} bytes"))
+                        text.line(format!("{sign} {path}: {bytes} bytes"));
                     }
                 }
             }

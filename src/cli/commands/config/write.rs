@@ -24,7 +24,6 @@ use crate::cli::output::{Report, Text};
 /// Number of problems in the document that a write reports; `raptor status` lists all.
 const FAULTS_SHOWN: usize = 5;
 
-/// The JSON is the request to the agent, or what would be one.
 #[derive(Debug, Serialize)]
 struct WritePlan {
     #[serde(flatten)]
@@ -198,7 +197,6 @@ fn summary(changes: &[FieldChange]) -> String {
     }
 }
 
-/// One line for each change.
 pub(super) fn describe(changes: &[FieldChange]) -> Vec<String> {
     let line = |change: &FieldChange| match change {
         FieldChange::Set { path, value } => format!("set {path} to {value}\n"),

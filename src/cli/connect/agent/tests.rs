@@ -215,3 +215,30 @@ async fn member_that_is_cut_off_is_not_used_if_another_answers() {
     let contexts = Contexts::load(home.path()).unwrap();
     assert_eq!(contexts.contexts[&genesis.name].connections, [healthy, cut_off]);
 }
+
+fn attempt(endpoint: &str, cause: FailureCause) -> FailedAttempt {
+    FailedAttempt { endpoint: endpoint.parse().unwrap(), cause }
+}
+
+#[test]
+fn unreachable_endpoints_are_listed_each_with_its_own_hint() {
+    let ssh: Endpoint = "root@a".parse().unwrap();
+    let bare = FailureCause::of_agent("it ended with status 127: raptor: not found".into(), &ssh);
+    let one = CliError::from(ConnectError::AllUnreachable(vec![attempt("root@a", bare.clone())]));
+    assert_eq!(
+        one.render(false),
+        "error: no agent answers\n  - root@a: raptor is not installed there\n  \
+         hint: `raptor slave root@a` installs it\n"
+    );
+    let silent = FailureCause::from("no answer within 20 s".to_owned());
+    let both = vec![attempt("root@a", bare), attempt("root@b", silent)];
+    let both = CliError::from(ConnectError::AllUnreachable(both)).render(false);
+    for line in [
+        "error: no member of the cluster answers\n",
+        "  - root@a: raptor is not installed there; `raptor slave root@a` installs it\n",
+        "  - root@b: no answer within 20 s\n",
+        "USER@ADDRESS members`\n",
+    ] {
+        assert!(both.contains(line), "{line} in {both}");
+    }
+}

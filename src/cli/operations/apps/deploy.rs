@@ -1,15 +1,24 @@
-//! Deploys an app: prepares a revision, plans it or performs it. The rules are in [`raptor_api::deploy`].
+//! Deploys an app: prepares a revision from the person's files, plans or performs it, and waits for its
+//! effect. The rules are in [`raptor_api::deploy`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::fs;
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use raptor_api::deploy::{self, DeployOutcome, DeployResult};
+use raptor_api::deploy::{self, DeployOutcome, DeployResult, records};
 use raptor_api::request::{ListVolumes, PutArtefact};
-use raptor_api::{AppState, DocumentChange, PlanRequest, ServiceReport, WriteRequest};
-use raptor_compose::{Content, Reading};
+use raptor_api::{
+    ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
+};
+use raptor_compose::{Content, LocalPath, ProjectFiles, Reading};
+use raptor_model::service::{CarriedFile, FolderOwner};
 use raptor_model::{AppRecord, AppSpec, Attempt, Deploy, Name, Progress, Revision, SecretRecord};
 use raptor_planner::services::{ServiceChange, Step, changes};
 use raptor_sys::clock::wall_clock;
+use raptor_sys::files::sha256;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -17,9 +26,8 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{LocalImage, follow, person, pin_images, push_image};
+use crate::cli::operations::apps::{LocalImage, person, pin_images, push_image};
 use crate::cli::operations::secrets;
-use crate::cli::secret_decryption;
 
 /// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
 const VERSIONS_MAX: u32 = 100;
@@ -251,7 +259,7 @@ async fn file_secrets(
     if reading.secrets.is_empty() {
         return Ok(changes);
     }
-    let open = secret_decryption::open(globals, document, connection.status.cluster_id)?;
+    let open = secrets::open(globals, document, connection.status.cluster_id)?;
     let kept = record.into_iter().flat_map(AppRecord::all_specs);
     let in_use: BTreeSet<&str> = kept.flat_map(AppSpec::secrets).collect();
     for new in &reading.secrets {
@@ -280,4 +288,188 @@ async fn file_secrets(
         }
     }
     Ok(changes)
+}
+
+/// How long the agent may be away, such as during its upgrade.
+const ABSENCE_MAX: Duration = Duration::from_secs(30);
+
+/// How long a change of a service may take. A deploy has the limits of its own file.
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub enum Waited<T> {
+    Done(T),
+    Interrupted,
+    TimedOut,
+}
+
+/// Calls `check` with the state of all apps after each change, until it returns something. Fails if the agent
+/// refuses, or stays away.
+pub async fn wait_until<T>(
+    client: &ApiClient,
+    interrupt: &Interrupt,
+    timeout: Duration,
+    mut check: impl FnMut(&[AppStatus]) -> Option<T>,
+) -> Result<Waited<T>, CliError> {
+    let mut interrupt = interrupt.clone();
+    tokio::select! {
+        done = client.wait_until(ABSENCE_MAX, |apps| check(&apps)) => Ok(Waited::Done(done?)),
+        () = interrupt.raised() => Ok(Waited::Interrupted),
+        () = tokio::time::sleep(timeout) => Ok(Waited::TimedOut),
+    }
+}
+
+/// Waits until `attempt` is ready, has failed or is superseded.
+pub async fn follow(
+    client: &ApiClient,
+    app: &str,
+    attempt: &Attempt,
+    progress: &dyn Progress,
+    interrupt: &Interrupt,
+) -> Result<DeployOutcome, CliError> {
+    let mut shown = BTreeMap::new();
+    let waiting = wait_until(client, interrupt, Duration::MAX, |apps| {
+        let status = apps.iter().find(|known| known.app == app);
+        // Until the members plan the new revision, they report the old one.
+        if let Some(status) = status.filter(|status| status.revision == *attempt.revision()) {
+            show(status, &mut shown, progress);
+        }
+        DeployOutcome::of(status, attempt)
+    });
+    if let Waited::Done(outcome) = waiting.await? {
+        return Ok(outcome);
+    }
+    let document = client.document().await.unwrap_or_default();
+    let has_earlier = records(&document).get(app).is_some_and(|record| record.last_good.is_some());
+    let undo = if has_earlier { "rollback" } else { "rm" };
+    Err(CliError::interrupted().with_hint(format!(
+        "the members go on with the deploy: `raptor services` shows it, `raptor service {undo} {app}` \
+         takes it back"
+    )))
+}
+
+/// Shows each service whose state has changed.
+fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
+    for service in &status.services {
+        let count = format!("{} / {}", service.ready, service.replicas);
+        let is_ready = service.ready == service.replicas && service.note.is_empty();
+        let text = match (is_ready, service.note.as_str()) {
+            (true, _) => format!("ready {count}"),
+            (false, "") => format!("{count} ready"),
+            (false, note) => format!("{count} ready, {note}"),
+        };
+        if shown.insert(service.service.clone(), text.clone()).as_ref() == Some(&text) {
+            continue;
+        }
+        if is_ready {
+            progress.done(&service.service, &text);
+        } else {
+            progress.stage(&service.service, &text);
+        }
+    }
+}
+
+const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
+
+/// Most bytes and files that travel with a revision for one mount.
+const FOLDER_SIZE_MAX: u64 = 16 * 1024 * 1024;
+const FOLDER_FILES_MAX: usize = 2_000;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Project;
+
+impl ProjectFiles for Project {
+    fn read(&self, path: &str) -> Result<Option<String>, String> {
+        let file = match fs::File::open(path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error.to_string()),
+        };
+        let mut text = String::new();
+        let read = file.take(TEXT_SIZE_MAX + 1).read_to_string(&mut text);
+        read.map_err(|error| error.to_string())?;
+        if text.len() as u64 > TEXT_SIZE_MAX {
+            return Err("it is larger than 4 MiB".to_owned());
+        }
+        Ok(Some(text))
+    }
+
+    fn inspect(&self, path: &str) -> Result<LocalPath, String> {
+        inspect(Path::new(path)).map_err(|error| error.to_string())
+    }
+}
+
+fn inspect(path: &Path) -> io::Result<LocalPath> {
+    let metadata = match fs::metadata(path) {
+        Ok(metadata) => metadata,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(LocalPath::Missing),
+        Err(error) => return Err(error),
+    };
+    if metadata.is_file() {
+        if metadata.len() > FOLDER_SIZE_MAX {
+            return Ok(LocalPath::TooLarge);
+        }
+        return Ok(LocalPath::File(carried(path, String::new())?));
+    }
+    if !metadata.is_dir() {
+        return Ok(LocalPath::Special);
+    }
+    let (mut names, mut size) = (Vec::new(), 0);
+    for entry in walkdir::WalkDir::new(path).sort_by_file_name() {
+        let entry = entry?;
+        let metadata = fs::metadata(entry.path());
+        // A socket or a broken link in the folder does not travel.
+        let Some(metadata) = metadata.ok().filter(fs::Metadata::is_file) else { continue };
+        size += metadata.len();
+        if size > FOLDER_SIZE_MAX || names.len() >= FOLDER_FILES_MAX {
+            return Ok(LocalPath::TooLarge);
+        }
+        names.push(entry.into_path());
+    }
+    let file = |name: &PathBuf| {
+        let inner = name.strip_prefix(path).map_err(io::Error::other)?;
+        carried(name, inner.to_string_lossy().into_owned())
+    };
+    let is_mine = metadata.uid() == rustix::process::getuid().as_raw();
+    let owner = FolderOwner {
+        uid: metadata.uid(),
+        gid: metadata.gid(),
+        mode: metadata.permissions().mode() & 0o7777,
+    };
+    let owner = if names.is_empty() && is_mine { None } else { Some(owner) };
+    Ok(LocalPath::Folder(names.iter().map(file).collect::<io::Result<_>>()?, owner))
+}
+
+fn carried(path: &Path, name: String) -> io::Result<CarriedFile> {
+    let file = fs::File::open(path)?;
+    let metadata = file.metadata()?;
+    let mode = metadata.permissions().mode() & 0o777;
+    Ok(CarriedFile { path: name, sha256: sha256(file)?, size_bytes: metadata.len(), mode })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folder_travels_unless_it_is_too_large() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name).display().to_string();
+        fs::create_dir(path("a")).unwrap();
+        fs::write(path("a/b"), "text").unwrap();
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o700)).unwrap();
+        let LocalPath::Folder(files, Some(owner)) = Project.inspect(&path("")).unwrap() else {
+            panic!()
+        };
+        assert_eq!((files[0].path.as_str(), files[0].size_bytes), ("a/b", 4));
+        assert_eq!((owner.uid, owner.mode), (rustix::process::getuid().as_raw(), 0o700));
+        fs::create_dir(path("empty")).unwrap();
+        assert_eq!(Project.inspect(&path("empty")), Ok(LocalPath::Folder(Vec::new(), None)));
+        assert!(matches!(Project.inspect(&path("a/b")), Ok(LocalPath::File(_))));
+        assert_eq!(Project.inspect(&path("none")), Ok(LocalPath::Missing));
+        assert_eq!(Project.inspect("/dev/null"), Ok(LocalPath::Special));
+        let large = fs::File::create(path("large")).unwrap();
+        large.set_len(FOLDER_SIZE_MAX + 1).unwrap();
+        assert_eq!(Project.inspect(&path("")), Ok(LocalPath::TooLarge));
+        assert_eq!(Project.read(&path("none")), Ok(None));
+    }
 }

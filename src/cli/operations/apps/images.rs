@@ -23,7 +23,6 @@ use tempfile::TempDir;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 
-/// The program that manages images on this computer.
 const DOCKER: &str = "docker";
 
 /// An image of this computer that the cluster may lack.
@@ -59,9 +58,9 @@ fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
     let images = last.services.values_mut().flat_map(references);
     let pinned = images.filter_map(|(image, policy)| {
         let parsed = ImageReference::parse(image);
-        parsed
-            .digest
-            .map(|_| (parsed.name(), (image.clone(), policy.map(|it| *it).unwrap_or_default())))
+        parsed.digest.map(|_| {
+            (parsed.name(), (image.clone(), policy.map(|policy| *policy).unwrap_or_default()))
+        })
     });
     pinned.collect()
 }
@@ -110,7 +109,7 @@ pub async fn pin_images(
             *policy = pinned.policy;
         }
     }
-    let known = pins.values().flatten().map(|it| (it.reference.as_str(), &it.architectures));
+    let known = pins.values().flatten().map(|pin| (pin.reference.as_str(), &pin.architectures));
     set_architectures(app, before, &known.collect());
     let mut images = Vec::new();
     for Pinned { reference, local, warning, .. } in pins.into_values().flatten() {

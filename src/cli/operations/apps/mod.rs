@@ -1,19 +1,102 @@
 //! Apps: what `deploy`, `run`, `service` and `drain` have in common.
+//!
+//! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique.
 
 pub mod deploy;
 pub mod images;
-pub mod project_files;
-pub mod target;
-pub mod wait;
 
+use std::str::FromStr;
+
+use raptor_api::{AppStatus, ServiceReport};
+
+use crate::cli::error::CliError;
+
+pub use deploy::{CHANGE_TIMEOUT, Project, Waited, follow, wait_until};
 pub use images::{LocalImage, build_images, pin_images, push_image};
-pub use project_files::Project;
-pub use target::ServiceSelector;
-pub use wait::{CHANGE_TIMEOUT, Waited, follow, wait_until};
 
-/// Who makes a change, as `USER@COMPUTER`.
 pub fn person() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
     let user = user.unwrap_or_else(|_| "somebody".to_owned());
     format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
+}
+
+/// An app or one of its services, as the user wrote it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceSelector {
+    first: String,
+    service: Option<String>,
+}
+
+impl FromStr for ServiceSelector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (first, service) = match text.split_once('/') {
+            Some((app, service)) => (app, Some(service.to_owned())),
+            None => (text, None),
+        };
+        if first.is_empty() || service.as_ref().is_some_and(String::is_empty) {
+            return Err("write APP/SERVICE, such as shop/web".to_owned());
+        }
+        Ok(Self { first: first.to_owned(), service })
+    }
+}
+
+impl ServiceSelector {
+    /// The app, and the service if one is meant.
+    pub fn find<'a>(
+        &self,
+        apps: &'a [AppStatus],
+    ) -> Result<(&'a AppStatus, Option<&'a ServiceReport>), CliError> {
+        if let Some(app) = apps.iter().find(|app| app.app == self.first) {
+            let Some(name) = &self.service else { return Ok((app, None)) };
+            let service = app.services.iter().find(|service| service.service == *name);
+            let known = app.services.iter().map(|service| service.service.as_str());
+            let hint = "`raptor services` lists them";
+            let unknown = || CliError::unknown("service", name, known, hint);
+            return service.map(|service| (app, Some(service))).ok_or_else(unknown);
+        }
+        let services =
+            apps.iter().flat_map(|app| app.services.iter().map(move |service| (app, service)));
+        let mut found = services.filter(|(_, service)| service.service == self.first);
+        match (found.next(), found.next()) {
+            (Some((app, service)), None) if self.service.is_none() => Ok((app, Some(service))),
+            (Some((one, _)), Some((other, _))) if self.service.is_none() => {
+                let error = CliError::user(format!("several apps have a service {:?}", self.first));
+                Err(error.with_hint(format!(
+                    "write {}/{name} or {}/{name}",
+                    one.app,
+                    other.app,
+                    name = self.first
+                )))
+            }
+            _ => {
+                let known = apps.iter().map(|app| app.app.as_str());
+                let hint = "`raptor services` lists all apps";
+                Err(CliError::unknown("app", &self.first, known, hint))
+            }
+        }
+    }
+
+    /// The same, if a service is needed: the only one of an app is meant by the app's name.
+    pub fn find_service<'a>(
+        &self,
+        apps: &'a [AppStatus],
+    ) -> Result<(&'a AppStatus, &'a ServiceReport), CliError> {
+        let (app, service) = self.find(apps)?;
+        if let Some(service) = service {
+            return Ok((app, service));
+        }
+        match app.services.as_slice() {
+            [only] => Ok((app, only)),
+            services => {
+                let names: Vec<String> = services
+                    .iter()
+                    .map(|service| format!("{}/{}", app.app, service.service))
+                    .collect();
+                let error = CliError::usage(format!("{} has several services", app.app));
+                Err(error.with_hint(format!("choose one of {}", names.join(", "))))
+            }
+        }
+    }
 }

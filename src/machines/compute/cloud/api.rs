@@ -13,11 +13,10 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
-use crate::compute::catalog::Catalog;
+use crate::compute::Catalog;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{TagFilter, Tags};
 
-/// One provider's API.
 #[async_trait]
 pub(super) trait CloudApi: Send + Sync {
     /// Checks the token and returns the name of its account.
@@ -50,7 +49,6 @@ pub(super) struct CreateRequest<'a> {
     pub(super) user_data: Zeroizing<String>,
 }
 
-/// The state of a machine at the provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServerState {
     /// It is being created, or boots.
@@ -62,7 +60,6 @@ pub(super) enum ServerState {
     Gone,
 }
 
-/// A machine as a provider lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Server {
     pub(super) id: String,
@@ -75,7 +72,6 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Sorts the oldest first, in the same order for everybody.
     pub(super) fn by_age(&self, other: &Self) -> Ordering {
         (&self.created, self.id.len(), &self.id).cmp(&(&other.created, other.id.len(), &other.id))
     }
@@ -117,7 +113,6 @@ pub(super) fn whole(number: f64) -> u64 {
     number.round().clamp(0.0, 1e15) as u64
 }
 
-/// A provider's list of keys.
 #[async_trait]
 pub(super) trait SshKeyApi: Send + Sync {
     /// Registers a key and returns its id.

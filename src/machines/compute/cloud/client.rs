@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use raptor_model::root_cause::innermost;
 use raptor_model::text_decoding::{self, is_invisible};
+use raptor_model::time::backoff;
 use raptor_sys::http;
 use raptor_sys::secret_string::SecretString;
 use reqwest::{Method, Url};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
+use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::error::{self, CloudCause, ErrorKind};
-use crate::compute::cloud::retry::{self, RetryPolicy, RetryReason};
-use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::{SecretLookup, private_file};
 
 /// Longest answer to read: a page of the longest lists has some hundred KiB.
@@ -72,11 +72,8 @@ impl Request {
     }
 }
 
-/// How a provider splits lists into pages.
 pub(super) struct Paging {
-    /// Key of the list in an answer.
     pub(super) items: &'static str,
-    /// Parameter for the page.
     pub(super) page: &'static str,
     /// Parameter for the page size, and its highest value.
     pub(super) size: Option<(&'static str, &'static str)>,
@@ -84,14 +81,12 @@ pub(super) struct Paging {
     pub(super) next: fn(&Value, u32) -> Option<String>,
 }
 
-/// Where a provider's token comes from.
 pub(super) struct TokenSource {
     pub(super) variables: &'static [&'static str],
     /// Their names, for people.
     pub(super) named: &'static str,
 }
 
-/// Client of one provider's API with one token.
 pub(super) struct ApiClient {
     base: String,
     source: TokenSource,
@@ -129,7 +124,6 @@ impl ApiClient {
         Ok(self.token.get_or_init(|| read))
     }
 
-    /// Sends a request and returns the answer as JSON.
     pub(super) async fn json(&self, request: Request) -> Result<Value, CloudCause> {
         let token = self.token()?;
         let answer = self
@@ -216,7 +210,7 @@ impl ApiClient {
                 Ok(answer) => return Ok(answer),
                 Err(missed) => missed,
             };
-            match retry::next(&self.policy, reason, is_repeatable, attempt, chance()) {
+            match next(&self.policy, reason, is_repeatable, attempt, chance()) {
                 Some(wait) => {
                     tracing::debug!(request = title, %cause, ?wait, "asking again");
                     tokio::time::sleep(wait).await;
@@ -239,8 +233,9 @@ impl ApiClient {
         let response = sent.map_err(|error| self.unsent(title, &error))?;
         let status = response.status().as_u16();
         let wait = {
-            let header = |name: &str| response.headers().get(name).and_then(|it| it.to_str().ok());
-            retry::retry_after(header, http::unix_seconds())
+            let header =
+                |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+            retry_after(header, http::unix_seconds())
         };
         let body = read_bounded(response).await;
         if (200..300).contains(&status) {
@@ -357,7 +352,6 @@ fn chance() -> f64 {
     f64::from(byte[0]) / 256.0
 }
 
-/// Looks up an environment variable.
 type VariableLookup = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
 /// Sources of tokens other than files.
@@ -431,6 +425,96 @@ fn read_token_file(path: &Path, words: usize) -> Result<SecretString, CloudCause
     text_decoding::token(&text, words).map(SecretString::new).map_err(refuse)
 }
 
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RetryPolicy {
+    /// Attempts for one request, including the first.
+    pub(super) attempts: u32,
+    /// Wait before the second attempt; it doubles each time.
+    pub(super) backoff: Duration,
+    /// Longest wait. If the provider asks for more, the request fails.
+    pub(super) wait_max: Duration,
+    pub(super) answer_timeout: Duration,
+    /// Time between two checks of a machine that is being created or destroyed.
+    pub(super) poll: Duration,
+    /// Time until a created machine must appear in lists and by its id.
+    pub(super) settle: Duration,
+    /// Time until a machine must run, or be destroyed.
+    pub(super) ready: Duration,
+}
+
+impl RetryPolicy {
+    /// For real providers; `ready` limits the start of a machine.
+    pub(super) fn with_boot_time(ready: Duration) -> Self {
+        Self {
+            attempts: 6,
+            backoff: Duration::from_millis(500),
+            wait_max: Duration::from_secs(60),
+            answer_timeout: Duration::from_secs(60),
+            poll: Duration::from_secs(2),
+            settle: Duration::from_secs(20),
+            ready,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetryReason {
+    /// Nothing was done: the provider did not get it, or refused it for the moment.
+    NotDone {
+        /// How long the provider asks to wait.
+        wait: Option<Duration>,
+    },
+    /// It may have been done: there was no answer, or the provider failed.
+    Unknown,
+    /// It was refused, and would be refused again.
+    Refused,
+}
+
+/// The wait before the next attempt; none if there should be none. `attempt` counts from 1; `chance` is in
+/// 0..1. A request that may have succeeded is only repeated if that is harmless.
+///
+/// The wait is random in the upper half of a doubling interval ("equal jitter", M. Brooker, AWS Architecture
+/// Blog 2015), so that clients that failed together do not retry together.
+pub(super) fn next(
+    policy: &RetryPolicy,
+    reason: RetryReason,
+    is_repeatable: bool,
+    attempt: u32,
+    chance: f64,
+) -> Option<Duration> {
+    if attempt >= policy.attempts {
+        return None;
+    }
+    let requested = match reason {
+        RetryReason::NotDone { wait } => wait,
+        RetryReason::Unknown if is_repeatable => None,
+        RetryReason::Unknown | RetryReason::Refused => return None,
+    };
+    let span = backoff(policy.backoff, policy.wait_max, attempt - 1);
+    let drawn = span.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0));
+    match requested {
+        Some(requested) if requested > policy.wait_max => None,
+        Some(requested) => Some(requested.saturating_add(drawn.min(policy.backoff))),
+        None => Some(drawn),
+    }
+}
+
+/// The wait that the headers ask for: `Retry-After` in seconds, or the time at which the rate limit resets
+/// (seconds since 1970 at DigitalOcean, Hetzner and Linode).
+pub(super) fn retry_after<'h>(
+    header: impl Fn(&str) -> Option<&'h str>,
+    unix_seconds: u64,
+) -> Option<Duration> {
+    let number = |name| header(name).and_then(|text: &str| text.trim().parse::<u64>().ok());
+    if let Some(seconds) = number("retry-after") {
+        return Some(Duration::from_secs(seconds));
+    }
+    let reset = number("ratelimit-reset").or_else(|| number("x-ratelimit-reset"))?;
+    // A small number is a duration: some proxies and the draft standard send it.
+    let span = if reset < 1_000_000 { reset } else { reset.saturating_sub(unix_seconds) };
+    Some(Duration::from_secs(span))
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -500,5 +584,51 @@ mod tests {
         let secret = SecretString::new("hunter2");
         assert_eq!(format!("{secret:?}"), "SecretString");
         assert_eq!(secret.redact("token hunter2 is wrong"), "token [secret] is wrong");
+    }
+
+    fn policy() -> RetryPolicy {
+        RetryPolicy::with_boot_time(Duration::from_secs(1))
+    }
+
+    #[test]
+    fn request_with_unknown_outcome_is_retried_only_if_that_is_safe() {
+        assert!(next(&policy(), RetryReason::Unknown, true, 1, 0.5).is_some());
+        assert_eq!(next(&policy(), RetryReason::Unknown, false, 1, 0.5), None);
+        assert!(next(&policy(), RetryReason::NotDone { wait: None }, false, 1, 0.5).is_some());
+        assert_eq!(next(&policy(), RetryReason::Refused, true, 1, 0.5), None);
+        assert_eq!(next(&policy(), RetryReason::NotDone { wait: None }, true, 6, 0.5), None);
+    }
+
+    #[test]
+    fn retry_delay_doubles_up_to_a_limit_and_is_randomised() {
+        let wait =
+            |attempt, chance| next(&policy(), RetryReason::Unknown, true, attempt, chance).unwrap();
+        assert_eq!(wait(1, 0.0), Duration::from_millis(250));
+        assert_eq!(wait(1, 1.0), Duration::from_millis(500));
+        assert_eq!(wait(3, 1.0), Duration::from_secs(2));
+        let many = RetryPolicy { attempts: 100, ..policy() };
+        let last = next(&many, RetryReason::Unknown, true, 99, 1.0).unwrap();
+        assert_eq!(last, policy().wait_max);
+    }
+
+    #[test]
+    fn retry_delay_of_the_provider_is_respected_unless_it_is_too_long() {
+        let asks_to_wait =
+            |seconds| RetryReason::NotDone { wait: Some(Duration::from_secs(seconds)) };
+        let wait = next(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
+        assert!((7_000..=7_500).contains(&wait.as_millis()), "{wait:?}");
+        assert_eq!(next(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);
+    }
+
+    #[test]
+    fn retry_delay_is_read_from_the_response_headers() {
+        let delay = |name: &'static str, value: &'static str| {
+            retry_after(move |asked| (asked == name).then_some(value), 1_700_000_000)
+        };
+        assert_eq!(delay("retry-after", "3"), Some(Duration::from_secs(3)));
+        assert_eq!(delay("ratelimit-reset", "1700000009"), Some(Duration::from_secs(9)));
+        assert_eq!(delay("ratelimit-reset", "1600000000"), Some(Duration::ZERO));
+        assert_eq!(delay("x-ratelimit-reset", "12"), Some(Duration::from_secs(12)));
+        assert_eq!(delay("retry-after", "Wed, 21 Oct 2026 07:28:00 GMT"), None);
     }
 }

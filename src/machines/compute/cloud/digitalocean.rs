@@ -7,16 +7,17 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
+use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
     CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
     number, text,
 };
-use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
+use crate::compute::cloud::client::{
+    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::retry::RetryPolicy;
-use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.digitalocean.com";
 
@@ -180,9 +181,9 @@ impl CloudApi for DigitalOcean {
         let images = self.client.all(request, &paging("images")).await?;
         let there = |offer: &&Value| offer["available"] == true;
         Ok(Catalog {
-            regions: regions.iter().filter(there).map(|it| offer(it, "name")).collect(),
+            regions: regions.iter().filter(there).map(|entry| offer(entry, "name")).collect(),
             sizes: sizes.iter().filter(there).map(size).collect(),
-            images: images.iter().map(|it| offer(it, "description")).collect(),
+            images: images.iter().map(|entry| offer(entry, "description")).collect(),
         })
     }
 }

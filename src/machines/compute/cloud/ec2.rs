@@ -2,8 +2,6 @@
 //!
 //! A client token prevents two instances for one request.
 
-mod xml;
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
@@ -15,14 +13,14 @@ use raptor_sys::http;
 use raptor_sys::secret_string::SecretString;
 use raptor_sys::sigv4::{Credentials, SignableRequest};
 use raptor_sys::sync::lock;
+use roxmltree::{Document, Node};
 
-use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize};
-use crate::compute::cloud::api::{CloudApi, CreateRequest, Server, ServerState, lacks};
-use crate::compute::cloud::client::{self, ApiClient, TokenSource, TokenSources};
+use crate::compute::cloud::CloudSettings;
+use crate::compute::cloud::api::{CloudApi, CreateRequest, Server, ServerState, addresses, lacks};
+use crate::compute::cloud::client::{self, ApiClient, RetryPolicy, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::retry::RetryPolicy;
-use crate::compute::cloud::settings::CloudSettings;
-use crate::compute::cloud::tags::{self, TagFilter};
+use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::{Catalog, CatalogEntry, MachineSize};
 
 const VERSION: &str = "2016-11-15";
 const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
@@ -85,7 +83,6 @@ impl Ec2 {
         })
     }
 
-    /// Calls an action and returns the text of its answer.
     async fn act(
         &self,
         action: &str,
@@ -145,9 +142,9 @@ impl Ec2 {
                 asked.push(("NextToken".to_owned(), std::mem::take(&mut next)));
             }
             let answer = self.act(action, asked, true).await?;
-            let document = xml::document(action, &answer)?;
+            let document = document(action, &answer)?;
             items.extend(read(&document));
-            xml::text(document.root(), "nextToken").clone_into(&mut next);
+            text(document.root(), "nextToken").clone_into(&mut next);
             if next.is_empty() {
                 break;
             }
@@ -164,8 +161,8 @@ impl Ec2 {
         let parameters =
             pairs(&[("Owner.1", DEBIAN), ("Filter.1.Name", "name"), ("Filter.1.Value.1", name)]);
         let images = self.pages("DescribeImages", parameters, |document| {
-            let items = xml::list(document.root(), "imagesSet");
-            let part = |item, key| xml::text(item, key).to_owned();
+            let items = list(document.root(), "imagesSet");
+            let part = |item, key| text(item, key).to_owned();
             items
                 .into_iter()
                 .map(|item| (part(item, "creationDate"), part(item, "imageId")))
@@ -247,8 +244,8 @@ impl CloudApi for Ec2 {
                     return Err(cause);
                 }
             };
-            let document = xml::document("RunInstances", &answer)?;
-            match xml::instances(&document).pop() {
+            let document = document("RunInstances", &answer)?;
+            match instances(&document).pop() {
                 Some(gone) if gone.state == ServerState::Gone => self.spend(request_id),
                 Some(made) => return Ok(made.id),
                 None => return Err(lacks("RunInstances", "instance")),
@@ -258,7 +255,7 @@ impl CloudApi for Ec2 {
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let asked = self.pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), xml::instances);
+        let asked = self.pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), instances);
         match asked.await {
             Ok(mut found) => Ok(found.pop()),
             Err(CloudCause::Absent { .. }) => Ok(None),
@@ -273,7 +270,7 @@ impl CloudApi for Ec2 {
             ("Filter.1.Value.1", &filter.value()),
             ("MaxResults", "1000"),
         ]);
-        self.pages("DescribeInstances", parameters, xml::instances).await
+        self.pages("DescribeInstances", parameters, instances).await
     }
 
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
@@ -302,8 +299,8 @@ impl CloudApi for Ec2 {
 }
 
 fn regions(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
-    let items = xml::list(document.root(), "regionInfo").into_iter();
-    let part = |item, key| xml::text(item, key).to_owned();
+    let items = list(document.root(), "regionInfo").into_iter();
+    let part = |item, key| text(item, key).to_owned();
     items
         .map(|item| CatalogEntry {
             name: part(item, "regionName"),
@@ -313,8 +310,8 @@ fn regions(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
 }
 
 fn images(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
-    let items = xml::list(document.root(), "imagesSet").into_iter();
-    let part = |item, key| xml::text(item, key).to_owned();
+    let items = list(document.root(), "imagesSet").into_iter();
+    let part = |item, key| text(item, key).to_owned();
     items
         .map(|item| CatalogEntry { name: part(item, "imageId"), description: part(item, "name") })
         .collect()
@@ -322,13 +319,13 @@ fn images(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
 
 fn sizes(document: &roxmltree::Document<'_>) -> Vec<MachineSize> {
     let number = |item, list, key| {
-        let found = xml::first(item, list).map(|found| xml::text(found, key));
+        let found = first(item, list).map(|found| text(found, key));
         found.and_then(|text| text.parse().ok()).unwrap_or_default()
     };
-    let items = xml::list(document.root(), "instanceTypeSet").into_iter();
+    let items = list(document.root(), "instanceTypeSet").into_iter();
     items
         .map(|item| MachineSize {
-            name: xml::text(item, "instanceType").to_owned(),
+            name: text(item, "instanceType").to_owned(),
             processors: number(item, "vCpuInfo", "defaultVCpus"),
             memory_mb: number(item, "memoryInfo", "sizeInMiB"),
             disk_gb: number(item, "instanceStorageInfo", "totalSizeInGB"),
@@ -361,4 +358,101 @@ fn form(parameters: &QueryParameters) -> String {
         }
     }
     text
+}
+
+fn document<'t>(action: &str, text: &'t str) -> Result<Document<'t>, CloudCause> {
+    Document::parse(text)
+        .map_err(|error| CloudCause::Answer { request: action.to_owned(), why: error.to_string() })
+}
+
+/// The first element of this name below `node`, at any depth.
+fn first<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
+    node.descendants().find(|below| below.tag_name().name() == name)
+}
+
+/// The text of the first element of this name; empty if there is none.
+fn text<'a>(node: Node<'a, '_>, name: &str) -> &'a str {
+    first(node, name).and_then(|found| found.text()).unwrap_or_default().trim()
+}
+
+/// The `item` elements of the first list of this name.
+fn list<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Vec<Node<'a, 'i>> {
+    let found = first(node, name);
+    let items = found.into_iter().flat_map(|list| list.children());
+    items.filter(|item| item.tag_name().name() == "item").collect()
+}
+
+/// All instances of raptor in an answer, including terminated ones.
+fn instances(document: &Document<'_>) -> Vec<Server> {
+    let sets = document.descendants().filter(|node| node.tag_name().name() == "instancesSet");
+    let items = sets.flat_map(|set| set.children());
+    items.filter(|item| item.tag_name().name() == "item").filter_map(instance).collect()
+}
+
+fn instance(item: Node<'_, '_>) -> Option<Server> {
+    let tags: BTreeMap<String, String> = list(item, "tagSet")
+        .into_iter()
+        .map(|tag| (text(tag, "key").to_owned(), text(tag, "value").to_owned()))
+        .collect();
+    let state = first(item, "instanceState").map(|state| text(state, "name"));
+    // A network interface repeats the address; the instance's own element comes first.
+    let found = [text(item, "ipAddress"), text(item, "ipv6Address")];
+    Some(Server {
+        id: text(item, "instanceId").to_owned(),
+        tags: Tags::from_pairs(&tags)?,
+        state: match state? {
+            "running" => ServerState::Running,
+            "stopping" | "stopped" => ServerState::Stopped,
+            "shutting-down" | "terminated" => ServerState::Gone,
+            _ => ServerState::Starting,
+        },
+        created: text(item, "launchTime").to_owned(),
+        addresses: addresses(found),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compute::conformance::spec;
+
+    /// Based on the example answer of `DescribeInstances` in the EC2 API reference.
+    #[test]
+    fn ec2_instance_is_parsed_from_its_xml_description() {
+        let spec = spec("web-1", 1, 2);
+        let answer = format!(
+            r#"<DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
+  <requestId>8f7724cf-496f-496e-8fe3-example</requestId>
+  <reservationSet><item>
+    <reservationId>r-1234567890abcdef0</reservationId>
+    <instancesSet><item>
+      <instanceId>i-1234567890abcdef0</instanceId>
+      <imageId>ami-bff32ccc</imageId>
+      <instanceState><code>16</code><name>running</name></instanceState>
+      <launchTime>2026-11-21T10:33:10.000Z</launchTime>
+      <privateIpAddress>192.168.1.88</privateIpAddress>
+      <ipAddress>54.194.252.215</ipAddress>
+      <tagSet>
+        <item><key>Name</key><value>x</value></item>
+        <item><key>raptor-request_id</key><value>{}</value></item>
+        <item><key>raptor-cluster</key><value>{}</value></item>
+        <item><key>raptor-name</key><value>web-1</value></item>
+      </tagSet>
+    </item><item>
+      <instanceId>i-2</instanceId><instanceState><name>running</name></instanceState>
+    </item></instancesSet>
+  </item></reservationSet>
+</DescribeInstancesResponse>"#,
+            spec.request_id, spec.cluster
+        );
+        let found = instances(&document("DescribeInstances", &answer).unwrap());
+        assert_eq!(found.len(), 1, "instances without our tags do not count: {found:?}");
+        assert_eq!(found[0].id, "i-1234567890abcdef0");
+        assert_eq!(
+            (found[0].state, found[0].tags.request_id),
+            (ServerState::Running, spec.request_id)
+        );
+        assert_eq!(found[0].addresses, ["54.194.252.215".parse::<std::net::IpAddr>().unwrap()]);
+        assert!(document("X", "<!DOCTYPE a [<!ENTITY b \"c\">]><a>&b;</a>").is_err());
+    }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// Longest message to keep, in characters.
 const MESSAGE_LENGTH_MAX: usize = 300;
 
 /// Codes and words by which the five providers distinguish the errors. Sources: their published API
@@ -77,24 +76,20 @@ pub enum CloudCause {
     TokenFile { path: PathBuf, why: String },
     #[error("cannot use the secret {name:?}: {why}")]
     TokenSecret { name: String, why: String },
-    /// The environment variable with the token cannot be used.
     #[error("cannot use the token in {variable}: {why}")]
     TokenVariable { variable: String, why: String },
     /// Two words are needed, and there are fewer.
     #[error("expected an access key id and a secret key")]
     NoPair,
-    /// The token is wrong, revoked, or lacks a permission.
     #[error("the provider does not accept the token: {message}")]
     Unauthorized { message: String },
     #[error("the account's quota is used up: {message}")]
     Quota { message: String },
-    /// The size is not available there at the moment.
     #[error("the size is sold out in this region: {message}")]
     SoldOut { message: String },
     /// Too many requests, and the provider asks for a longer wait than raptor accepts.
     #[error("the provider limits requests; it accepts the next one in {} s", after.as_secs())]
     RateLimited { after: Duration },
-    /// The API cannot be reached. It did not get the request.
     #[error("cannot reach the API at {host}: {why}")]
     Unreachable { host: String, why: String },
     /// There was no answer. The provider may have done it all the same.
@@ -127,7 +122,6 @@ impl CloudCause {
         matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::Answer { .. })
     }
 
-    /// What to do next, in one sentence.
     pub fn hint(&self) -> String {
         match self {
             Self::NoToken { variables } => {
@@ -181,20 +175,15 @@ impl CloudCause {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorKind {
-    /// The token is wrong or lacks a permission.
     Unauthorized,
     Quota,
-    /// The size is not available there.
     SoldOut,
-    /// The object does not exist.
     Absent,
-    /// The name or the idempotency token is in use.
     Taken,
     /// Nothing was done; the same request may work later.
     Busy,
     /// The provider failed; it may have done it all the same.
     Broken,
-    /// The provider refuses the request.
     Refused,
 }
 
@@ -276,7 +265,6 @@ fn from_text(text: &str) -> (String, String) {
     }
 }
 
-/// Turns any answer into one short line.
 pub(super) fn one_line(text: &str) -> String {
     let words: Vec<&str> =
         text.split(|character: char| character.is_whitespace() || character.is_control()).collect();

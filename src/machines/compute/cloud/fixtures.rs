@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::compute::catalog::MachineSize;
+use crate::compute::MachineSize;
 use crate::compute::cloud::api::{Server, ServerState};
 use crate::compute::cloud::error::{self, ErrorKind};
 use crate::compute::cloud::tags::Tags;

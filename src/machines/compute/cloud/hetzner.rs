@@ -8,22 +8,22 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
+use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
     CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
     number, text, whole,
 };
-use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
+use crate::compute::cloud::client::{
+    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::retry::RetryPolicy;
-use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.hetzner.cloud/v1";
 
 const TOKEN: TokenSource = TokenSource { variables: &["HCLOUD_TOKEN"], named: "HCLOUD_TOKEN" };
 
-/// Longest name and value of a label.
 const LABEL_LENGTH_MAX: usize = 63;
 
 pub(super) struct Hetzner {

@@ -9,15 +9,16 @@ use data_encoding::{BASE64, BASE64URL_NOPAD};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
+use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
     CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, number, text,
 };
-use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
+use crate::compute::cloud::client::{
+    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::retry::RetryPolicy;
-use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.linode.com/v4";
 

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use data_encoding::BASE32_NOPAD;
 use raptor_model::{ClusterId, Labels, Name, RequestId, ssh};
 
-/// Prefix of raptor's keys.
 pub(super) const PREFIX: &str = "raptor-";
 /// Separates key and value of a tag. It is the only character that DigitalOcean allows in tags and that names
 /// never contain.
@@ -17,7 +16,6 @@ const CHUNK: usize = 32;
 /// Prefix of the user's label keys.
 const LABEL: &str = "label-";
 
-/// What to search machines by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TagFilter {
     Request(RequestId),
@@ -45,7 +43,6 @@ impl TagFilter {
     }
 }
 
-/// All tags of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Tags {
     pub(super) request_id: RequestId,
@@ -56,7 +53,6 @@ pub(super) struct Tags {
 }
 
 impl Tags {
-    /// Whether a search for `filter` should find the machine.
     pub(super) fn matches(&self, filter: TagFilter) -> bool {
         match filter {
             TagFilter::Request(request_id) => self.request_id == request_id,
@@ -69,7 +65,6 @@ impl Tags {
         self.host_key.iter().map(ssh::public_line).collect()
     }
 
-    /// As keys and values.
     pub(super) fn pairs(&self) -> BTreeMap<String, String> {
         let mut pairs = BTreeMap::from([
             (format!("{PREFIX}request_id"), self.request_id.to_string()),
@@ -180,7 +175,7 @@ mod tests {
             assert!((3..=50).contains(&tag.len()), "{tag}");
             let sound = |byte: u8| byte.is_ascii_alphanumeric() || b"_:-".contains(&byte);
             assert!(
-                tag.bytes().all(sound) && !tag.bytes().any(|it| it.is_ascii_uppercase()),
+                tag.bytes().all(sound) && !tag.bytes().any(|byte| byte.is_ascii_uppercase()),
                 "{tag}"
             );
         }

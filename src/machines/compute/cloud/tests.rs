@@ -52,7 +52,6 @@ fn cloud(driver: &str, stub: &Stub) -> CloudDriver {
     open_with("mine", driver, settings(stub), environment(), policy()).unwrap()
 }
 
-/// An environment with every provider's token.
 fn environment() -> Arc<TokenSources> {
     let variables = |name: &str| match name {
         "AWS_ACCESS_KEY_ID" => Some(ACCESS_KEY_ID.to_owned()),
@@ -215,4 +214,31 @@ async fn all_pages_of_a_cloud_catalog_are_read() {
         assert!(catalog.sizes.iter().all(|size| size.memory_mb == 1024), "{catalog:?}");
         assert_no_violations(&stub);
     }
+}
+
+fn settings_at(api: &str) -> CloudSettings {
+    CloudSettings {
+        api: Some(api.to_owned()),
+        region: "fra1".to_owned(),
+        size: "small".to_owned(),
+        image: "debian".to_owned(),
+        ..CloudSettings::default()
+    }
+}
+
+#[test]
+fn cloud_api_address_must_use_https_unless_it_is_local() {
+    for sound in ["https://api.example/v1", "http://127.0.0.1:80", "http://[::1]:1/v2"] {
+        settings_at(sound).check().unwrap();
+    }
+    for unsafe_api in ["http://api.example", "http://127.0.0.1.example", "ftp://x", "x"] {
+        assert!(settings_at(unsafe_api).check().is_err(), "{unsafe_api}");
+    }
+}
+
+#[test]
+fn cloud_settings_without_a_size_are_refused() {
+    let missing = CloudSettings { size: String::new(), ..settings_at("https://x") };
+    let error = missing.check().unwrap_err().to_string();
+    assert_eq!(error, "size: \"\" is not a valid size");
 }

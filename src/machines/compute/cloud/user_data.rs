@@ -7,7 +7,7 @@ use raptor_model::{MachineSpec, SshKey};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::compute::error::ComputeCause;
+use crate::compute::ComputeCause;
 
 /// A file on the machine with the id of its request.
 const MARKER_FILE: &str = "/etc/raptor-machine.json";
@@ -15,7 +15,6 @@ const MARKER_FILE: &str = "/etc/raptor-machine.json";
 /// Limit of the strictest provider (EC2: 16 KiB before base64).
 const SIZE_MAX: usize = 16 * 1024;
 
-/// The user data of the machine for `spec`.
 pub(super) fn cloud_config(
     spec: &MachineSpec,
     key: &SshKey,

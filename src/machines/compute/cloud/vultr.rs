@@ -8,16 +8,17 @@ use async_trait::async_trait;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 
-use crate::compute::catalog::{Catalog, CatalogEntry, MachineSize, Price};
+use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
     CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
     text,
 };
-use crate::compute::cloud::client::{ApiClient, Paging, Request, TokenSource, TokenSources};
+use crate::compute::cloud::client::{
+    ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
+};
 use crate::compute::cloud::error::CloudCause;
-use crate::compute::cloud::retry::RetryPolicy;
-use crate::compute::cloud::settings::CloudSettings;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
+use crate::compute::{Catalog, CatalogEntry, MachineSize, Price};
 
 const API: &str = "https://api.vultr.com/v2";
 

@@ -13,7 +13,6 @@ pub(crate) fn spec(name: &str, request_id: u8, cluster: u8) -> MachineSpec {
     }
 }
 
-/// A machine request with a new id.
 pub(crate) fn fresh_spec(name: &str, cluster: ClusterId) -> MachineSpec {
     MachineSpec {
         request_id: RequestId::from_bytes(random().unwrap()),

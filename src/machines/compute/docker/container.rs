@@ -9,10 +9,8 @@ use serde::Deserialize;
 pub(super) const REQUEST_LABEL: &str = "raptor.request_id";
 pub(super) const CLUSTER_LABEL: &str = "raptor.cluster";
 pub(super) const NAME_LABEL: &str = "raptor.name";
-/// Prefix of the user's label keys.
 const USER_LABEL_PREFIX: &str = "raptor.label.";
 
-/// The needed parts of an answer.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Container {
@@ -63,7 +61,6 @@ impl Container {
         self.config.labels.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// The cluster in its label.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.label(CLUSTER_LABEL)?.parse().ok()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_sys::docker::{DockerClient, DockerCommand, HOME_LABEL};
 
-use crate::compute::error::ComputeCause;
+use crate::compute::ComputeCause;
 
 /// Longest time to stop all containers. Each gets ten seconds to end by itself.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -30,7 +30,6 @@ fn shell_docker(arguments: &[&str]) -> Output {
     output
 }
 
-/// Creates a key pair in `folder` and returns its public line.
 fn key_in(folder: &Path) -> String {
     let key = folder.join("key");
     let arguments = ["-q", "-t", "ed25519", "-N", "", "-f"];
@@ -254,4 +253,12 @@ fn too_old_docker_versions_are_detected() {
     ] {
         assert_eq!(is_too_old(version), old, "{version}");
     }
+}
+
+#[test]
+fn image_name_depends_on_the_dockerfile_and_the_base_image() {
+    let name = name_of_built("FROM x", "debian:trixie");
+    assert_eq!(name, name_of_built("FROM x", "debian:trixie"));
+    assert_ne!(name, name_of_built("FROM x", "debian:sid"));
+    assert_ne!(name, name_of_built("FROM y", "debian:trixie"));
 }

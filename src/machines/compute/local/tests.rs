@@ -8,7 +8,7 @@ use raptor_sys::process::ProcessStat;
 
 use super::*;
 use crate::compute::conformance::{self, spec};
-use crate::compute::local::supervisor::SupervisorRecord;
+use crate::compute::local::SupervisorRecord;
 
 struct Place {
     _root: tempfile::TempDir,
@@ -107,8 +107,8 @@ async fn supervisor_that_ignores_the_stop_signal_is_killed() {
     let script = "trap '' TERM; : >\"$0/ready\"; while :; do sleep 0.05; done";
     let mut child = start(&machine, script);
     ready(&home).await;
-    supervisor::stop(&home, Duration::from_millis(100)).await.unwrap();
-    assert!(!supervisor::is_running(&home));
+    stop(&home, Duration::from_millis(100)).await.unwrap();
+    assert!(!is_running(&home));
     child.wait().unwrap();
 }
 
@@ -122,7 +122,7 @@ async fn destroying_a_local_machine_kills_an_agent_without_a_supervisor() {
     ready(&home).await;
     leader.kill().unwrap();
     leader.wait().unwrap();
-    assert!(supervisor::is_running(&home));
+    assert!(is_running(&home));
     place.local.destroy(&machine).await.unwrap();
     assert!(raptor_sys::process::group_members(i32::try_from(leader.id()).unwrap()).is_empty());
 }
@@ -135,7 +135,7 @@ async fn unrelated_process_with_a_reused_id_is_not_killed() {
     let home = home_of(&machine);
     let record = SupervisorRecord::read(&home).unwrap();
     SupervisorRecord { start_ticks: record.start_ticks + 1, ..record }.write(&home).unwrap();
-    assert!(!supervisor::is_running(&home));
+    assert!(!is_running(&home));
     place.local.destroy(&machine).await.unwrap();
     assert!(stranger.try_wait().unwrap().is_none(), "an unrelated process was killed");
     let group = rustix::process::Pid::from_raw(record.pid).unwrap();

@@ -5,12 +5,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use raptor_sys::error::SystemError;
+use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::*;
 use crate::compute::conformance::{self, ConformanceOptions, fresh_cluster, fresh_spec};
-use crate::compute::open_with;
 use crate::compute::plugin::wire::PluginErrorCode;
+use crate::compute::{no_secrets, open_with};
 
 /// A plug-in with one file for each machine: the example in the documentation.
 fn files_program() -> &'static str {
@@ -32,7 +33,6 @@ impl Bench {
         self.folder.path().join(name)
     }
 
-    /// Creates a plug-in with the program `text`.
     fn plugin(&self, text: &str, settings: Value) -> PluginDriver {
         let path = self.path("raptor-driver-it");
         // Write it under another name and rename it: a file that is open for writing cannot be executed.
@@ -294,4 +294,61 @@ async fn plugin_never_destroys_a_machine_of_another_cluster() {
     assert_eq!(plugin.find(spec.request_id).await.unwrap(), Some(machine));
     plugin.destroy(&forged).await.unwrap();
     assert_eq!(plugin.find(spec.request_id).await.unwrap(), None);
+}
+
+fn settings(value: Value) -> PluginSettings {
+    serde_json::from_value(value).unwrap()
+}
+
+#[test]
+fn invalid_plugin_names_and_settings_are_refused() {
+    settings(json!({"plugin": "open-nebula_2", "sha256": "aB".repeat(32)})).check().unwrap();
+    for (value, path) in [
+        (json!({"plugin": "../x"}), "plugin"),
+        (json!({"plugin": ""}), "plugin"),
+        (json!({"plugin": ".."}), "plugin"),
+        (json!({"folder": "plugins"}), "folder"),
+        (json!({"sha256": "abc"}), "sha256"),
+        (json!({"timeout_ms": 0}), "timeout_ms"),
+        (json!({"create_timeout_ms": DAY_MS + 1}), "create_timeout_ms"),
+    ] {
+        let Err(ComputeCause::Settings { path: refused, .. }) = settings(value).check() else {
+            panic!("{path} is not refused")
+        };
+        assert_eq!(refused, path);
+    }
+}
+
+#[test]
+fn plugin_secrets_are_read_from_private_files_and_never_shown() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("token");
+    fs::write(&file, "hunter2\n").unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    let settings = settings(json!({"secrets": {"token": file}}));
+    let secrets = settings.read_secrets(&no_secrets()).ok().unwrap();
+    assert_eq!(secrets.reveal(), [("token", "hunter2")].into());
+    assert_eq!(secrets.redact("hunter2 is wrong"), "[secret] is wrong");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+    let error = settings.read_secrets(&no_secrets()).err().unwrap().to_string();
+    assert!(error.contains("mode 0644, expected 0600"), "{error}");
+    let unset = PluginSettings {
+        secrets: [("token".to_owned(), "$NO_SUCH_VARIABLE_7".to_owned())].into(),
+        ..PluginSettings::default()
+    };
+    let error = unset.read_secrets(&no_secrets()).err().unwrap().to_string();
+    assert!(error.ends_with("NO_SUCH_VARIABLE_7 is not set"), "{error}");
+}
+
+#[test]
+fn plugin_settings_can_refer_to_a_cluster_secret() {
+    let settings = settings(json!({"secrets": {"token": "secret:lab"}}));
+    let sealed: SecretLookup = Arc::new(|name| match name {
+        "lab" => Ok(Zeroizing::new("hunter2".to_owned())),
+        _ => Err("there is no such secret".to_owned()),
+    });
+    let secrets = settings.read_secrets(&sealed).ok().unwrap();
+    assert_eq!(secrets.reveal(), [("token", "hunter2")].into());
+    let error = settings.read_secrets(&no_secrets()).err().unwrap().to_string();
+    assert!(error.starts_with("cannot read the secret \"token\": secret:lab: "), "{error}");
 }

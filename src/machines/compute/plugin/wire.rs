@@ -16,7 +16,6 @@ const PROGRESS_MAX: usize = 10_000;
 /// Longest id: a container's has 64 characters.
 const ID_LENGTH_MAX: usize = 512;
 
-/// What to ask a plug-in for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Method {
@@ -48,7 +47,6 @@ impl Method {
     }
 }
 
-/// The one line that a plug-in reads.
 #[derive(Serialize)]
 struct Request<'a> {
     version: u32,
@@ -67,7 +65,6 @@ pub(super) struct CallInput<'a> {
     pub(super) deadline: Duration,
 }
 
-/// The request for `verb` as a line.
 pub(super) fn request(
     verb: Method,
     question: CallInput<'_>,
@@ -88,23 +85,15 @@ pub enum PluginErrorCode {
     /// A secret is missing or not accepted.
     Auth,
     Quota,
-    /// A named object does not exist.
     NotFound,
-    /// Another object conflicts with it.
     Conflict,
-    /// Too many requests.
     RateLimited,
-    /// A setting or a parameter is wrong.
     Invalid,
     /// The provider cannot be reached, fails, or is sold out.
     Unavailable,
-    /// The provider took too long.
     Timeout,
-    /// The plug-in does not support that.
     Unsupported,
-    /// The plug-in does not support this protocol version.
     UnsupportedVersion,
-    /// An error of a newer version.
     #[default]
     #[serde(other)]
     Other,
@@ -117,12 +106,10 @@ pub struct PluginRefusal {
     pub message: String,
     #[serde(default)]
     pub retryable: bool,
-    /// When to retry.
     #[serde(default)]
     pub retry_after_ms: Option<u64>,
 }
 
-/// Collects a plug-in's answer line by line.
 #[derive(Debug, Default)]
 pub(super) struct PluginReplyReader {
     answer: Option<Result<Value, PluginRefusal>>,
@@ -171,10 +158,8 @@ pub struct PluginDescription {
     pub name: String,
     #[serde(default)]
     pub version: String,
-    /// A description for people.
     #[serde(default)]
     pub description: String,
-    /// The protocol versions that it supports.
     #[serde(default)]
     pub protocols: Vec<u32>,
     /// The optional verbs that it supports.
@@ -191,7 +176,6 @@ impl PluginDescription {
     }
 }
 
-/// A machine as plug-ins describe it.
 #[derive(Debug, Deserialize)]
 pub(super) struct PluginMachine {
     id: String,

@@ -15,16 +15,14 @@ use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::compute::error::ComputeCause;
-use crate::compute::host_key_parser;
 use crate::compute::local::{REMOVING_PREFIX, Record, STAGING_PREFIX, folders_in, sweep};
-use crate::compute::vagrant::settings::VagrantSettings;
+use crate::compute::vagrant::VagrantSettings;
+use crate::compute::{ComputeCause, host_key_parser};
 
 const VAGRANTFILE: &str = include_str!("../../../../compute_types/vagrant/Vagrantfile");
 const PREPARE: &str = include_str!("../../../../compute_types/vagrant/prepare.sh");
 /// Input of the Vagrantfile.
 const DATA_FILE: &str = "vagrant.json";
-/// The SSH address of a machine that has booted.
 const ENDPOINT_FILE: &str = "endpoint.json";
 const ENDPOINT_VERSION: u32 = 1;
 /// Prefix of the host key in the output of `prepare.sh`.
@@ -74,7 +72,6 @@ impl Project {
         Ok(found)
     }
 
-    /// The machine of a request.
     pub(super) fn find(root: &Path, request_id: RequestId) -> Result<Option<Self>, ComputeCause> {
         let mut all = Self::all(root)?.into_iter();
         Ok(all.find(|project| project.record.request_id == request_id))
@@ -204,7 +201,6 @@ impl SshAddress {
     }
 }
 
-/// Input of the Vagrantfile.
 fn data(spec: &MachineSpec, settings: &VagrantSettings) -> Value {
     json!({
         "version": 1,

@@ -1,4 +1,4 @@
-//! Tests with a shell script instead of Vagrant. `tests/it/e2e/vagrant.rs` tests with the real one.
+//! Tests with a shell script instead of Vagrant. `tests/it/e2e/hosts/vagrant.rs` tests with the real one.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -164,4 +164,25 @@ async fn failed_vagrant_boot_shows_the_error_and_the_machine_can_be_destroyed() 
         matches!(*error.cause, ComputeCause::System(SystemError::ProgramMissing { .. })),
         "{error:?}"
     );
+}
+
+#[test]
+fn invalid_vagrant_settings_are_refused() {
+    let refused = |value: Value| {
+        let settings: VagrantSettings = serde_json::from_value(value).unwrap();
+        match settings.check() {
+            Err(ComputeCause::Settings { path, .. }) => path,
+            other => format!("{other:?}"),
+        }
+    };
+    assert_eq!(refused(json!({"box": "debian/bookworm64"})), "Ok(())");
+    let docker = json!({"provider": "docker", "provider_settings": {"image": "x"}});
+    assert_eq!(refused(docker), "Ok(())");
+    assert_eq!(refused(json!({})), "box");
+    assert_eq!(refused(json!({"box": "a", "provider": "--help"})), "provider");
+    assert_eq!(refused(json!({"box": "a", "cpus": 2})), "provider");
+    assert_eq!(refused(json!({"provider": "docker", "cpus": 2})), "memory_mb");
+    let method = json!({"provider": "docker", "provider_settings": {"x; exit": 1}});
+    assert_eq!(refused(method), "provider_settings");
+    assert_eq!(refused(json!({"program": ""})), "program");
 }

@@ -1,3 +1,4 @@
+use proptest::prelude::*;
 use raptor_sys::files::write_atomic;
 use serde_json::{Value, json};
 
@@ -246,4 +247,100 @@ fn module_variables_must_exist_and_have_the_right_type() {
     }
     let fits = "{\"provision\": {\"variables\": {\"firewall\": {\"tcp_ports\": [\"80\"]}}}}";
     assert!(load_text(fits).is_ok());
+}
+
+fn merged(base: &Value, over: &Value) -> Value {
+    let mut result = base.clone();
+    merge(&mut result, over);
+    result
+}
+
+#[test]
+fn merging_layers_combines_objects_and_replaces_other_values() {
+    let base = json!({"a": {"x": 1, "y": 2}, "b": [1], "c": 1});
+    let over = json!({"a": {"y": null, "z": 3}, "b": [2], "c": {"d": null}});
+    assert_eq!(merged(&base, &over), json!({"a": {"x": 1, "z": 3}, "b": [2], "c": {}}));
+}
+
+#[test]
+fn origin_of_a_value_is_the_highest_layer_that_sets_it() {
+    let layer = |name, value| Layer { name, source: LayerSource::Document, text: None, value };
+    let layers = Layers(vec![
+        layer(LayerName::Bundled, json!({"a": {"x": 1, "y": 1}})),
+        layer(LayerName::File, json!({"a": {"y": 2}})),
+    ]);
+    let origin = |path: &str| layers.origin(&path.parse().unwrap()).map(|layer| layer.name);
+    assert_eq!(origin("a.x"), Some(LayerName::Bundled));
+    assert_eq!(origin("a.y"), Some(LayerName::File));
+    assert_eq!(origin("b"), None);
+}
+
+#[test]
+fn comments_and_nulls_are_removed_at_every_level() {
+    let value = json!({"_comment": "x", "a": {"_comment_2": 1, "b": null, "c": [null]}});
+    assert_eq!(strip(&value), json!({"a": {"c": [null]}}));
+}
+
+/// A random JSON value; with nulls in objects if `nulls`.
+fn tree(nulls: bool) -> impl Strategy<Value = Value> {
+    let leaf = if nulls {
+        prop_oneof![Just(Value::Null), any::<u8>().prop_map(Value::from)].boxed()
+    } else {
+        any::<u8>().prop_map(Value::from).boxed()
+    };
+    leaf.prop_recursive(3, 16, 3, |inner| {
+        prop::collection::btree_map("[abc]", inner, 0..3)
+            .prop_map(|map| Value::Object(map.into_iter().collect()))
+    })
+}
+
+fn object(nulls: bool) -> impl Strategy<Value = Value> {
+    prop::collection::btree_map("[abc]", tree(nulls), 0..4)
+        .prop_map(|map| Value::Object(map.into_iter().collect()))
+}
+
+/// Whether `over` replaces an object by another value, or the reverse.
+fn changes_shape(base: &Value, over: &Value) -> bool {
+    match (base, over) {
+        (Value::Object(base), Value::Object(over)) => over
+            .iter()
+            .any(|(key, value)| base.get(key).is_some_and(|held| changes_shape(held, value))),
+        (base, over) => base.is_object() != over.is_object(),
+    }
+}
+
+proptest! {
+    #[test]
+    fn merging_an_empty_layer_changes_nothing(a in object(false)) {
+        prop_assert_eq!(merged(&a, &json!({})), a.clone());
+        prop_assert_eq!(merged(&json!({}), &a), a);
+    }
+
+    #[test]
+    fn merging_a_layer_twice_is_the_same_as_once(a in object(false), b in object(true)) {
+        let once = merged(&a, &b);
+        prop_assert_eq!(merged(&once, &b), once);
+    }
+
+    #[test]
+    fn null_in_a_layer_deletes_the_key(a in object(false), key in "[abc]") {
+        let result = merged(&a, &json!({key.as_str(): null}));
+        prop_assert!(result.get(&key).is_none());
+    }
+
+    #[test]
+    fn merged_layers_contain_no_nulls(a in object(false), b in object(true)) {
+        prop_assert_eq!(strip(&merged(&a, &b)), merged(&a, &b));
+    }
+
+    #[test]
+    fn merging_layers_without_nulls_is_associative(
+        a in object(false), b in object(false), c in object(false),
+    ) {
+        // If a layer replaces a plain value by an object, the grouping does matter (RFC 7396 cannot
+        // express "replace by this object").
+        prop_assume!(!changes_shape(&a, &b) && !changes_shape(&b, &c));
+        prop_assume!(!changes_shape(&a, &c));
+        prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
+    }
 }

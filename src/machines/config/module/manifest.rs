@@ -67,7 +67,6 @@ pub struct ProvisioningManifest {
     pub files: Vec<String>,
 }
 
-/// What both kinds of manifest have in common.
 pub(super) trait Manifest: DeserializeOwned {
     /// The required value of `kind`.
     const KIND: &'static str;
@@ -349,7 +348,6 @@ pub struct ModuleStep {
     /// without those runs once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Script>,
-    /// Packages to install, by package manager.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub packages: BTreeMap<String, Vec<String>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -369,7 +367,6 @@ pub struct ModuleStep {
     pub when: Vec<String>,
 }
 
-/// A file of the module to copy to the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlacedFile {
@@ -397,7 +394,6 @@ impl PlacedFile {
         u32::from_str_radix(&self.mode, 8).ok().filter(|mode| *mode <= 0o7777)
     }
 
-    /// What is wrong with it: the key and the reason.
     pub fn fault(&self) -> Option<(&'static str, String)> {
         let plain = self.path.starts_with('/')
             && !self.path.contains(['\0', '\n'])

@@ -21,7 +21,7 @@ use walkdir::WalkDir;
 
 use crate::config::error::{ConfigError, LayerSource, nearest};
 use crate::config::home::Home;
-use crate::config::layers::{Layer, LayerName};
+use crate::config::load::{Layer, LayerName};
 use crate::config::module::manifest::{ComputeTypeManifest, Manifest, ProvisioningManifest};
 use crate::config::module::variable::Variable;
 
@@ -40,7 +40,6 @@ pub(crate) const INLINE_BYTES_MAX: usize = 512 * 1024;
 
 const INLINE_FILES_MAX: usize = 500;
 
-/// The files of a module, by path.
 pub type Files = BTreeMap<String, Cow<'static, [u8]>>;
 
 #[derive(Debug, Clone)]
@@ -52,10 +51,8 @@ pub struct Module<M> {
 
 pub type ComputeTypeModule = Module<ComputeTypeManifest>;
 
-/// A module that sets something up on a machine.
 pub type ProvisioningModule = Module<ProvisioningManifest>;
 
-/// The variables of provisioning modules, by module.
 pub type ModuleVariables = BTreeMap<String, BTreeMap<String, Variable>>;
 
 impl<M> Module<M> {
@@ -63,7 +60,6 @@ impl<M> Module<M> {
         self.files.get(name).map(AsRef::as_ref)
     }
 
-    /// The names of all files, including the manifest.
     pub(crate) fn file_names(&self) -> impl Iterator<Item = &str> {
         self.files.keys().map(String::as_str)
     }
@@ -119,7 +115,6 @@ impl Modules {
         self.provisioning.keys().cloned().collect()
     }
 
-    /// The variables of all provisioning modules, by module.
     pub fn variables(&self) -> ModuleVariables {
         let modules = self.provisioning.values().map(|module| &module.manifest);
         modules.map(|manifest| (manifest.name.clone(), manifest.variables.clone())).collect()
@@ -274,12 +269,7 @@ fn collect_installed(folder: &Path) -> Result<Files, FileError> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     #[error("there is no provisioning module {name:?}{}{}", optional(" (required by ", by.as_ref(), ")"), optional("; did you mean ", nearest.as_ref(), "?"))]
-    Missing {
-        name: String,
-        /// The module that requires it.
-        by: Option<String>,
-        nearest: Option<String>,
-    },
+    Missing { name: String, by: Option<String>, nearest: Option<String> },
     #[error("provisioning modules require each other: {}", .0.join(" -> "))]
     Circle(Vec<String>),
 }
@@ -364,11 +354,7 @@ pub enum InlineModuleError {
     Damaged(String),
     /// The files differ from those that were installed.
     #[error("the SHA-256 of its files is {found}, not {expected}")]
-    OtherContent {
-        /// The recorded digest.
-        expected: String,
-        found: String,
-    },
+    OtherContent { expected: String, found: String },
 }
 
 impl InlineModule {

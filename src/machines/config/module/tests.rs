@@ -1,7 +1,7 @@
 use raptor_sys::files::{create_folder, write_atomic};
 
 use super::*;
-use crate::config::layers::merge;
+use crate::config::load::merge;
 use crate::config::module::manifest::Script;
 use crate::config::module::ordered;
 

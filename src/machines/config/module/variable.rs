@@ -7,7 +7,6 @@ use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-/// Longest value in bytes.
 const VALUE_LENGTH_MAX: usize = 64 * 1024;
 
 /// Names with a meaning for shells or the program loader: no module may set them.
@@ -48,7 +47,6 @@ pub struct Variable {
     pub separator: String,
 }
 
-/// The long form in a manifest.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct VariableDeclaration {
@@ -85,7 +83,6 @@ impl Variable {
         }
     }
 
-    /// What is wrong with `value`, if anything.
     pub fn fault(&self, value: &Value) -> Option<String> {
         self.text_of(value).err()
     }
@@ -135,7 +132,6 @@ impl Variable {
     }
 }
 
-/// Whether a variable of a script can have this name.
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     name.len() <= 64

@@ -13,7 +13,6 @@ use serde_json::{Map, Value};
 
 use crate::config::module::InlineModule;
 
-/// Configuration version of this build.
 pub(crate) const CONFIG_VERSION: u32 = 1;
 
 /// The configuration of raptor. Every layer may contain any part of it; keys that begin with `_comment` are
@@ -386,7 +385,6 @@ impl Default for ProvisionConfig {
 }
 
 impl SshConfig {
-    /// `connect_timeout_ms` as a duration.
     pub fn connect_timeout(&self) -> Duration {
         Duration::from_millis(self.connect_timeout_ms)
     }
@@ -432,7 +430,6 @@ pub struct ServerType {
     pub variables: BTreeMap<String, Map<String, Value>>,
 }
 
-/// The directory of Let's Encrypt.
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
 /// Certificates of services that are published as `https`.
@@ -478,10 +475,8 @@ pub enum CertificateIssuer {
     Internal,
 }
 
-/// The largest artefact, in bytes.
 pub const ARTEFACT_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Most artefacts of one cluster.
 pub const ARTEFACTS_MAX: usize = 64;
 
 /// A file that all members keep; `raptor artefact add` writes it.
@@ -507,9 +502,6 @@ pub(crate) fn is_digest(text: &str) -> bool {
 }
 
 /// Reads such a setting: true is `on`, false is `off`.
-///
-/// # Errors
-/// The value is none of these; the error lists the valid ones.
 fn or_bool<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,

@@ -231,7 +231,8 @@ fn values_of_a_wrong_type_are_refused_on_write_and_ignored_on_load() {
 #[test]
 fn document_with_thousands_of_errors_gives_few_warnings() {
     let world = World::new();
-    let wrong: Map<String, Value> = (0..2_000).map(|it| (format!("k{it}"), json!(it))).collect();
+    let wrong: Map<String, Value> =
+        (0..2_000).map(|index| (format!("k{index}"), json!(index))).collect();
     let usable = world.load(&json!({"mesh": wrong, "rules": {"a": {"min": 1}}}));
     assert_eq!(usable.config.rules.len(), 1);
     assert!(usable.problems.len() < 200, "{}", usable.problems.len());

@@ -212,3 +212,16 @@ fn both_records_of_one_member_are_removed_by_one_job() {
     assert_eq!(jobs[0].forget, [id(1), id(2)]);
     assert_eq!(jobs[1].forget, [id(3)]);
 }
+
+#[test]
+fn a_machine_is_looked_for_at_its_current_addresses() {
+    let at = |host: &str| format!("me@{host}:2222").parse::<SshDestination>().unwrap();
+    let addresses = |list: &[&str]| -> Vec<IpAddr> {
+        list.iter().map(|address| address.parse().unwrap()).collect()
+    };
+    let looked = |host: &str, list: &[&str]| places(&at(host), &addresses(list));
+    assert_eq!(looked("10.0.0.1", &[]), [at("10.0.0.1")]);
+    assert_eq!(looked("10.0.0.1", &["10.0.0.1", "10.1.0.1"]), [at("10.0.0.1"), at("10.1.0.1")]);
+    assert_eq!(looked("10.0.0.1", &["10.0.0.2"]), [at("10.0.0.2"), at("10.0.0.1")]);
+    assert_eq!(looked("box", &["10.0.0.2"]), [at("box"), at("10.0.0.2")]);
+}

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use raptor_model::{NoProgress, Progress};
 use serde_json::json;
 
-use crate::provision::error::ProvisionCause;
+use crate::provision::ProvisionCause;
 use crate::provision::tests::world::{World, fit_answer, provision, step};
 use crate::ssh::{CommandOutput, HostAnswer, HostCall, MockHost, SshCause, Uploaded};
 
@@ -105,7 +105,6 @@ async fn step_that_exceeds_its_timeout_is_stopped() {
     assert!(matches!(error.cause, ProvisionCause::TimedOut), "{:?}", error.cause);
 }
 
-/// Collects progress messages.
 #[derive(Default)]
 struct RecordedStages(std::sync::Mutex<Vec<String>>);
 

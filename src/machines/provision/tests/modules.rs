@@ -11,7 +11,6 @@ fn file(source: &str, path: &str, mode: u32) -> FileSpec {
     FileSpec { source: source.to_owned(), path: path.to_owned(), mode, owner: None }
 }
 
-/// Titles of the steps that ran.
 async fn applied(world: &World, order: &ProvisionSpec) -> Vec<String> {
     provision(&world.host, order, &silent()).await.unwrap().applied
 }
@@ -118,7 +117,7 @@ async fn unsupported_package_manager_is_rejected_before_any_change() {
 fn shell_functions_for_module_scripts_have_valid_syntax() {
     for shell in ["sh", "bash"] {
         let mut check = std::process::Command::new(shell);
-        let outcome = check.args(["-n", "-c", crate::provision::steps::TOOLS]).output().unwrap();
+        let outcome = check.args(["-n", "-c", crate::provision::script::TOOLS]).output().unwrap();
         assert!(outcome.status.success(), "{shell}: {outcome:?}");
     }
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use crate::provision::ModuleInput;
 use crate::provision::install::release_name;
 use crate::provision::probe::{HostFacts, HostProblem, Privilege, check, parse};
-use crate::provision::script::{ScriptBuilder, parse as parse_report};
+use crate::provision::script::{ScriptBuilder, parse as parse_report, steps};
 use crate::provision::service::{InitSystem, Service, service};
-use crate::provision::steps::steps;
 use crate::provision::tests::world::{fit_answer, requirements, step};
 use crate::ssh::InstallPaths;
 
@@ -90,7 +89,7 @@ fn steps_are_chosen_by_system_and_stamped_by_content() {
     let probe = probe(|answer| answer);
     let before = steps(&[module.clone()], &probe).unwrap();
     let titles: Vec<String> =
-        before.iter().map(crate::provision::steps::ProvisionStep::title).collect();
+        before.iter().map(crate::provision::script::ProvisionStep::title).collect();
     assert_eq!(titles, ["m/all", "m/deb"]);
     module.steps[0].apply = Some("changed".to_owned());
     let after = steps(&[module.clone()], &probe).unwrap();

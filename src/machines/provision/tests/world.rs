@@ -135,7 +135,6 @@ pub(super) fn fit_answer() -> String {
     )
 }
 
-/// A failure and its rollback.
 #[derive(Debug)]
 pub(super) struct FailedRun {
     error: Box<ProvisionError>,
@@ -151,7 +150,6 @@ impl Deref for FailedRun {
     }
 }
 
-/// What a run without failures has done.
 #[derive(Debug)]
 pub(super) struct FinishedRun {
     pub(super) uploaded: bool,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::cookie;
-use crate::data_plane::suite::Suites;
+use crate::data_plane::e2e_session::Suites;
 use crate::fixture::{cluster, key};
 use crate::handshake::{HandshakePurpose, Handshaker, LINK_PROLOGUE, SESSION_PROLOGUE, mac_key};
 use crate::peer_sessions::SessionMessage;

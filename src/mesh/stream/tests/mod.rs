@@ -10,8 +10,7 @@ use raptor_model::identity::testing::key;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use crate::stream::endpoint::{KeepAlive, StreamEndpoint};
-use crate::stream::error::StreamError;
+use crate::stream::endpoint::{KeepAlive, StreamEndpoint, StreamError};
 use crate::stream::frame::{read_frame, write_frame};
 use crate::stream::packet_channel::packet_channel;
 use crate::stream::tests::network::{Machine, Members, Network};

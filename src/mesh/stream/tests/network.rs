@@ -19,7 +19,6 @@ type Inbox = mpsc::UnboundedSender<(NodeId, Bytes)>;
 /// Enough for a burst, and small enough that tests fill it.
 const CHANNEL_PACKETS: usize = 256;
 
-/// The current members.
 #[derive(Debug, Default)]
 pub(super) struct Members(Mutex<BTreeSet<NodeId>>);
 
@@ -76,7 +75,6 @@ impl Shared {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Network(Arc<Shared>);
 
-/// One machine's endpoint and the task that moves its packets.
 pub(super) struct Machine {
     pub(super) node: NodeId,
     pub(super) streams: StreamEndpoint,

@@ -7,7 +7,6 @@ use rustls::{AlertDescription, ClientConnection, HandshakeKind, ServerConnection
 
 use super::*;
 
-/// The current members.
 #[derive(Default)]
 struct Members(Mutex<BTreeSet<NodeId>>);
 

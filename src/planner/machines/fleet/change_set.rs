@@ -12,7 +12,6 @@ use crate::machines::fleet::view::FleetView;
 const MACHINES: &str = "machines";
 const RETIRED: &str = "retired";
 
-/// Changes that are written together.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChangeSet {
     /// The reason, for the history.
@@ -22,7 +21,6 @@ pub struct ChangeSet {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct DocumentEdit {
-    /// The keys from the root down.
     pub path: Vec<String>,
     /// The new value; none removes the old one.
     pub value: Option<Value>,
@@ -135,13 +133,11 @@ impl ChangeSet {
         })
     }
 
-    /// A machine is created.
     pub(super) fn release(request_id: RequestId, name: &Name) -> Self {
         let edit = DocumentEdit::machine(request_id, &["lease"], None);
         Self::one(format!("machine {name} is created"), edit)
     }
 
-    /// A machine whose member failed has answered.
     pub(super) fn answered(request_id: RequestId, name: &Name, now: Timestamp) -> Self {
         let edit = DocumentEdit::machine(request_id, &["answered_at"], Some(json!(now)));
         Self::one(format!("{name} answers a direct check"), edit)
@@ -170,7 +166,6 @@ impl ChangeSet {
         Self::one(format!("{name} was evicted: {reason}"), edit)
     }
 
-    /// Replaces a machine's record by a tombstone.
     pub fn write_tombstone(
         request_id: RequestId,
         record: &MachineRecord,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::backoff::backoff;
+use raptor_model::time::backoff;
 use raptor_model::{MachineRecord, Moment, Name, NodeId, PlanAction, RequestId, Status};
 
 use crate::machines::fleet::change_set::{ChangeSet, DocumentEdit};
@@ -72,14 +72,10 @@ pub enum StepOutcome {
     Failed(String),
 }
 
-/// What a step is for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum OperationKey {
-    /// The work on one machine.
     Machine(RequestId),
-    /// The list of a compute type.
     Listing(String),
-    /// Requests for more machines.
     Requests,
     /// A change of the document only, with its note.
     Note(String),
@@ -91,7 +87,6 @@ struct Backoff {
     until: Moment,
 }
 
-/// One member's work on the fleet.
 #[derive(Debug, Default)]
 pub struct FleetExecutor {
     next: OperationId,
@@ -105,7 +100,6 @@ pub struct FleetExecutor {
 }
 
 impl FleetExecutor {
-    /// Works on at most `concurrent` machines at the same time.
     pub fn new(concurrent: usize) -> Self {
         Self { concurrent: concurrent.max(1), ..Self::default() }
     }
@@ -287,9 +281,7 @@ impl FleetExecutor {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperationStage {
-    /// The compute type creates the machine.
     Creating,
-    /// The machine joins the cluster.
     Entering,
     Releasing,
     Evicting,
@@ -307,7 +299,6 @@ pub(super) enum NextStep {
     End,
 }
 
-/// The work on one machine.
 #[derive(Debug, Clone)]
 pub(super) struct MachineOperation {
     stage: OperationStage,
@@ -317,7 +308,6 @@ pub(super) struct MachineOperation {
     node: Option<NodeId>,
     /// Why it is destroyed, and whether its creation failed; none while it is created.
     ending: Option<(String, bool)>,
-    /// Whether the document marks it for removal.
     is_marked: bool,
 }
 
@@ -409,7 +399,6 @@ impl MachineOperation {
         self.stage = OperationStage::Destroying;
     }
 
-    /// Whether the machine had joined before this work began.
     fn has_joined(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.node.is_some())
     }
@@ -418,7 +407,6 @@ impl MachineOperation {
         !self.is_marked && self.ending.as_ref().is_some_and(|(_, failed)| *failed)
     }
 
-    /// The next step, or none when the work is over.
     pub(super) fn next_step(
         &mut self,
         view: &FleetView,

@@ -79,7 +79,6 @@ fn is_unstarted(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
     holder == Some(view.me) && unit.node.is_none() && !is_busy
 }
 
-/// Withdraws a request that no rule needs.
 fn withdraw(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) {
     let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
     let action = FleetAction::MarkForRemoval { request_id, name: unit.name.clone(), failed: false };

@@ -20,7 +20,6 @@ pub enum FleetAction {
         request_id: RequestId,
         name: Name,
     },
-    /// Renew the lease of a request: the member is still creating the machine.
     RenewLease {
         request_id: RequestId,
         name: Name,
@@ -32,7 +31,6 @@ pub enum FleetAction {
         /// How many members tried before.
         attempt: u32,
     },
-    /// Release the lease of a fulfilled request.
     ReleaseLease {
         request_id: RequestId,
         name: Name,
@@ -60,10 +58,8 @@ pub enum FleetAction {
     MarkForRemoval {
         request_id: RequestId,
         name: Name,
-        /// Whether its creation failed.
         failed: bool,
     },
-    /// Cancel the removal of a machine: it is needed after all.
     CancelRemoval {
         request_id: RequestId,
         name: Name,
@@ -141,20 +137,16 @@ impl fmt::Display for FleetAction {
     }
 }
 
-/// One action, with its member, rule and reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedAction {
     #[serde(flatten)]
     pub action: FleetAction,
-    /// The member that does it.
     pub by: NodeId,
     pub by_name: String,
-    /// The rule that it serves, if any.
     pub rule: Option<String>,
     pub reason: String,
 }
 
-/// Why something is not done yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum BlockReason {
@@ -167,9 +159,7 @@ pub enum BlockReason {
     BackOff,
     /// A machine was requested a moment ago.
     Cooldown,
-    /// The limit of requests in one hour is reached.
     RateLimited,
-    /// The limit of machines is reached.
     FleetMaximum,
     /// A suspected member may still answer.
     Suspect,
@@ -179,7 +169,6 @@ pub enum BlockReason {
     Restarting,
     /// Half of the members or more have failed: this one may be cut off.
     TooManyUnhealthy,
-    /// Another member is creating it.
     HeldByOther,
     /// A command is creating it.
     HeldByPerson,
@@ -191,7 +180,6 @@ pub enum BlockReason {
     NeededElsewhere,
     /// It has data of a service. Only a person decides to delete that.
     HasData,
-    /// It expires soon.
     Expiring,
     /// It expires later; nothing to do for a long time.
     NotExpiring,
@@ -199,15 +187,11 @@ pub enum BlockReason {
     WaitsForOthers,
 }
 
-/// Something that is not done yet, and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedAction {
-    /// The rule that it would serve, if any.
     pub rule: Option<String>,
-    /// The reason, for programs.
     #[serde(flatten)]
     pub why: BlockReason,
-    /// What and why, for people.
     pub message: String,
 }
 
@@ -357,7 +341,6 @@ impl<'v> PlanBuilder<'v> {
         self.plan.actions.push(planned);
     }
 
-    /// Records why something is not done.
     pub(super) fn wait(&mut self, rule: Option<&str>, why: BlockReason, message: String) {
         self.plan.waits.push(BlockedAction { rule: rule.map(str::to_owned), why, message });
     }
@@ -410,7 +393,6 @@ impl<'v> PlanBuilder<'v> {
         choose(subject, staying).or_else(last)
     }
 
-    /// Keeps a unit that was to be removed.
     pub(super) fn keep(&mut self, index: usize) {
         self.kept.insert(index);
     }

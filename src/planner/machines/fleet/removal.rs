@@ -25,7 +25,6 @@ const LIST_INTERVAL: Duration = Duration::from_secs(60);
 /// How old a list with unknown machines may be.
 const ORPHAN_LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Plans the removal of every machine that is marked for it.
 pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
     let needed = needed(builder);
     for (index, unit) in builder.units.clone().into_iter().enumerate() {
@@ -285,7 +284,6 @@ pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
     }
 }
 
-/// Listed machines without a record.
 fn orphans<'v>(
     view: &FleetView,
     listing: Option<&'v DriverListing>,

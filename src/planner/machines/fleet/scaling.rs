@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use raptor_model::backoff::backoff;
+use raptor_model::time::backoff;
 use raptor_model::{Name, RequestId, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
@@ -17,7 +17,6 @@ use crate::machines::spawn::with_suffix;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Failures of a compute type before the next one is tried.
 const FAILURES_MAX: u32 = 3;
 
 /// Failures older than this do not count.
@@ -194,7 +193,6 @@ impl Selectable for MachineRequest {
     }
 }
 
-/// Plans the removal of every surplus.
 pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
     let mut retired = Vec::new();
     for (name, rule) in &builder.view.rules {
@@ -387,7 +385,6 @@ pub(super) fn allowed(
     allowed
 }
 
-/// When machines were requested, for one rule or for all.
 fn asked_times<'v>(
     view: &'v FleetView,
     rule: Option<&'v str>,

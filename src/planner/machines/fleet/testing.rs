@@ -27,12 +27,10 @@ pub(super) fn request_id(number: u8) -> RequestId {
     RequestId::from_bytes([number; 10])
 }
 
-/// A time before [`NOW`].
 pub(super) fn ago(seconds: u64) -> Timestamp {
     Timestamp::from_millis(NOW.as_millis() - seconds * 1_000)
 }
 
-/// A view under construction.
 pub(super) struct FleetScenario(pub(super) FleetView);
 
 impl FleetScenario {
@@ -145,7 +143,6 @@ impl FleetScenario {
         self
     }
 
-    /// The plan, which must also be printable as JSON.
     pub(super) fn plan(&self) -> FleetPlan {
         let plan = reconcile(&self.0);
         let text = serde_json::to_string(&plan).unwrap();

@@ -18,7 +18,6 @@ fn none() -> Vec<String> {
     Vec::new()
 }
 
-/// Number of requested machines.
 fn requested(story: &FleetScenario) -> usize {
     let actions = story.plan().actions;
     actions

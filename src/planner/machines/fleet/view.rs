@@ -13,7 +13,6 @@ use raptor_model::{
 
 use crate::machines::cluster_state::ADOPTED;
 
-/// The fleet as one member sees it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetView {
     /// The member that plans.
@@ -58,16 +57,12 @@ pub struct SeenMember {
     pub name: Name,
     pub role: Role,
     pub status: Status,
-    /// Time since its status changed.
     pub status_for: Duration,
     pub added_at: Timestamp,
     /// Id of its machine's request, if it joined with one.
     pub request_id: Option<RequestId>,
-    /// The compute type that it reports.
     pub compute_type: String,
-    /// The server type that it reports.
     pub server_type: String,
-    /// The labels that it reports.
     pub labels: Labels,
     /// The compute types that it can use, and the scope of each; none from a member that does not manage the
     /// fleet.
@@ -119,7 +114,6 @@ impl FleetView {
         if time.since(self.now) > SKEW_MAX { Duration::MAX } else { self.now.since(time) }
     }
 
-    /// The members that can act and satisfy `wanted`.
     pub(crate) fn actors<'v>(
         &'v self,
         wanted: impl Fn(NodeId, &SeenMember) -> bool + 'v,
@@ -179,7 +173,6 @@ impl FleetView {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MachinePhase {
-    /// Its member answers.
     Alive,
     /// Its member does not answer, but has not failed yet.
     Suspect,
@@ -197,11 +190,9 @@ pub(super) enum MachinePhase {
     },
     /// Its member failed for good, or is suspected and its machine is stopped.
     Dead,
-    /// It is being created.
     Creating,
     /// It was requested, and no member creates it.
     Unclaimed,
-    /// It is to be removed.
     Destroying,
     /// Rules ignore it: it was never meant to be a member, or a person evicted it.
     Unmanaged,

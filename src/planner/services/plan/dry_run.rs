@@ -39,7 +39,7 @@ fn perform(view: &mut AppView, step: &Step) {
     };
     match step {
         Step::Start { service, slot, revision, node } => {
-            let target = view.revisions.get(revision).and_then(|it| it.get(service));
+            let target = view.revisions.get(revision).and_then(|services| services.get(service));
             let Some(target) = target.cloned() else { return };
             view.tasks.push(TaskView {
                 id: format!("{service}.{slot} of {revision}"),
@@ -72,7 +72,8 @@ fn pass_time(view: &mut AppView) -> bool {
     let count = view.tasks.len();
     view.tasks.retain(|task| task.state != TaskState::Stopping);
     let mut has_changed = view.tasks.len() < count;
-    let services = view.revisions.get(view.target()).into_iter().flat_map(|it| it.values());
+    let services =
+        view.revisions.get(view.target()).into_iter().flat_map(|services| services.values());
     let needs = services.flat_map(|service| &service.needs);
     let awaited: Vec<&String> = needs
         .filter(|need| need.condition == Condition::Completed)

@@ -13,7 +13,6 @@ use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView
 pub struct MemberView {
     pub name: Name,
     pub labels: Labels,
-    /// Whether it answers.
     pub is_alive: bool,
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
@@ -66,7 +65,6 @@ impl MemberView {
         self.memory_bytes == 0 || target.reserved_memory_bytes <= self.memory_bytes
     }
 
-    /// Whether new tasks may come here.
     pub(super) fn is_open(&self) -> bool {
         self.is_alive && !self.is_drained
     }
@@ -127,7 +125,6 @@ pub(super) fn able_members<'a>(
     Ok(able)
 }
 
-/// The member that runs a service with one task.
 pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service && task.is_alive());
     tasks.find(|task| task.traffic == Traffic::Open).map(|task| task.node)
@@ -223,7 +220,6 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// Notes a task that this plan starts.
     pub(super) fn take(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
         self.added.push((node, replica.0));
         let replicas = self.replicas.entry(node).or_default();
@@ -329,8 +325,11 @@ impl<'a> Placer<'a> {
     }
 
     fn is_port_free(&self, node: NodeId, target: &ServiceTarget, replaced: &[&TaskView]) -> bool {
-        let ports: BTreeSet<&HostResource> =
-            target.holds.iter().filter(|it| matches!(it, HostResource::Port(_))).collect();
+        let ports: BTreeSet<&HostResource> = target
+            .holds
+            .iter()
+            .filter(|resource| matches!(resource, HostResource::Port(_)))
+            .collect();
         if ports.is_empty() {
             return true;
         }
@@ -346,12 +345,11 @@ impl<'a> Placer<'a> {
 
     fn uses_port(&self, service: &str, ports: &BTreeSet<&HostResource>) -> bool {
         let target = self.view.service(service);
-        target.is_some_and(|target| target.holds.iter().any(|it| ports.contains(it)))
+        target.is_some_and(|target| target.holds.iter().any(|resource| ports.contains(resource)))
     }
 
-    /// Replicas of a service on a member.
     fn count(&self, node: NodeId, service: &str) -> u32 {
-        u32::try_from(self.services_on(node).filter(|it| *it == service).count())
+        u32::try_from(self.services_on(node).filter(|other| *other == service).count())
             .unwrap_or(u32::MAX)
     }
 
@@ -379,8 +377,9 @@ impl<'a> Placer<'a> {
             })
             .collect();
         let others = self.view.tasks.iter().filter(|task| task.node == node && task.is_alive());
-        let neighbours = others.count() + self.added.iter().filter(|it| it.0 == node).count();
-        let has_folder = target.binds.iter().any(|it| matches!(it, HostResource::Folder(_)));
+        let neighbours = others.count() + self.added.iter().filter(|added| added.0 == node).count();
+        let has_folder =
+            target.binds.iter().any(|resource| matches!(resource, HostResource::Folder(_)));
         let is_home = self.view.home == Some(node);
         let is_destination = self.view.moves.get(service) == Some(&node);
         let load = (member.reserved_bytes, member.tasks);
@@ -405,7 +404,6 @@ pub(super) mod testing {
         key(number).node_id()
     }
 
-    /// So many equal members.
     pub(in crate::services) fn members(count: u64) -> MemberViews {
         let member = |number: u64| MemberView {
             name: format!("m{number}").parse().unwrap(),

@@ -15,14 +15,12 @@ use crate::services::plan::{ServicePlan, Step, Waiting};
 /// A task that was ready and has been unhealthy for so long is replaced.
 const UNHEALTHY_MAX: Duration = Duration::from_secs(30);
 
-/// One service and its tasks.
 pub(super) struct Rollout<'a> {
     pub(super) name: &'a str,
     pub(super) revision: &'a Revision,
     pub(super) target: &'a ServiceTarget,
     /// The fingerprint in the last good revision.
     pub(super) good: Option<&'a Fingerprint>,
-    /// All tasks of the service.
     pub(super) tasks: Vec<&'a TaskView>,
     /// Tasks of other services that must end before a task of this one starts.
     pub(super) foreign: Vec<&'a TaskView>,
@@ -361,12 +359,12 @@ impl<'a> Rollout<'a> {
     /// Starts tasks in these places. False if one has no member.
     fn start(
         &self,
-        places: &[Place],
+        missing: &[Place],
         outdated: &[&TaskView],
         placer: &mut Placer<'a>,
         plan: &mut ServicePlan,
     ) -> bool {
-        for place in places {
+        for place in missing {
             let (service, replica) = (self.name.to_owned(), (self.name, place.slot));
             let node = if let Some(node) = place.node {
                 placer.take(replica, self.target, node);

@@ -10,10 +10,8 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::services::plan::placement::testing::members;
 
-/// Members of the simulated cluster.
 const MEMBERS: u64 = 4;
 
-/// Time between two plans.
 const TICK: Duration = Duration::from_millis(500);
 /// Longest time until an app is at rest after the last event.
 const REST_MAX: u32 = 600;
@@ -224,7 +222,8 @@ impl World {
                 }
             }
             Step::Drain { task, .. } | Step::Stop { task, .. } => {
-                let Some(task) = alive().find(|it| it.id == *task && it.is_serving()) else {
+                let Some(task) = alive().find(|other| other.id == *task && other.is_serving())
+                else {
                     return Ok(());
                 };
                 let Some(target) = self.view.revisions[revision].get(&task.service) else {
@@ -232,7 +231,8 @@ impl World {
                 };
                 let is_reached = |it: &&TaskView| self.members[&it.node].is_alive;
                 let serving = alive().filter(is_reached);
-                let serving = serving.filter(|it| it.service == task.service && it.is_serving());
+                let serving =
+                    serving.filter(|other| other.service == task.service && other.is_serving());
                 let left = serving.count() - 1;
                 if target.is_stop_first || left >= target.replicas as usize {
                     return Ok(());

@@ -56,7 +56,6 @@ fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppVi
     }
 }
 
-/// The plan on one member.
 fn plan(view: &AppView) -> ServicePlan {
     super::plan(view, &members(1))
 }

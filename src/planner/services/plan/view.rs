@@ -27,13 +27,10 @@ pub struct AppView {
     /// is called failed.
     pub is_member_missing: bool,
     pub desired: Attempt,
-    /// The last revision that was ready.
     pub last_good: Option<Revision>,
-    /// Attempts that did not become ready.
     pub failed: BTreeSet<Attempt>,
     /// The services of these revisions, by revision and name.
     pub revisions: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
-    /// All tasks of the app on these members.
     pub tasks: Vec<TaskView>,
 }
 
@@ -68,15 +65,16 @@ impl AppView {
 
     /// True for a job that ran for the last good revision, and whose member or task has gone since.
     pub(super) fn is_past_job(&self, service: &str) -> bool {
-        let good = self.good_service(service).map(|it| &it.fingerprint);
+        let good = self.good_service(service).map(|target| &target.fingerprint);
         is_job(service)
-            && good == self.service(service).map(|it| &it.fingerprint)
+            && good == self.service(service).map(|target| &target.fingerprint)
             && !self.tasks.iter().any(|task| task.service == service)
     }
 
     /// True if a service keeps the tasks of a failed update, because its file says so.
     pub(super) fn is_paused(&self, service: &str) -> bool {
-        let desired = self.revisions.get(self.desired.revision()).and_then(|it| it.get(service));
+        let desired =
+            self.revisions.get(self.desired.revision()).and_then(|services| services.get(service));
         let (Some(new), Some(good)) = (desired, self.good_service(service)) else { return false };
         let is_new =
             |task: &TaskView| task.service == service && task.fingerprint == new.fingerprint;
@@ -97,9 +95,7 @@ impl AppView {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct ServiceTarget {
-    /// Number of tasks, unless the service is global.
     pub replicas: u32,
-    /// Whether each member that fits runs one task.
     pub is_global: bool,
     pub needs_docker: bool,
     /// Whether its tasks answer on a port. One that has ended does not, whatever its exit status.
@@ -120,7 +116,6 @@ pub struct ServiceTarget {
     pub binds: BTreeSet<HostResource>,
     /// The service whose network its tasks use. They run on the member of that one.
     pub beside: Option<String>,
-    /// What must be there before a task starts.
     pub needs: Vec<Need>,
     /// How long a task may take until it is ready.
     pub ready_timeout: Duration,
@@ -132,12 +127,10 @@ pub struct ServiceTarget {
     pub on_failure: FailureAction,
 }
 
-/// Data or a port of a machine.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostResource {
     /// A volume, by its name on the machine.
     Volume(String),
-    /// A folder of the machine.
     Folder(String),
     /// The right to run a service that must never run twice.
     Exclusive(String),
@@ -173,12 +166,9 @@ impl fmt::Display for Need {
     }
 }
 
-/// The state that a dependency needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// A task has started.
     Started,
-    /// A task is ready.
     Ready,
     /// A task has ended with exit status 0.
     Completed,
@@ -203,12 +193,10 @@ pub struct TaskView {
 }
 
 impl TaskView {
-    /// True while its program may run.
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, TaskState::Ended { .. })
     }
 
-    /// True if it drains or stops.
     pub fn is_ending(&self) -> bool {
         self.traffic != Traffic::Open || self.state == TaskState::Stopping
     }
@@ -219,7 +207,6 @@ impl TaskView {
             || self.restarts >= FAILING_RESTARTS
     }
 
-    /// True if it is ready and gets requests.
     pub fn is_serving(&self) -> bool {
         matches!(self.state, TaskState::Ready { .. }) && self.traffic == Traffic::Open
     }
@@ -232,7 +219,6 @@ pub enum TaskState {
     /// It starts, restarts, or fails its health check.
     Unready {
         lasted: Duration,
-        /// True if it was ready before.
         was_ready: bool,
         /// True if waiting does not help: it cannot be started, or its health check failed too often.
         has_failed: bool,
@@ -241,11 +227,10 @@ pub enum TaskState {
     Ready { lasted: Duration },
     /// Its program has ended and is not started again.
     Ended { exit_code: i32 },
-    /// It was told to end.
+    /// It was ordered to stop.
     Stopping,
 }
 
-/// Whether a task gets requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Traffic {
     /// It gets requests as soon as it is ready.

@@ -18,9 +18,7 @@ const FILES: u64 = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// Most bytes on disk.
     pub bytes: u64,
-    /// Greatest age of an entry.
     pub age: Duration,
 }
 
@@ -90,7 +88,6 @@ impl HistoryWriter {
     }
 }
 
-/// The latest `limit` entries, newest first.
 pub fn read_history(folder: &Path, limit: usize) -> Vec<HistoryEntry> {
     let mut entries = Vec::new();
     for number in numbers(folder).into_iter().rev() {

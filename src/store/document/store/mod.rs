@@ -41,7 +41,6 @@ pub struct DocumentStore<F = File> {
     length: u64,
     /// Length when the file was written anew.
     first_length: u64,
-    /// Whether the file cannot be trusted any more.
     is_broken: bool,
 }
 
@@ -61,7 +60,6 @@ pub enum DocumentStoreError {
     /// An earlier write failed, and the file was not written anew since.
     #[error("{path} must be written anew after a failed write")]
     Broken { path: PathBuf },
-    /// Written by a newer version.
     #[error("{path} has format version {version}; this build reads version 1")]
     Newer { path: PathBuf, version: u32 },
     /// Written by a version before the first release.
@@ -160,10 +158,8 @@ impl DocumentStore {
 
 impl<F: DiskFile> DocumentStore<F> {
     /// Stores batches of one or more writes with one flush; all are on disk when this returns, or none
-    /// counts. Batches of one `group` are there together or not at all after a crash.
-    ///
-    /// # Errors
-    /// [`DocumentStoreError`] (see [`FileError::is_disk_full`]): do not apply or send any of them.
+    /// counts. Batches of one `group` are there together or not at all after a crash. After an error none of
+    /// them may be applied or sent.
     pub fn append(&mut self, groups: &[Vec<Batch>]) -> Result<(), DocumentStoreError> {
         let path = path_of(&self.folder, self.generation);
         if self.is_broken {
@@ -189,7 +185,6 @@ impl<F: DiskFile> DocumentStore<F> {
         Ok(())
     }
 
-    /// Whether [`DocumentStore::rewrite`] should be called.
     pub fn is_rewrite_due(&self) -> bool {
         // The beginning exists twice as soon as there is a second generation.
         let is_alone = self.generation == 1 && self.length > HEADER_LENGTH as u64;
@@ -225,22 +220,14 @@ fn generations(folder: &Path) -> Vec<u64> {
 
 /// The file operations of the store; tests make them fail.
 pub trait DiskFile {
-    /// Appends all bytes.
-    ///
-    /// # Errors
-    /// Some of the bytes may be in the file.
+    /// Appends all bytes. After an error some of them may be in the file.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Waits until all bytes are on disk.
-    ///
-    /// # Errors
-    /// It is unknown what is on disk.
+    /// Waits until all bytes are on disk. After an error it is unknown what is there.
     fn flush_to_disk(&mut self) -> io::Result<()>;
 
-    /// Removes all bytes from `length` on; the next ones are appended there.
-    ///
-    /// # Errors
-    /// The file may be longer.
+    /// Removes all bytes from `length` on; the next ones are appended there. After an error the file may be
+    /// longer.
     fn cut(&mut self, length: u64) -> io::Result<()>;
 }
 
@@ -262,18 +249,21 @@ impl DiskFile for File {
     }
 }
 
-/// Damage, and how it was repaired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepairNote {
     /// A write was interrupted when the machine stopped. It was never acknowledged.
-    Interrupted { path: PathBuf, bytes: usize },
+    Interrupted {
+        path: PathBuf,
+        bytes: usize,
+    },
     /// A file was damaged. What is missing comes from the other members.
     Damaged {
         /// The copy of the damaged file. As long as it is there, the damage is reported.
         copy: PathBuf,
     },
-    /// The newest file is missing.
-    Missing { path: PathBuf },
+    Missing {
+        path: PathBuf,
+    },
 }
 
 impl fmt::Display for RepairNote {

@@ -4,9 +4,8 @@
 //! little-endian. The checksum covers kind and content, the length only the content. The second length
 //! tells a damaged record from one whose write was interrupted.
 
-use crate::document::batch::{BATCH_SIZE_MAX, Batch};
+use crate::document::batch::{BATCH_SIZE_MAX, Batch, Reader};
 use crate::document::batch_sync::{LatestBatchTimes, VersionVector};
-use crate::document::bytes::Reader;
 use crate::document::clock::Hlc;
 
 const FRAME_LENGTH: usize = 13;
@@ -19,7 +18,6 @@ const BATCH: u8 = 2;
 /// The last batch of a write.
 const LAST_BATCH: u8 = 3;
 
-/// Appends the records of one write.
 pub(super) fn put_batches(out: &mut Vec<u8>, batches: &[Batch]) {
     for (index, batch) in batches.iter().enumerate() {
         put(out, if index + 1 == batches.len() { LAST_BATCH } else { BATCH }, batch.bytes());
@@ -53,7 +51,6 @@ pub(super) struct FileScan {
     pub(super) batches: Vec<Batch>,
     /// Bytes up to the end of the last complete write.
     pub(super) length: usize,
-    /// Where the first damage begins.
     pub(super) damaged_at: Option<usize>,
 }
 

@@ -183,7 +183,6 @@ fn the_file_stays_small_and_the_last_but_one_is_kept() {
     assert_eq!(open(folder.path()).document.digest(), document.digest());
 }
 
-/// A disk with room for `room` bytes.
 #[derive(Debug, Default)]
 struct SmallDisk {
     content: Vec<u8>,

@@ -111,7 +111,6 @@ fn member_never_seen_since_startup_is_replaced() {
     assert_eq!((requested(&young), waits(&young)), (0, vec![BlockReason::HeldByPerson]));
 }
 
-/// The plans of all members.
 fn lines_of_all(count: u8, make: impl Fn() -> FleetScenario) -> Vec<String> {
     (1..=count).flat_map(|by| make().seen_by(by).own_lines()).collect()
 }

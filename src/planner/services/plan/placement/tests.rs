@@ -35,7 +35,6 @@ fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
     }
 }
 
-/// Where the plan starts tasks.
 fn starts(plan: &ServicePlan) -> Vec<NodeId> {
     let node = |step: &Step| match step {
         Step::Start { node, .. } => Some(*node),
@@ -155,14 +154,18 @@ fn task_that_cannot_run_here_is_tried_on_another_member() {
 }
 
 #[test]
-fn reason_is_told_when_no_member_fits() {
+fn reason_is_given_when_no_member_fits() {
     type Change = (&'static str, fn(&mut ServiceTarget), fn(&mut MemberView));
     let cases: [Change; 5] = [
-        ("is for arm64", |it| it.placement.architectures = ["arm64".to_owned()].into(), |_| {}),
-        ("Docker", |it| it.needs_docker = true, |it| it.has_docker = false),
-        ("placement", |it| it.placement.members = BTreeSet::from(["x".to_owned()]), |_| {}),
-        ("drained", |_| {}, |it| it.is_drained = true),
-        ("64000 MB", |it| it.reserved_memory_bytes = 64_000_000_000, |_| {}),
+        (
+            "is for arm64",
+            |target| target.placement.architectures = ["arm64".to_owned()].into(),
+            |_| {},
+        ),
+        ("Docker", |target| target.needs_docker = true, |member| member.has_docker = false),
+        ("placement", |target| target.placement.members = BTreeSet::from(["x".to_owned()]), |_| {}),
+        ("drained", |_| {}, |member| member.is_drained = true),
+        ("64000 MB", |target| target.reserved_memory_bytes = 64_000_000_000, |_| {}),
     ];
     for (text, change, alter) in cases {
         let (mut web, mut members) = (target(1), members(2));
@@ -238,7 +241,7 @@ fn deploy_without_room_for_all_replicas_fails() {
 }
 
 #[test]
-fn image_runs_only_on_processors_that_it_exists_for() {
+fn image_runs_only_on_architectures_that_it_exists_for() {
     let mut members = members(2);
     members.get_mut(&node(1)).unwrap().architecture = "arm64".to_owned();
     for (architecture, member) in [("amd64", 2), ("386", 2), ("arm64", 1), ("arm", 1)] {

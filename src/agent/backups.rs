@@ -1,0 +1,333 @@
+//! Creates backups of the cluster's document and modules, and restores them into a new cluster or an existing
+//! one.
+//!
+//! A new cluster gets its own id and none of the old machines. If the old cluster still exists, neither of
+//! the two ever contacts or destroys machines of the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use data_encoding::BASE64;
+use raptor_api::{AgentStatus, DocumentChange};
+use raptor_machines::cluster_key::CLUSTER_KEY;
+use raptor_machines::config::module::installed_files;
+use raptor_machines::config::{ConfigError, Home};
+use raptor_machines::recovery_key::{self, RecoveryKeyError};
+use raptor_model::{BUILD, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp};
+use raptor_store::backup::{
+    AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
+};
+use raptor_store::document::{
+    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, TICKETS,
+};
+use raptor_store::secrets::{
+    AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
+};
+use raptor_sys::clock::{self, RandomError, wall_clock};
+use raptor_sys::files::{FileError, create_folder, write_atomic};
+use serde_json::{Map, Value, json};
+use zeroize::Zeroizing;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("the cluster has no recovery key, so nobody could open a backup")]
+    NoKey,
+    #[error(transparent)]
+    Recovery(#[from] RecoveryKeyError),
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    Modules(#[from] ConfigError),
+    #[error(transparent)]
+    Random(#[from] RandomError),
+}
+
+/// Creates an archive of `document` and the modules of `home`. `status` describes the agent, and `proof`
+/// signs the archive.
+pub fn create(
+    document: &Value,
+    status: &AgentStatus,
+    home: &Home,
+    proof: Option<&BackupMacKey>,
+) -> Result<(ArchiveHeader, Vec<u8>), BackupError> {
+    let recipients = recovery_key::recipients(document)?;
+    if recipients.is_empty() {
+        return Err(BackupError::NoKey);
+    }
+    let head = ArchiveHeader {
+        cluster: status.cluster.clone(),
+        cluster_id: status.cluster_id,
+        created_at: wall_clock(),
+        build: BUILD.to_owned(),
+        ancestors: ancestors(document),
+        rest: Map::new(),
+    };
+    let modules = installed_files(home)?;
+    let content = ArchiveContent {
+        genesis: status.genesis.clone(),
+        document: document.clone(),
+        document_updates: status.document_updates,
+        modules: modules.iter().map(|(path, bytes)| (path.clone(), BASE64.encode(bytes))).collect(),
+        written_by: status.node,
+        rest: Map::new(),
+    };
+    let archive = Archive { head: head.clone(), content };
+    let bytes = archive.seal(&recipients, proof, &zeroize::Zeroizing::new(clock::random()?))?;
+    Ok((head, bytes))
+}
+
+/// The earlier clusters from whose backups that of `document` was restored.
+pub fn ancestors(document: &Value) -> AncestorClusters {
+    let known = document.get(ANCESTORS).and_then(Value::as_object);
+    let entry = |(id, at): (&String, &Value)| {
+        Some((id.parse().ok()?, serde_json::from_value(at.clone()).ok()?))
+    };
+    known.into_iter().flatten().filter_map(entry).collect()
+}
+
+/// Installs the modules of an archive into `home` and returns their paths. Existing files are kept.
+pub fn install_modules(
+    modules: &BTreeMap<String, String>,
+    home: &Home,
+) -> Result<Vec<String>, FileError> {
+    let mut installed = Vec::new();
+    for (name, content) in modules {
+        let is_plain = |part: &str| !part.is_empty() && part != "." && part != "..";
+        let path = home.modules_folder().join(name);
+        let Ok(bytes) = BASE64.decode(content.as_bytes()) else { continue };
+        if Path::new(name).is_absolute() || !name.split('/').all(is_plain) || path.exists() {
+            continue;
+        }
+        create_folder(path.parent().unwrap_or(home.root()))?;
+        write_atomic(&path, &bytes)?;
+        installed.push(name.clone());
+    }
+    Ok(installed)
+}
+
+/// Why a former holder of a secret is not a member.
+const LOST: &str = "not a member of the restored cluster";
+
+/// Limit of changes in one write, in bytes. An update of the document has at most 1 MiB.
+const BATCH_SIZE_MAX: usize = 512 * 1024;
+
+/// Keys that belong to the cluster itself or are handled separately.
+const OWN: [&str; 10] = [
+    "version", "cluster", MEMBERS, MACHINES, TICKETS, RETIRED, BACKUPS, ANCESTORS, SECRETS, CONFIG,
+];
+
+#[derive(Debug, thiserror::Error)]
+pub enum SecretRestoreError {
+    #[error(transparent)]
+    Seal(#[from] SealError),
+    #[error(transparent)]
+    Random(#[from] RandomError),
+}
+
+/// The changes, in order. The configuration and its rules are last.
+#[derive(Debug, Default)]
+pub struct RestoreChanges {
+    /// Changes in batches that are small enough for one write.
+    pub batches: Vec<Vec<DocumentChange>>,
+    /// Secrets that the key cannot decrypt. They are not restored.
+    pub lost: Vec<String>,
+}
+
+#[derive(Debug)]
+pub struct RestoreTarget {
+    pub writer: NodeId,
+    /// Its members. Other former holders of a secret may still know it.
+    pub members: BTreeSet<NodeId>,
+    /// For a new cluster: the clusters that it continues.
+    pub ancestors: Option<AncestorClusters>,
+}
+
+/// The changes that restore `document` in `place`. Secrets are encrypted for the member that writes.
+pub fn restored(
+    document: &Value,
+    key: &AgeIdentity,
+    place: &RestoreTarget,
+    now: Timestamp,
+) -> Result<RestoreChanges, SecretRestoreError> {
+    let mut changes = Vec::new();
+    let mut lost = Vec::new();
+    let mut set = |path: String, value: Value| changes.push(DocumentChange::Set { path, value });
+    let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();
+    // First, so that a repeated restore after an interruption recognises the cluster.
+    if let Some(ancestors) = &place.ancestors {
+        set(ANCESTORS.to_owned(), json!(ancestors));
+    }
+    // The new cluster has its own SSH key.
+    for (name, value) in section(SECRETS).filter(|(name, _)| *name != CLUSTER_KEY) {
+        match secret(document, value, key, place, now) {
+            Ok(record) => set(format!("{SECRETS}.{name}"), json!(record)),
+            Err(SecretRestoreError::Random(error)) => return Err(error.into()),
+            Err(SecretRestoreError::Seal(_)) => lost.push(name.clone()),
+        }
+    }
+    for (key, value) in document.as_object().into_iter().flatten() {
+        if !OWN.contains(&key.as_str()) {
+            set(FieldPath::root().join(key).to_string(), value.clone());
+        }
+    }
+    changes.push(DocumentChange::Unset { path: FieldPath::root().join(CONFIG).to_string() });
+    changes.extend(configuration(document.get(CONFIG)));
+    Ok(RestoreChanges { batches: batches(changes), lost })
+}
+
+/// The changes that write `layer` into the document of a new cluster.
+pub fn first_configuration(layer: &Value) -> Vec<Vec<DocumentChange>> {
+    batches(configuration(Some(layer)))
+}
+
+/// The configuration in parts, because its modules are too large for one write. Rules are last, because
+/// members act on them.
+fn configuration(config: Option<&Value>) -> Vec<DocumentChange> {
+    let root = FieldPath::root().join(CONFIG);
+    let set = |path: FieldPath, value: &Value| DocumentChange::Set {
+        path: path.to_string(),
+        value: value.clone(),
+    };
+    let (mut changes, mut rules) = (Vec::new(), None);
+    for (key, value) in config.and_then(Value::as_object).into_iter().flatten() {
+        match (key.as_str(), value) {
+            ("rules", rule) => rules = Some(set(root.join(key), rule)),
+            ("modules", Value::Object(modules)) => {
+                let folder = root.join(key);
+                changes.extend(modules.iter().map(|(name, value)| set(folder.join(name), value)));
+            }
+            (_, value) => changes.push(set(root.join(key), value)),
+        }
+    }
+    changes.extend(rules);
+    changes
+}
+
+/// The current value of a secret, encrypted for its holders that are members, the writing member and the
+/// recovery keys. The other holders are recorded, because they may know it.
+fn secret(
+    document: &Value,
+    value: &Value,
+    key: &AgeIdentity,
+    place: &RestoreTarget,
+    now: Timestamp,
+) -> Result<SecretRecord, SecretRestoreError> {
+    let record = serde_json::from_value::<SecretRecord>(value.clone());
+    let mut record = record.map_err(|_| SealError::NotSealed)?;
+    let current = record.current().map(|(id, value)| (id.to_owned(), value.clone()));
+    let (id, mut current) = current.ok_or(SealError::NotSealed)?;
+    let value_key = Decryptor::Recovery(key.clone()).value_key(&current)?;
+    let seed = Zeroizing::new(clock::random()?);
+    for holder in current.keys.keys().filter(|holder| !place.members.contains(holder)) {
+        let name = document[MEMBERS][holder.to_string()]["name"].as_str();
+        let name = name.map_or_else(|| Name::from_hostname(&holder.short()), Name::from_hostname);
+        let exposure = SecretExposure { name, value: id.clone(), reason: LOST.to_owned(), at: now };
+        current.exposed.insert(*holder, exposure);
+    }
+    current.keys.retain(|holder, _| place.members.contains(holder));
+    let sealed = seal_key(&value_key, AgeRecipient::of(place.writer), &seed)?;
+    current.keys.insert(place.writer, sealed);
+    record.values = [(id, current)].into();
+    Ok(record)
+}
+
+fn batches(changes: Vec<DocumentChange>) -> Vec<Vec<DocumentChange>> {
+    let mut batches: Vec<Vec<DocumentChange>> = Vec::new();
+    let mut size = usize::MAX;
+    for change in changes {
+        let length = json!(change).to_string().len();
+        if size.saturating_add(length) > BATCH_SIZE_MAX {
+            batches.push(Vec::new());
+            size = 0;
+        }
+        size += length;
+        if let Some(batch) = batches.last_mut() {
+            batch.push(change);
+        }
+    }
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn path(change: &DocumentChange) -> &str {
+        match change {
+            DocumentChange::Set { path, .. }
+            | DocumentChange::SetExact { path, .. }
+            | DocumentChange::Unset { path } => path,
+        }
+    }
+
+    #[test]
+    fn restore_writes_large_documents_in_batches_and_rules_last() {
+        let large = "x".repeat(400_000);
+        let document = json!({
+            "version": 1, "members": {"a": 1}, "tickets": {"t": 1}, "later": {"kept": true},
+            "machines": {"nonsense": 1}, "retired": {"i": {"name": "old"}},
+            "backups": {"nas": {}},
+            "config": {
+                "modules": {"a": {"files": &large}, "b": {"files": &large}, "c": {"files": &large}},
+                "rules": {"r": {"min": 1}},
+                "user": {"motto": "kept"},
+            },
+        });
+        let key = AgeIdentity::from_seed(&[1; 32]);
+        let restored = restored(&document, &key, &founded(1), Timestamp::from_millis(1)).unwrap();
+        let written: Vec<Vec<&str>> =
+            restored.batches.iter().map(|batch| batch.iter().map(path).collect()).collect();
+        assert_eq!(written.len(), 3, "{written:?}");
+        let all = written.concat();
+        let expected = [
+            "ancestors",
+            "later",
+            "config",
+            "config.modules.a",
+            "config.modules.b",
+            "config.modules.c",
+            "config.user",
+            "config.rules",
+        ];
+        assert_eq!(all, expected);
+        assert_eq!(restored.lost, Vec::<String>::new());
+    }
+
+    fn founded(writer: u64) -> RestoreTarget {
+        let writer = raptor_model::identity::testing::key(writer).node_id();
+        RestoreTarget { writer, members: [writer].into(), ancestors: Some(AncestorClusters::new()) }
+    }
+
+    #[test]
+    fn restore_asks_to_rotate_secrets_that_former_members_know() {
+        let (key, now) = (AgeIdentity::from_seed(&[1; 32]), Timestamp::from_millis(1));
+        let node = |seed: u64| raptor_model::identity::testing::key(seed).node_id();
+        let sealed = |text: &str| {
+            let holders = [node(1), node(2)];
+            let value =
+                raptor_store::secrets::seal(text, holders, &[key.recipient()], now, &[3; 32]);
+            json!({"values": {"a": value.unwrap()}})
+        };
+        let secrets = json!({"token": sealed("t"), CLUSTER_KEY: sealed("k")});
+        let document = json!({ "secrets": secrets });
+        let rotate = |place: &RestoreTarget| {
+            let restored = restored(&document, &key, place, now).unwrap();
+            let written = restored.batches.concat();
+            let DocumentChange::Set { path, value } =
+                &written[usize::from(place.ancestors.is_some())]
+            else {
+                panic!("{written:?}")
+            };
+            assert_eq!(path, "secrets.token");
+            assert!(!written.iter().any(|change| super::tests::path(change).contains(CLUSTER_KEY)));
+            let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
+            record.to_rotate().into_keys().collect::<Vec<_>>()
+        };
+        let living =
+            RestoreTarget { writer: node(1), members: [node(1), node(2)].into(), ancestors: None };
+        assert_eq!(rotate(&living), []);
+        let mut before = vec![node(1), node(2)];
+        before.sort();
+        assert_eq!(rotate(&founded(5)), before);
+    }
+}

@@ -1,0 +1,455 @@
+//! How a machine joins the cluster with a ticket: the join request, its answer, and the client that sends it.
+//!
+//! Tickets are signed, expiring invitations that fit on one line. Each has its own secret key, whose public
+//! half is in the document. Members only accept join requests with this key. They ignore it after the ticket
+//! has expired, is used up or was revoked.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::str::FromStr;
+use std::time::Duration;
+
+use data_encoding::BASE32_NOPAD;
+use raptor_api::BootstrapInfo;
+use raptor_mesh::interfaces::local_endpoints;
+use raptor_mesh::{Mesh, MeshOutput, MeshSettings, MeshSocket, SocketError};
+use raptor_model::{
+    ClusterId, Genesis, Name, NodeId, SecretKey, Signature, SigningDomain, Timestamp,
+};
+use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep_until, timeout};
+use zeroize::Zeroizing;
+
+/// A machine's join request. It is sent under the ticket's key and also proves the machine's own key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    pub node: NodeId,
+    pub name: Name,
+    pub endpoints: Vec<SocketAddr>,
+    /// The machine's signature over the cluster and the ticket (base32).
+    proof: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum JoinRequestError {
+    #[error("the join request is not valid")]
+    Malformed,
+    /// The machine does not have the key that it claims.
+    #[error("the join request is not signed with the machine's key")]
+    Forged,
+}
+
+/// Asks whether a ticket is valid, before anything changes on the new machine. This does not use up the
+/// ticket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TicketCheck {
+    /// The new machine's key, if it has one. A machine can join again with a ticket that it used up.
+    pub newcomer: Option<NodeId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JoinResponse {
+    Admitted(BootstrapInfo),
+    /// The answer to a [`TicketCheck`]: the ticket is valid.
+    Holds,
+    Refused(String),
+}
+
+impl JoinRequest {
+    /// A request to join `cluster` with the ticket `invitation`.
+    pub fn new(
+        key: &SecretKey,
+        name: Name,
+        endpoints: Vec<SocketAddr>,
+        cluster: &ClusterId,
+        invitation: NodeId,
+    ) -> Self {
+        let proof = key.sign(SigningDomain::Ticket, &proof_message(cluster, invitation));
+        Self { node: key.node_id(), name, endpoints, proof: proof.to_text() }
+    }
+
+    pub fn write(&self) -> Vec<u8> {
+        // Encoding cannot fail; an empty request would be refused.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Decodes a request and checks its signature.
+    pub fn read(
+        bytes: &[u8],
+        cluster: &ClusterId,
+        invitation: NodeId,
+    ) -> Result<Self, JoinRequestError> {
+        let request: Self =
+            serde_json::from_slice(bytes).map_err(|_| JoinRequestError::Malformed)?;
+        let proof = Signature::from_text(&request.proof).ok_or(JoinRequestError::Malformed)?;
+        if request.node.verify(SigningDomain::Ticket, &proof_message(cluster, invitation), &proof) {
+            Ok(request)
+        } else {
+            Err(JoinRequestError::Forged)
+        }
+    }
+}
+
+impl TicketCheck {
+    pub fn write(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub fn read(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
+impl JoinResponse {
+    pub fn write(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub fn read(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
+fn proof_message(cluster: &ClusterId, invitation: NodeId) -> Vec<u8> {
+    [b"enter\0".as_slice(), cluster.as_bytes(), invitation.as_bytes()].concat()
+}
+
+/// Time limit for joining. It allows several attempts at each address.
+const ENTER_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error(transparent)]
+    Ticket(#[from] InvalidTicket),
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    #[error(transparent)]
+    Random(#[from] RandomError),
+    #[error("the network failed")]
+    System(#[source] std::io::Error),
+    #[error("cluster {cluster} refused: {reason}")]
+    Refused { cluster: Name, reason: String },
+    #[error("no answer from {host} within {seconds} s at {endpoints}")]
+    NoAnswer { host: String, seconds: u64, endpoints: String },
+}
+
+/// Requests to join with `ticket`, for the machine with this `key` and preferably as `name`. A failed request
+/// does not use up the ticket.
+pub async fn join_with_ticket(
+    ticket: Ticket,
+    key: &SecretKey,
+    name: Name,
+) -> Result<BootstrapInfo, JoinError> {
+    let request =
+        JoinRequest::new(key, name, Vec::new(), &ticket.genesis.cluster_id(), ticket.id());
+    match ask(&ticket, key, request.write()).await? {
+        JoinResponse::Admitted(bootstrap) if bootstrap.genesis == ticket.genesis => Ok(bootstrap),
+        JoinResponse::Admitted(_) | JoinResponse::Holds => {
+            Err(refused(&ticket, "it answered for another cluster".to_owned()))
+        }
+        JoinResponse::Refused(reason) => Err(refused(&ticket, reason)),
+    }
+}
+
+/// Checks that `ticket` is valid for a machine, whose key is `newcomer` if it has one.
+pub async fn check_ticket(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(), JoinError> {
+    let question = TicketCheck { newcomer };
+    match ask(ticket, &ticket.key, question.write()).await? {
+        // An earlier build cannot read the question.
+        JoinResponse::Refused(reason) if reason != JoinRequestError::Malformed.to_string() => {
+            Err(refused(ticket, reason))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn refused(ticket: &Ticket, reason: String) -> JoinError {
+    JoinError::Refused { cluster: ticket.genesis.name.clone(), reason }
+}
+
+/// Sends `request` to the member that made the ticket, and waits for the answer.
+async fn ask(
+    ticket: &Ticket,
+    key: &SecretKey,
+    request: Vec<u8>,
+) -> Result<JoinResponse, JoinError> {
+    ticket.check_time(wall_clock())?;
+    let clock = Clock::start();
+    let mut socket = MeshSocket::bind(None)?;
+    let mut mesh = Mesh::new(
+        key.clone(),
+        ticket.genesis.cluster_id(),
+        MeshSettings::default(),
+        clock::random()?,
+        clock.now(),
+        wall_clock(),
+    );
+    if let Ok(bound) = socket.local_address() {
+        let own = local_endpoints(bound, &[]).unwrap_or_default();
+        mesh.set_local_endpoints(clock.now(), own.all());
+    }
+    let (host, endpoints) = (ticket.host, &ticket.endpoints);
+    mesh.request_join(clock.now(), &ticket.key, host, endpoints.clone(), request);
+    match timeout(ENTER_TIMEOUT, wait(&mut mesh, &mut socket, clock)).await {
+        Ok(answer) => answer.map_err(JoinError::System),
+        Err(_) => Err(JoinError::NoAnswer {
+            host: host.short(),
+            seconds: ENTER_TIMEOUT.as_secs(),
+            endpoints: endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+        }),
+    }
+}
+
+async fn wait(
+    mesh: &mut Mesh,
+    socket: &mut MeshSocket,
+    clock: Clock,
+) -> std::io::Result<JoinResponse> {
+    loop {
+        while let Some(output) = mesh.poll_output() {
+            match output {
+                MeshOutput::Transmit { destination, datagram } => {
+                    socket.send(destination, &datagram);
+                }
+                MeshOutput::JoinAnswered { response } => {
+                    if let Some(answer) = JoinResponse::read(&response) {
+                        return Ok(answer);
+                    }
+                }
+                _ => {}
+            }
+        }
+        socket.flush();
+        let due = mesh.poll_timeout().map(|due| Instant::from_std(clock.instant(due)));
+        tokio::select! {
+            ready = socket.ready() => {
+                ready?;
+                let now = clock.now();
+                socket.receive(|source, datagram| mesh.handle_datagram(now, source, datagram))?;
+            }
+            () = sleep_until(due.unwrap_or_else(far_future)) => {
+                mesh.handle_timeout(clock.now());
+            }
+        }
+    }
+}
+
+/// Later than every timeout in this module.
+fn far_future() -> Instant {
+    Instant::now() + ENTER_TIMEOUT * 2
+}
+
+/// Start of every ticket. The digit is the version of the format.
+const PREFIX: &str = "raptor1-";
+
+const TEXT_LENGTH_MAX: usize = 4096;
+
+pub const ENDPOINTS_MAX: usize = 8;
+
+#[derive(Clone)]
+pub struct Ticket {
+    pub genesis: Genesis,
+    /// The member that accepts the join request.
+    pub host: NodeId,
+    pub endpoints: Vec<SocketAddr>,
+    pub expires_at: Timestamp,
+    /// The secret key for the join request.
+    pub key: SecretKey,
+}
+
+#[derive(Serialize, Deserialize)]
+struct TicketBody {
+    genesis: Genesis,
+    host: NodeId,
+    endpoints: Vec<SocketAddr>,
+    expires_at: Timestamp,
+    seed: [u8; 32],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidTicket {
+    #[error("this is not a complete ticket: copy all of it, starting with \"raptor1-\"")]
+    Malformed,
+    /// The ticket was changed after it was signed.
+    #[error("this ticket was altered: its signature does not match")]
+    Forged,
+    #[error("this ticket expired at {at}; this machine's clock shows {now}")]
+    Expired {
+        at: Timestamp,
+        /// The time of this machine's clock, which may be wrong.
+        now: Timestamp,
+    },
+}
+
+impl Ticket {
+    pub fn id(&self) -> NodeId {
+        self.key.node_id()
+    }
+
+    /// The ticket as text, signed by `issuer`, which must be the ticket's host.
+    pub fn to_text(&self, issuer: &SecretKey) -> String {
+        let body = TicketBody {
+            genesis: self.genesis.clone(),
+            host: self.host,
+            endpoints: self.endpoints.iter().copied().take(ENDPOINTS_MAX).collect(),
+            expires_at: self.expires_at,
+            seed: *self.key.to_seed(),
+        };
+        // Encoding cannot fail; an empty ticket would be refused.
+        let mut bytes = Zeroizing::new(postcard::to_allocvec(&body).unwrap_or_default());
+        let signature = issuer.sign(SigningDomain::Ticket, &bytes);
+        bytes.extend_from_slice(&signature.to_bytes());
+        format!("{PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
+    }
+
+    pub fn check_time(&self, now: Timestamp) -> Result<(), InvalidTicket> {
+        let at = self.expires_at;
+        if now > at { Err(InvalidTicket::Expired { at, now }) } else { Ok(()) }
+    }
+}
+
+impl fmt::Debug for Ticket {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "Ticket({})", self.id().short())
+    }
+}
+
+impl FromStr for Ticket {
+    type Err = InvalidTicket;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.trim();
+        let digits = text.strip_prefix(PREFIX).ok_or(InvalidTicket::Malformed)?;
+        if text.len() > TEXT_LENGTH_MAX {
+            return Err(InvalidTicket::Malformed);
+        }
+        let bytes = Zeroizing::new(
+            BASE32_NOPAD
+                .decode(digits.to_ascii_uppercase().as_bytes())
+                .map_err(|_| InvalidTicket::Malformed)?,
+        );
+        let (body, signature) = bytes
+            .len()
+            .checked_sub(Signature::LENGTH)
+            .map(|length| bytes.split_at(length))
+            .ok_or(InvalidTicket::Malformed)?;
+        let signature: [u8; Signature::LENGTH] =
+            signature.try_into().map_err(|_| InvalidTicket::Malformed)?;
+        let (read, rest): (TicketBody, _) =
+            postcard::take_from_bytes(body).map_err(|_| InvalidTicket::Malformed)?;
+        if !rest.is_empty() || read.endpoints.len() > ENDPOINTS_MAX {
+            return Err(InvalidTicket::Malformed);
+        }
+        let signature = Signature::from_bytes(signature);
+        if !read.host.verify(SigningDomain::Ticket, body, &signature) {
+            return Err(InvalidTicket::Forged);
+        }
+        let seed = Zeroizing::new(read.seed);
+        let key = SecretKey::from_seed(&seed).map_err(|_| InvalidTicket::Malformed)?;
+        Ok(Self {
+            genesis: read.genesis,
+            host: read.host,
+            endpoints: read.endpoints,
+            expires_at: read.expires_at,
+            key,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Genesis;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    #[test]
+    fn join_request_must_be_signed_with_the_key_of_its_node() {
+        let (newcomer, other, ticket) = (key(1), key(2), key(3).node_id());
+        let name: Name = "new".parse().unwrap();
+        let cluster =
+            Genesis { founder: other.node_id(), nonce: 1, name: name.clone() }.cluster_id();
+        let request = JoinRequest::new(&newcomer, name, Vec::new(), &cluster, ticket);
+        assert_eq!(JoinRequest::read(&request.write(), &cluster, ticket).unwrap(), request);
+        assert_eq!(TicketCheck::read(&request.write()), None);
+        assert_eq!(
+            JoinRequest::read(&request.write(), &cluster, other.node_id()),
+            Err(JoinRequestError::Forged)
+        );
+        let stolen = JoinRequest { node: other.node_id(), ..request };
+        assert_eq!(
+            JoinRequest::read(&stolen.write(), &cluster, ticket),
+            Err(JoinRequestError::Forged)
+        );
+    }
+
+    #[test]
+    fn join_request_decoder_never_panics() {
+        let cluster = Genesis { founder: key(1).node_id(), nonce: 1, name: "a".parse().unwrap() }
+            .cluster_id();
+        let ticket = key(3).node_id();
+        bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
+            let _ = JoinRequest::read(bytes, &cluster, ticket);
+            let _ = JoinResponse::read(bytes);
+            let _ = TicketCheck::read(bytes);
+        });
+    }
+
+    fn ticket() -> (SecretKey, Ticket) {
+        let issuer = key(1);
+        let genesis =
+            Genesis { founder: issuer.node_id(), nonce: 7, name: "default".parse().unwrap() };
+        let ticket = Ticket {
+            genesis,
+            host: issuer.node_id(),
+            endpoints: vec!["192.0.2.1:4863".parse().unwrap()],
+            expires_at: Timestamp::from_millis(1_000),
+            key: key(2),
+        };
+        (issuer, ticket)
+    }
+
+    #[test]
+    fn ticket_can_be_written_as_text_and_read_back() {
+        let (issuer, ticket) = ticket();
+        let text = ticket.to_text(&issuer);
+        let read: Ticket = format!(" {text}\n").parse().unwrap();
+        assert_eq!(read.id(), ticket.id());
+        assert_eq!(read.genesis, ticket.genesis);
+        assert_eq!(read.endpoints, ticket.endpoints);
+        assert_eq!(read.check_time(Timestamp::from_millis(1_000)), Ok(()));
+        assert_eq!(
+            read.check_time(Timestamp::from_millis(1_001)),
+            Err(InvalidTicket::Expired {
+                at: Timestamp::from_millis(1_000),
+                now: Timestamp::from_millis(1_001)
+            })
+        );
+    }
+
+    #[test]
+    fn ticket_with_any_changed_character_is_refused() {
+        let (issuer, ticket) = ticket();
+        let text = ticket.to_text(&issuer);
+        for position in PREFIX.len()..text.len() {
+            let mut altered = text.clone().into_bytes();
+            altered[position] = if altered[position] == b'a' { b'b' } else { b'a' };
+            let altered = String::from_utf8(altered).unwrap();
+            assert!(altered.parse::<Ticket>().is_err(), "{position}");
+        }
+        assert_eq!("raptor1-".parse::<Ticket>().unwrap_err(), InvalidTicket::Malformed);
+        assert_eq!("hello".parse::<Ticket>().unwrap_err(), InvalidTicket::Malformed);
+    }
+
+    #[test]
+    fn ticket_parser_never_panics() {
+        bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
+            let text = format!("{PREFIX}{}", BASE32_NOPAD.encode(bytes));
+            let _ = text.parse::<Ticket>();
+            let _ = String::from_utf8_lossy(bytes).parse::<Ticket>();
+        });
+    }
+}

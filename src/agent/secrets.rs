@@ -1,0 +1,387 @@
+//! The cluster's secrets as an agent holds them. The [`Vault`] decrypts them on demand; [`change`] writes
+//! those that the members create themselves, such as the keys of certificates.
+//!
+//! They are encrypted again when their recipients change: for new members without the evicted ones, or for a
+//! new recovery key.
+//!
+//! One of them, the cluster's SSH key, is kept in `authorized_keys` of a machine that raptor created.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::DocumentChange;
+use raptor_machines::cluster_key::{ClusterKeyError, full_members};
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::recovery_key;
+use raptor_model::{
+    FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
+};
+use raptor_planner::machines::Rewrap;
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::{AgeRecipient, Decryptor, PROOF_SECRET, SealError, seal, seal_key};
+use raptor_sys::clock;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use zeroize::Zeroizing;
+
+use crate::exec::process;
+
+#[derive(Debug)]
+pub struct Vault {
+    openers: Vec<Decryptor>,
+    records: watch::Sender<Arc<SecretRecords>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VaultError {
+    #[error("there is no secret with this name")]
+    Unknown,
+    /// It is encrypted for others.
+    #[error("this machine has no key to decrypt it")]
+    NotForUs,
+    #[error("it cannot be decrypted: {0}")]
+    Broken(SealError),
+}
+
+impl Vault {
+    pub fn new(openers: Vec<Decryptor>) -> Self {
+        Self { openers, records: watch::Sender::default() }
+    }
+
+    pub fn replace(&self, records: Arc<SecretRecords>) {
+        self.records.send_if_modified(|known| {
+            let is_new = *known != records;
+            *known = records;
+            is_new
+        });
+    }
+
+    /// The encrypted secrets, and their changes.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<SecretRecords>> {
+        self.records.subscribe()
+    }
+
+    pub fn open(&self, name: &str) -> Result<Zeroizing<String>, VaultError> {
+        let records = self.records.borrow();
+        let record = records.iter().find(|(known, _)| known.as_str() == name);
+        let (_, value) =
+            record.and_then(|(_, record)| record.current()).ok_or(VaultError::Unknown)?;
+        let mut refused = VaultError::NotForUs;
+        for opener in &self.openers {
+            match opener.open(value) {
+                Ok(text) => return Ok(text),
+                Err(SealError::WrongKey) => {}
+                Err(error) => refused = VaultError::Broken(error),
+            }
+        }
+        Err(refused)
+    }
+
+    /// The id of a secret's current value; none if there is no such secret.
+    pub fn version(&self, name: &str) -> Option<String> {
+        let records = self.records.borrow();
+        let (_, record) = records.iter().find(|(known, _)| known.as_str() == name)?;
+        record.current().map(|(id, _)| id.to_owned())
+    }
+
+    /// The same as a function, for drivers.
+    pub fn source(self: &Arc<Self>) -> SecretLookup {
+        let vault = Arc::clone(self);
+        Arc::new(move |name| vault.open(name).map_err(|error| error.to_string()))
+    }
+}
+
+/// The change to `document` for a new value of the secret `name`. `public` is stored beside it in the clear.
+pub fn change(
+    document: &Value,
+    name: &str,
+    note: &str,
+    text: &str,
+    public: String,
+    now: Timestamp,
+) -> Result<DocumentChange, ClusterKeyError> {
+    let recovery = recovery_key::recipients(document).unwrap_or_default();
+    let seed = zeroize::Zeroizing::new(clock::random()?);
+    let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
+    value.public = Some(public);
+    let id = clock::value_id()?;
+    let path = format!("{SECRETS}.{name}");
+    let is_known = document.pointer(&format!("/{SECRETS}/{name}/values")).is_some();
+    Ok(if is_known {
+        DocumentChange::Set { path: format!("{path}.values.{id}"), value: json!(value) }
+    } else {
+        let values = [(id, value)].into();
+        let record = SecretRecord { note: note.to_owned(), values, ..SecretRecord::default() };
+        DocumentChange::Set { path, value: json!(record) }
+    })
+}
+
+/// A value's key, encrypted for each new recipient.
+#[derive(Debug, Clone, Default)]
+pub struct RewrappedKeys {
+    pub members: BTreeMap<NodeId, String>,
+    /// By public half of the recovery key.
+    pub recovery: BTreeMap<String, String>,
+}
+
+/// The changes for `rewrap`.
+///
+/// An evicted member is recorded with the value that it knows. In a split network, both parts may evict a
+/// member that knows different values. Both records then stay true when the parts merge.
+pub fn rewrap_changes(
+    rewrap: &Rewrap,
+    rewrapped: RewrappedKeys,
+    now: Timestamp,
+) -> Vec<FieldChange> {
+    let values = FieldPath::root().join(SECRETS).join(rewrap.secret.as_str()).join("values");
+    let value = values.join(&rewrap.value);
+    let (keys, recovery) = (value.join("keys"), value.join("recovery"));
+    let set = |path: FieldPath, value| FieldChange::Set { path, value };
+    let unset = |path: FieldPath| FieldChange::Unset { path };
+    let mut changes = Vec::new();
+    for (node, sealed) in rewrapped.members {
+        changes.push(set(keys.join(node.to_string()), json!(sealed)));
+    }
+    for (public, sealed) in rewrapped.recovery {
+        changes.push(set(recovery.join(public), json!(sealed)));
+    }
+    for (node, (name, reason)) in &rewrap.remove {
+        let exposure = SecretExposure {
+            name: name.clone(),
+            value: rewrap.value.clone(),
+            reason: (*reason).to_owned(),
+            at: now,
+        };
+        changes.push(unset(keys.join(node.to_string())));
+        changes.push(set(value.join("exposed").join(node.to_string()), json!(exposure)));
+    }
+    changes.extend(rewrap.remove_recovery.iter().map(|public| unset(recovery.join(public))));
+    changes.extend(rewrap.forget.iter().map(|id| unset(values.join(id))));
+    changes
+}
+
+/// The secrets that nobody could read with a new recovery key: neither one of `openers` nor a running member
+/// can decrypt them.
+pub fn unreadable<'s>(
+    secrets: &'s SecretRecords,
+    openers: &[Decryptor],
+    running: &BTreeSet<NodeId>,
+) -> Vec<&'s Name> {
+    let is_lost = |(name, record): &(&Name, &SecretRecord)| {
+        // The signing key of backups is derived from the recovery key.
+        name.as_str() != PROOF_SECRET
+            && record.current().is_some_and(|(_, value)| {
+                !value.keys.keys().any(|node| running.contains(node))
+                    && !openers.iter().any(|opener| opener.value_key(value).is_ok())
+            })
+    };
+    secrets.iter().filter(is_lost).map(|(name, _)| name).collect()
+}
+
+/// The changes that let the recovery key `to` read every secret that one of `openers` can read.
+pub fn for_recovery_key(
+    secrets: &SecretRecords,
+    openers: &[Decryptor],
+    to: AgeRecipient,
+) -> Result<Vec<DocumentChange>, Box<dyn std::error::Error + Send + Sync>> {
+    let mut changes = Vec::new();
+    for (name, record) in secrets.iter().filter(|(name, _)| name.as_str() != PROOF_SECRET) {
+        let Some((id, value)) = record.current() else { continue };
+        let key = openers.iter().find_map(|opener| opener.value_key(value).ok());
+        let Some(key) = key else { continue };
+        let seed = Zeroizing::new(clock::random::<32>()?);
+        let value = json!(seal_key(&key, to, &seed)?);
+        let values = FieldPath::root().join(SECRETS).join(name.as_str()).join("values");
+        let path = values.join(id).join("recovery").join(to.to_string()).to_string();
+        changes.push(DocumentChange::Set { path, value });
+    }
+    Ok(changes)
+}
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Limit of the script's output in an error message, in bytes.
+const OUTPUT_LENGTH_MAX: usize = 1024;
+
+/// Writes the line `$2` into the file of the user `$1`. It replaces the line that ends with the same word.
+/// Other lines stay as they are, and the file is replaced atomically.
+const SCRIPT: &str = r#"
+set -eu
+umask 077
+home=
+while IFS=: read -r name _ _ _ _ folder _; do
+  if [ "$name" = "$1" ]; then home=$folder; break; fi
+done </etc/passwd
+[ -n "$home" ] && [ -d "$home" ] || { echo "$1 has no home folder"; exit 1; }
+owner=$(stat -c %u:%g "$home")
+folder=$home/.ssh file=$home/.ssh/authorized_keys mark=${2##* }
+[ -d "$folder" ] || { mkdir "$folder"; chown "$owner" "$folder"; }
+if [ -f "$file" ] && grep -qxF -e "$2" "$file" && [ "$(grep -c -e " $mark\$" "$file")" = 1 ]; then
+  exit 0
+fi
+new=$file.raptor-$$
+trap 'rm -f "$new"' EXIT
+{ if [ -f "$file" ]; then grep -v -e " $mark\$" "$file" || :; fi; printf '%s\n' "$2"; } >"$new"
+chown "$owner" "$new"
+mv "$new" "$file"
+"#;
+
+/// Allows the key in `line` to log in as `user`. It replaces an earlier key with the same last word.
+pub async fn keep_authorized(user: &str, line: &str) -> Result<(), String> {
+    let argv = ["sh", "-c", SCRIPT, "sh", user, line].map(str::to_owned);
+    match process::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {
+        (0, _) => Ok(()),
+        (status, output) => Err(format!("exit status {status}: {}", output.trim())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{SecretRecord, Timestamp};
+    use raptor_planner::machines::EVICTED;
+    use raptor_store::document::Document;
+    use raptor_store::document::testing::{admission, genesis, set, sync, write};
+    use raptor_store::secrets::{AgeIdentity, Decryptor, seal};
+
+    use super::*;
+
+    #[test]
+    fn only_recipients_can_decrypt_a_secret_and_get_its_latest_value() {
+        let record = |holder: u64| {
+            let value = |text: &str, at: u8| {
+                let holders = [key(holder).node_id()];
+                seal(text, holders, &[], Timestamp::from_millis(at.into()), &[at; 32]).unwrap()
+            };
+            let values =
+                [("b".to_owned(), value("old", 1)), ("a".to_owned(), value("new", 2))].into();
+            SecretRecord { values, ..SecretRecord::default() }
+        };
+        let name = |text: &str| text.parse().unwrap();
+        let vault = Arc::new(Vault::new(vec![Decryptor::member(&key(1))]));
+        assert_eq!(vault.open("mine"), Err(VaultError::Unknown));
+        let mut broken = record(1);
+        let value = broken.values.get_mut("a").unwrap();
+        value.sealed = value.sealed.replacen(|character| character != 'A', "A", 200);
+        let records =
+            [(name("mine"), record(1)), (name("theirs"), record(2)), (name("broken"), broken)];
+        vault.replace(Arc::new(records.into()));
+        assert_eq!(vault.open("mine").unwrap().as_str(), "new");
+        assert_eq!(vault.open("theirs"), Err(VaultError::NotForUs));
+        assert!(matches!(vault.open("broken"), Err(VaultError::Broken(_))));
+        assert_eq!(
+            (vault.source())("theirs").unwrap_err(),
+            "this machine has no key to decrypt it"
+        );
+    }
+
+    #[test]
+    fn full_members_read_the_secret_and_a_new_value_keeps_the_old_one() {
+        let (full, worker) = (key(1), key(2));
+        let mut document = json!({"members": {
+            full.node_id().to_string(): {"role": "full"},
+            worker.node_id().to_string(): {"role": "worker"},
+        }});
+        let now = Timestamp::from_millis(5);
+        let made = change(&document, "tls-a", "note", "key", "chain".to_owned(), now).unwrap();
+        let DocumentChange::Set { path, value } = made else { panic!("nothing is set") };
+        assert_eq!(path, "secrets.tls-a");
+        let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
+        let (_, current) = record.current().unwrap();
+        assert_eq!(current.public.as_deref(), Some("chain"));
+        assert_eq!(Decryptor::member(&full).open(current).unwrap().as_str(), "key");
+        assert!(Decryptor::member(&worker).open(current).is_err());
+        document["secrets"] = json!({ "tls-a": value });
+        let made = change(&document, "tls-a", "note", "new", String::new(), now).unwrap();
+        let DocumentChange::Set { path, .. } = made else { panic!("nothing is set") };
+        assert!(path.starts_with("secrets.tls-a.values."), "{path}");
+    }
+
+    const AT: Timestamp = Timestamp::from_millis(5);
+
+    fn value(id: &str, set_at: u64, holder: NodeId) -> serde_json::Value {
+        let set_at = Timestamp::from_millis(set_at);
+        json!({"values": {id: {"set_at": set_at, "sealed": "", "keys": {holder.to_string(): ""}}}})
+    }
+
+    fn evicted_for(node: NodeId, value: &str) -> Vec<FieldChange> {
+        let rewrap = Rewrap {
+            secret: "token".parse().unwrap(),
+            value: value.to_owned(),
+            add: Vec::new(),
+            add_recovery: Vec::new(),
+            remove: [(node, ("m".parse().unwrap(), EVICTED))].into(),
+            remove_recovery: Vec::new(),
+            forget: Vec::new(),
+        };
+        rewrap_changes(&rewrap, RewrappedKeys::default(), AT)
+    }
+
+    /// Both parts of a split network evict the same member, and one of them has set a new value. The other
+    /// made `noise` more writes, so it wins where both wrote.
+    #[test]
+    fn evicted_member_is_listed_as_knowing_a_secret_after_a_partition() {
+        for noise in [0, 20] {
+            let (first, second, gone) = (key(1), key(2), key(3).node_id());
+            let mut here = Document::new(genesis(&first), first.node_id());
+            let founding = [
+                admission(first.node_id()),
+                admission(second.node_id()),
+                set("secrets.token", value("old", 1, gone)),
+            ];
+            write(&mut here, &first, &founding);
+            let mut there = Document::new(genesis(&first), second.node_id());
+            sync(&here, &mut there);
+            for number in 0..noise {
+                write(&mut here, &first, &[set("config.noise", number)]);
+            }
+            write(&mut here, &first, &evicted_for(gone, "old"));
+            write(&mut there, &second, &[set("secrets.token", value("new", 2, gone))]);
+            write(&mut there, &second, &evicted_for(gone, "new"));
+            sync(&here, &mut there);
+            sync(&there, &mut here);
+            let secrets = here.secrets();
+            let record = &secrets[&"token".parse().unwrap()];
+            let (id, value) = record.current().unwrap();
+            assert_eq!((id, value.keys.len()), ("new", 0));
+            let listed = record.to_rotate();
+            assert_eq!(listed.get(&gone).map(|known| known.value.as_str()), Some("new"), "{noise}");
+        }
+    }
+
+    #[test]
+    fn secret_without_a_running_reader_moves_to_the_new_recovery_key() {
+        let [old, new] = [1, 2].map(|seed| AgeIdentity::from_seed(&[seed; 32]));
+        let member = key(1);
+        let now = Timestamp::from_millis(1);
+        let sealed = |readers: Vec<NodeId>| {
+            let value = seal("x", readers, &[old.recipient()], now, &[3; 32]).unwrap();
+            SecretRecord { values: [("v".to_owned(), value)].into(), ..SecretRecord::default() }
+        };
+        let secrets: SecretRecords = [
+            ("held".parse().unwrap(), sealed(vec![member.node_id()])),
+            ("unheld".parse().unwrap(), sealed(Vec::new())),
+        ]
+        .into();
+        let running = [member.node_id()].into();
+        let lost = |openers: &[Decryptor], running: &BTreeSet<NodeId>| {
+            let lost = unreadable(&secrets, openers, running);
+            lost.into_iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(lost(&[], &running), ["unheld"]);
+        assert_eq!(lost(&[], &BTreeSet::new()), ["held", "unheld"]);
+        let openers = [Decryptor::Recovery(old)];
+        assert_eq!(lost(&openers, &BTreeSet::new()), [""; 0]);
+
+        let changes = for_recovery_key(&secrets, &openers, new.recipient()).unwrap();
+        assert_eq!(changes.len(), 2);
+        let DocumentChange::Set { path, value } = &changes[1] else { panic!("{changes:?}") };
+        assert_eq!(*path, format!("secrets.unheld.values.v.recovery.{}", new.recipient()));
+        let (_, mut moved) = secrets.into_iter().next_back().unwrap();
+        let moved = moved.values.get_mut("v").unwrap();
+        moved.recovery = [(new.recipient().to_string(), value.as_str().unwrap().to_owned())].into();
+        assert_eq!(Decryptor::Recovery(new).open(moved).unwrap().as_str(), "x");
+    }
+}

@@ -1,0 +1,308 @@
+//! What an agent keeps on disk. A separate thread does all writing, so that a slow disk never delays a
+//! heartbeat.
+//!
+//! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in memory, and a
+//! cluster whose agents all stopped at once could not reconnect.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+
+use raptor_api::BootstrapPeer;
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_model::{Json, Timestamp};
+use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
+use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{FileError, read_bounded, write_atomic};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+const VERSION: u32 = 1;
+
+/// Limit of saved members. Some of so many will still have their old address.
+pub(crate) const PEERS_MAX: usize = 1_000;
+
+const SIZE_MAX: u64 = 4 * 1024 * 1024;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct PeersFile {
+    version: u32,
+    peers: Vec<BootstrapPeer>,
+}
+
+/// Loads the saved members. The file is optional: if it is missing, damaged or newer than this version, the
+/// result is empty.
+pub(crate) fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
+    let path = home.peers_file();
+    if !path.exists() {
+        return Vec::new();
+    }
+    let read = read_bounded(&path, SIZE_MAX).ok();
+    let file = read.and_then(|text| serde_json::from_slice::<PeersFile>(&text).ok());
+    let Some(mut file) = file.filter(|file| file.version == VERSION) else {
+        tracing::warn!(path = %path.display(), "file ignored, because it is not valid");
+        return Vec::new();
+    };
+    file.peers.truncate(PEERS_MAX);
+    file.peers
+}
+
+pub(crate) fn peers_written_at(home: &Home) -> Option<Timestamp> {
+    let written = std::fs::metadata(home.peers_file()).and_then(|metadata| metadata.modified());
+    written.ok().map(Timestamp::from)
+}
+
+pub(crate) fn save_peers(home: &Home, peers: Vec<BootstrapPeer>) -> Result<(), FileError> {
+    // Encoding cannot fail; an empty file would be ignored.
+    let file = PeersFile { version: VERSION, peers };
+    write_atomic(&home.peers_file(), &serde_json::to_vec(&file).unwrap_or_default())
+}
+
+/// Limit of jobs that share one flush.
+const GROUP_MAX: usize = 64;
+
+#[derive(Debug)]
+enum StorageJob {
+    /// Append these batches and flush. Each job is answered by one [`StorageResult::Appended`], in order.
+    Append {
+        batches: Vec<Batch>,
+        attempt: u64,
+    },
+    /// Write the document anew. Answered by [`StorageResult::Rewritten`].
+    Rewrite {
+        snapshot: Snapshot,
+        attempt: u64,
+    },
+    Record(Vec<HistoryEntry>),
+    Export(Json),
+    Peers(Vec<BootstrapPeer>),
+    /// Another member has the same document, so damaged files are not needed.
+    ForgetDamage,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StorageResult {
+    /// The oldest waiting batches are on disk, or were refused.
+    Appended {
+        outcome: Result<(), String>,
+        is_rewrite_due: bool,
+    },
+    Rewritten(Result<(), String>),
+}
+
+/// The thread's queue. The caller limits the number of queued appends; each other kind of job is queued at
+/// most once.
+#[derive(Debug)]
+pub struct Storage {
+    jobs: Option<Sender<StorageJob>>,
+    /// Changes when the disk has refused a batch: what was queued before builds on it.
+    attempt: u64,
+    waiting: Arc<QueuedJobs>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Kinds of jobs that are queued at most once.
+#[derive(Debug, Default)]
+struct QueuedJobs {
+    export: AtomicBool,
+    rewrite: AtomicBool,
+    peers: AtomicBool,
+}
+
+impl Storage {
+    /// Starts the thread. The receiver returns the results in the order of the jobs.
+    pub fn start(
+        store: DocumentStore,
+        home: Home,
+    ) -> std::io::Result<(Self, mpsc::UnboundedReceiver<StorageResult>)> {
+        let (jobs, queue) = channel();
+        // Its length is limited by the queued appends: one result each.
+        let (outcomes, receiver) = mpsc::unbounded_channel();
+        let waiting = Arc::new(QueuedJobs::default());
+        let worker = StorageWorker::new(store, home, outcomes, Arc::clone(&waiting));
+        let thread = std::thread::Builder::new()
+            .name("storage".to_owned())
+            .spawn(move || worker.work(&queue))?;
+        Ok((Self { jobs: Some(jobs), attempt: 0, waiting, thread: Some(thread) }, receiver))
+    }
+
+    /// Writes and flushes `batches` after everything that was queued before. Returns false if the thread has
+    /// crashed.
+    pub fn append(&self, batches: Vec<Batch>) -> bool {
+        self.queue(StorageJob::Append { batches, attempt: self.attempt })
+    }
+
+    /// Identifies the batches that fail together.
+    pub fn attempt(&self) -> u64 {
+        self.attempt
+    }
+
+    /// Continues after a refused batch. All that was queued before is refused, too.
+    pub fn resume(&mut self) {
+        self.attempt += 1;
+    }
+
+    /// Writes the document anew, unless that is queued already.
+    pub fn rewrite(&self, snapshot: impl FnOnce() -> Snapshot) {
+        if !self.waiting.rewrite.swap(true, Ordering::AcqRel) {
+            self.queue(StorageJob::Rewrite { snapshot: snapshot(), attempt: self.attempt });
+        }
+    }
+
+    /// Appends to the history. The caller limits how often: at most once for each append.
+    pub fn record(&self, entries: Vec<HistoryEntry>) {
+        if !entries.is_empty() {
+            self.queue(StorageJob::Record(entries));
+        }
+    }
+
+    /// Removes the copies of damaged files.
+    pub fn forget_damage(&self) {
+        self.queue(StorageJob::ForgetDamage);
+    }
+
+    /// Writes the readable export. Returns false if an earlier one is still queued.
+    pub fn export(&self, json: impl FnOnce() -> Json) -> bool {
+        !self.waiting.export.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Export(json()))
+    }
+
+    /// Saves the endpoints of the other members. Returns false if an earlier list is still queued.
+    pub fn remember(&self, peers: impl FnOnce() -> Vec<BootstrapPeer>) -> bool {
+        !self.waiting.peers.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Peers(peers()))
+    }
+
+    fn queue(&self, job: StorageJob) -> bool {
+        self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok())
+    }
+}
+
+impl Drop for Storage {
+    fn drop(&mut self) {
+        self.jobs = None;
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+struct StorageWorker {
+    store: DocumentStore,
+    history: HistoryWriter,
+    home: Home,
+    outcomes: mpsc::UnboundedSender<StorageResult>,
+    waiting: Arc<QueuedJobs>,
+    /// The last attempt of which the disk refused a batch.
+    refused: Option<u64>,
+}
+
+impl StorageWorker {
+    fn new(
+        store: DocumentStore,
+        home: Home,
+        outcomes: mpsc::UnboundedSender<StorageResult>,
+        waiting: Arc<QueuedJobs>,
+    ) -> Self {
+        let history = HistoryWriter::new(&home.document_folder(), HistoryLimits::default());
+        Self { store, history, home, outcomes, waiting, refused: None }
+    }
+
+    fn work(mut self, jobs: &Receiver<StorageJob>) {
+        let mut next = jobs.recv().ok();
+        while let Some(job) = next {
+            next = match job {
+                StorageJob::Append { batches, attempt } => self.append(batches, attempt, jobs),
+                other => {
+                    self.tidy(other);
+                    None
+                }
+            };
+            next = next.or_else(|| jobs.recv().ok());
+        }
+    }
+
+    fn tidy(&mut self, job: StorageJob) {
+        match job {
+            StorageJob::Append { .. } => {}
+            StorageJob::Rewrite { snapshot, attempt } => {
+                let outcome = self.attempt(attempt, |store| store.rewrite(&snapshot));
+                self.waiting.rewrite.store(false, Ordering::Release);
+                let _ = self.outcomes.send(StorageResult::Rewritten(outcome));
+            }
+            StorageJob::Record(entries) => {
+                let written = self.history.append(&entries, wall_clock());
+                tidied("history", written.map_err(|error| chain(&error)));
+            }
+            StorageJob::Export(json) => {
+                self.waiting.export.store(false, Ordering::Release);
+                let written = store::export(&json, &self.home.export_file());
+                tidied("readable export", written.map_err(|error| chain(&error)));
+            }
+            StorageJob::Peers(peers) => {
+                self.waiting.peers.store(false, Ordering::Release);
+                let saved = save_peers(&self.home, peers);
+                tidied("list of members' endpoints", saved.map_err(|error| chain(&error)));
+            }
+            StorageJob::ForgetDamage => self.store.forget_damage(),
+        }
+    }
+
+    /// Uses the store, unless a batch was refused on which this job builds.
+    fn attempt(
+        &mut self,
+        attempt: u64,
+        work: impl FnOnce(&mut DocumentStore) -> Result<(), DocumentStoreError>,
+    ) -> Result<(), String> {
+        if self.refused >= Some(attempt) {
+            return Err("an earlier change could not be written".to_owned());
+        }
+        work(&mut self.store).map_err(|error| chain(&error))
+    }
+
+    /// Appends, together with the appends that follow in the queue. Returns the next other job: the order
+    /// must be kept.
+    fn append(
+        &mut self,
+        batches: Vec<Batch>,
+        attempt: u64,
+        jobs: &Receiver<StorageJob>,
+    ) -> Option<StorageJob> {
+        let mut groups = vec![batches];
+        let mut next = None;
+        while groups.len() < GROUP_MAX {
+            match jobs.try_recv() {
+                Ok(StorageJob::Append { batches, attempt: same }) if same == attempt => {
+                    groups.push(batches);
+                }
+                Ok(other) => {
+                    next = Some(other);
+                    break;
+                }
+                Err(_) => break,
+            }
+        }
+        let outcome = self.attempt(attempt, |store| store.append(&groups));
+        if outcome.is_err() {
+            self.refused = self.refused.max(Some(attempt));
+        }
+        let is_rewrite_due = self.store.is_rewrite_due();
+        for _ in 0..groups.len() {
+            let _ = self
+                .outcomes
+                .send(StorageResult::Appended { outcome: outcome.clone(), is_rewrite_due });
+        }
+        next
+    }
+}
+
+/// Logs a failure of a job that nobody waits for. The next one makes up for it.
+fn tidied(what: &str, done: Result<(), String>) {
+    if let Err(error) = done {
+        tracing::warn!(%error, "the {what} could not be written");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,127 @@
+use raptor_model::Timestamp;
+use raptor_model::identity::testing::key;
+use raptor_store::document::testing::{genesis, set};
+use raptor_store::document::{Document, OpenedStore};
+
+use super::*;
+
+fn open(folder: &std::path::Path) -> OpenedStore {
+    DocumentStore::open(&folder.join("document"), &genesis(&key(1)), key(1).node_id()).unwrap()
+}
+
+/// Runs the worker with all `jobs` queued, and returns its answers.
+fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<StorageResult> {
+    let OpenedStore { mut store, document, .. } = open(folder);
+    store.rewrite(&document.snapshot()).unwrap();
+    let (outcomes, mut receiver) = mpsc::unbounded_channel();
+    let (sender, queue) = channel();
+    for job in jobs {
+        sender.send(job).unwrap();
+    }
+    drop(sender);
+    let home = Home::new(folder);
+    std::fs::create_dir_all(home.agent_folder()).unwrap();
+    StorageWorker::new(store, home, outcomes, Arc::default()).work(&queue);
+    std::iter::from_fn(|| receiver.try_recv().ok()).collect()
+}
+
+fn batch(document: &mut Document, path: &str, value: &str) -> Batch {
+    document.write(&key(1), Timestamp::default(), "", &[set(path, value)]).unwrap().unwrap()
+}
+
+fn stored(is_rewrite_due: bool) -> StorageResult {
+    StorageResult::Appended { outcome: Ok(()), is_rewrite_due }
+}
+
+#[test]
+fn what_waits_around_a_rewrite_is_there_afterwards() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut document = Document::new(genesis(&key(1)), key(1).node_id());
+    let long = "x".repeat(600_000);
+    let before = vec![
+        batch(&mut document, "config.a", &long),
+        batch(&mut document, "config.b", &long),
+        batch(&mut document, "config.a", "short"),
+    ];
+    let snapshot = document.snapshot();
+    let after = batch(&mut document, "config.after", "1");
+    let jobs = vec![
+        StorageJob::Append { batches: before, attempt: 0 },
+        StorageJob::Rewrite { snapshot, attempt: 0 },
+        StorageJob::Append { batches: vec![after], attempt: 0 },
+        StorageJob::Export(document.text()),
+    ];
+    assert_eq!(
+        work(folder.path(), jobs),
+        [stored(true), StorageResult::Rewritten(Ok(())), stored(false)]
+    );
+    let opened = open(folder.path());
+    assert_eq!(opened.document.value(), document.value());
+    assert!(opened.notes.is_empty(), "{:?}", opened.notes);
+    assert!(Home::new(folder.path()).export_file().exists());
+}
+
+#[test]
+fn each_append_in_a_group_gets_its_own_answer() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut document = Document::new(genesis(&key(1)), key(1).node_id());
+    let jobs = (0..=GROUP_MAX * 2)
+        .map(|index| batch(&mut document, "config.a", &index.to_string()))
+        .map(|batch| StorageJob::Append { batches: vec![batch], attempt: 0 })
+        .collect();
+    assert_eq!(work(folder.path(), jobs), vec![stored(false); GROUP_MAX * 2 + 1]);
+    assert_eq!(open(folder.path()).document.value(), document.value());
+}
+
+#[test]
+fn what_builds_on_a_refused_change_is_refused_until_the_agent_goes_on() {
+    let folder = tempfile::tempdir().unwrap();
+    let (outcomes, mut receiver) = mpsc::unbounded_channel();
+    let home = Home::new(folder.path());
+    let OpenedStore { mut store, document, .. } = open(folder.path());
+    store.rewrite(&document.snapshot()).unwrap();
+    let mut worker = StorageWorker::new(store, home, outcomes, Arc::default());
+    worker.refused = Some(3);
+    let mut document = Document::new(genesis(&key(1)), key(1).node_id());
+    let batches = vec![batch(&mut document, "config.a", "1")];
+    let (sender, queue) = channel();
+    sender.send(StorageJob::Append { batches: batches.clone(), attempt: 3 }).unwrap();
+    sender.send(StorageJob::Append { batches, attempt: 4 }).unwrap();
+    drop(sender);
+    worker.work(&queue);
+    assert!(matches!(receiver.try_recv(), Ok(StorageResult::Appended { outcome: Err(_), .. })));
+    assert_eq!(receiver.try_recv(), Ok(stored(false)));
+}
+
+#[test]
+fn one_export_and_one_rewrite_wait_at_most() {
+    let (jobs, queue) = channel();
+    let storage = Storage { jobs: Some(jobs), attempt: 0, waiting: Arc::default(), thread: None };
+    let document = Document::new(genesis(&key(1)), key(1).node_id());
+    assert!(storage.export(|| document.text()));
+    assert!(!storage.export(|| unreachable!("it is not asked for")));
+    storage.rewrite(|| document.snapshot());
+    storage.rewrite(|| unreachable!("it is not asked for"));
+    assert_eq!(queue.try_iter().count(), 2);
+}
+
+#[test]
+fn saved_peers_are_loaded_and_damaged_peer_files_are_ignored() {
+    let folder = tempfile::tempdir().unwrap();
+    let home = Home::new(folder.path());
+    std::fs::create_dir(home.agent_folder()).unwrap();
+    assert!(load_peers(&home).is_empty());
+    let mut counter = 0u64;
+    let key = raptor_model::SecretKey::generate(|seed| {
+        counter += 1;
+        seed[..8].copy_from_slice(&counter.to_le_bytes());
+    });
+    let endpoints = vec!["192.0.2.1:4863".parse().unwrap()];
+    let peers = vec![BootstrapPeer { id: key.node_id(), endpoints }];
+    save_peers(&home, peers.clone()).unwrap();
+    assert_eq!(load_peers(&home), peers);
+    for damaged in ["", "{", r#"{"version":2,"peers":[]}"#] {
+        std::fs::write(home.peers_file(), damaged).unwrap();
+        assert!(load_peers(&home).is_empty(), "{damaged}");
+    }
+}

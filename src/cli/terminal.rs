@@ -1,0 +1,515 @@
+//! The user's terminal: raw mode, which is always reset, hidden input, and sessions on other machines,
+//! through their agents or the user's `ssh`.
+
+use std::fs::File;
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::os::fd::AsRawFd as _;
+use std::process::Stdio;
+use std::time::Duration;
+
+use raptor_api::request::OpenTerminal;
+use raptor_api::{
+    ApiClient, ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest,
+};
+use raptor_model::text_decoding::{decode, without_marks};
+use rustix::fs::MemfdFlags;
+use rustix::process::{Pid, Signal};
+use rustix::termios::{LocalModes, OptionalActions, Termios};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
+use zeroize::Zeroizing;
+
+use crate::cli::error::{CliError, ExitStatus, OTHER_VERSION};
+
+/// Maximum length of a typed secret, in bytes.
+const TYPED_LENGTH_MAX: usize = 4096;
+
+/// Control keys as the terminal sends them in raw mode.
+const CTRL_C: u8 = 0x03;
+const CTRL_D: u8 = 0x04;
+const BACKSPACE: u8 = 0x08;
+const CTRL_U: u8 = 0x15;
+const DELETE: u8 = 0x7f;
+
+/// Reads one line: hidden from the terminal, or from standard input if there is no terminal.
+pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CliError> {
+    let mut stdin = std::io::stdin().lock();
+    if !stdin.is_terminal() {
+        return read(&mut stdin);
+    }
+    let mut stderr = std::io::stderr();
+    // Hide the input before the prompt appears, because the user may type at once.
+    let hidden = TerminalModeGuard::hidden()?;
+    stderr.write_all(prompt.as_bytes())?;
+    stderr.flush()?;
+    let secret = read_keys(&mut stdin);
+    drop(hidden);
+    stderr.write_all(b"\n")?;
+    secret
+}
+
+/// Reads a text of at most `size_max` bytes: one hidden line from the terminal, or all of standard input
+/// if there is no terminal. Removes the last line break.
+pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CliError> {
+    if std::io::stdin().is_terminal() {
+        return ask(prompt);
+    }
+    read_text(&mut std::io::stdin().lock(), size_max)
+}
+
+fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>, CliError> {
+    // The buffer never grows, so no copy is left elsewhere in memory.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(size_max + 2));
+    let limit = u64::try_from(size_max + 1).unwrap_or(u64::MAX);
+    input.take(limit).read_to_end(&mut bytes)?;
+    if bytes.len() > size_max {
+        return Err(CliError::user(format!("the input is longer than {size_max} bytes")));
+    }
+    let text = decode(&bytes)
+        .map_err(|error| CliError::user(format!("the input is not valid text: {error}")))?;
+    let text = Zeroizing::new(text.into_owned());
+    let ended = text.strip_suffix('\n').unwrap_or(&text);
+    let ended = ended.strip_suffix('\r').unwrap_or(ended);
+    // Remove invisible characters that were copied together with a single line.
+    let meant = if ended.contains('\n') { ended } else { without_marks(ended) };
+    checked(Zeroizing::new(meant.to_owned()))
+}
+
+/// Reads keys up to the end of the line. Ctrl-C arrives as a key, so that the terminal is reset before
+/// the program ends.
+fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CliError> {
+    // The buffer never grows, so no copy is left elsewhere in memory.
+    let mut typed = Zeroizing::new(Vec::with_capacity(TYPED_LENGTH_MAX));
+    let mut key = [0];
+    while input.read(&mut key)? > 0 {
+        match key[0] {
+            b'\r' | b'\n' | CTRL_D => break,
+            CTRL_C => return Err(CliError::interrupted()),
+            CTRL_U => typed.clear(),
+            BACKSPACE | DELETE => {
+                // Remove all bytes of the last character.
+                while typed.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}
+            }
+            byte if typed.len() < TYPED_LENGTH_MAX => typed.push(byte),
+            _ => return Err(CliError::user("the input is too long")),
+        }
+    }
+    let text =
+        std::str::from_utf8(&typed).map_err(|_| CliError::user("the input is not valid UTF-8"))?;
+    checked(Zeroizing::new(text.to_owned()))
+}
+
+fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CliError> {
+    let mut line = Zeroizing::new(String::new());
+    input.read_line(&mut line)?;
+    checked(Zeroizing::new(without_marks(&line).to_owned()))
+}
+
+fn checked(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CliError> {
+    if secret.is_empty() {
+        return Err(CliError::user("nothing was entered"));
+    }
+    Ok(secret)
+}
+
+/// The terminal of standard input in another mode. Dropping this value resets it.
+#[derive(Debug)]
+pub struct TerminalModeGuard {
+    before: Termios,
+}
+
+impl TerminalModeGuard {
+    /// Passes every key through unchanged, for a session on another machine.
+    pub fn raw() -> io::Result<Self> {
+        Self::change(Termios::make_raw)
+    }
+
+    /// Hides the input and reads key by key, for passwords.
+    pub fn hidden() -> io::Result<Self> {
+        let modes = LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG;
+        Self::change(|termios| termios.local_modes.remove(modes))
+    }
+
+    fn change(edit: impl FnOnce(&mut Termios)) -> io::Result<Self> {
+        let before = rustix::termios::tcgetattr(io::stdin())?;
+        let mut after = before.clone();
+        edit(&mut after);
+        rustix::termios::tcsetattr(io::stdin(), OptionalActions::Drain, &after)?;
+        Ok(Self { before })
+    }
+}
+
+impl Drop for TerminalModeGuard {
+    fn drop(&mut self) {
+        // If the terminal is gone, there is nothing to reset.
+        let _ = rustix::termios::tcsetattr(io::stdin(), OptionalActions::Drain, &self.before);
+    }
+}
+
+const READ_LENGTH: usize = 16 * 1024;
+
+/// Opens a session on `node`, and runs it to its end.
+///
+/// If standard input or standard output is not a terminal, the remote program gets plain pipes: the
+/// request then asks for 0 rows.
+pub async fn run(
+    client: &ApiClient,
+    node: &str,
+    argv: Vec<String>,
+) -> Result<ExitStatus, CliError> {
+    let interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    let (rows, columns) = if interactive { size() } else { (0, 0) };
+    let term = if interactive { std::env::var("TERM").unwrap_or_default() } else { String::new() };
+    let request = TerminalRequest { rows, columns, term, argv };
+    let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
+    let raw = interactive.then(TerminalModeGuard::raw).transpose()?;
+    let result = tokio::select! {
+        result = converse(
+            node,
+            stream,
+            tokio::io::stdin(),
+            tokio::io::stdout(),
+            tokio::io::stderr(),
+            interactive,
+        ) => result,
+        signal = ended() => Err(signal),
+    };
+    drop(raw);
+    result.map(ExitStatus::of_program)
+}
+
+/// Runs a program on `node` with this input, and collects what it writes. Returns its exit status.
+pub async fn run_with(
+    client: &ApiClient,
+    node: &str,
+    argv: Vec<String>,
+    input: &[u8],
+    output: &mut Vec<u8>,
+    errors: &mut Vec<u8>,
+) -> Result<i32, CliError> {
+    let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
+    let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
+    converse(node, stream, input, output, errors, false).await
+}
+
+/// The size of this terminal, or the usual size if it is unknown.
+fn size() -> (u16, u16) {
+    match rustix::termios::tcgetwinsize(std::io::stdout()) {
+        Ok(size) if size.ws_row > 0 && size.ws_col > 0 => (size.ws_row, size.ws_col),
+        _ => (24, 80),
+    }
+}
+
+/// Waits for a signal to end this program, so that the terminal is reset first.
+async fn ended() -> CliError {
+    let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
+    let [Ok(mut terminate), Ok(mut hang_up), Ok(mut interrupt)] = kinds.map(signal) else {
+        return std::future::pending().await;
+    };
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = hang_up.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    CliError::interrupted()
+}
+
+/// Carries both directions until the remote program ends. Returns its exit status.
+async fn converse(
+    node: &str,
+    stream: impl AsyncRead + AsyncWrite,
+    input: impl AsyncRead + Unpin,
+    output: impl AsyncWrite + Unpin,
+    errors: impl AsyncWrite + Unpin,
+    resizes: bool,
+) -> Result<i32, CliError> {
+    let (reader, writer) = tokio::io::split(stream);
+    tokio::select! {
+        // Only the remote side ends a session: the input may end long before the output.
+        status = receive(node, reader, output, errors) => status,
+        error = send(writer, input, resizes) => Err(error),
+    }
+}
+
+async fn receive(
+    node: &str,
+    mut reader: impl AsyncRead + Unpin,
+    mut output: impl AsyncWrite + Unpin,
+    mut errors: impl AsyncWrite + Unpin,
+) -> Result<i32, CliError> {
+    let broken = |why: &str| {
+        CliError::remote(format!("{node}: the session was interrupted{why}")).with_hint(format!(
+            "check the member with `raptor members` or `raptor net ping {node}`"
+        ))
+    };
+    let mut decoder = FrameDecoder::default();
+    let mut buffer = vec![0; READ_LENGTH];
+    loop {
+        while let Some(frame) = decoder.next_frame::<ServerFrame>().map_err(|error| {
+            CliError::remote(format!("{node}: the agent sent invalid data: {error}"))
+                .with_hint(OTHER_VERSION)
+        })? {
+            match frame {
+                ServerFrame::Data(data) => output.write_all(&data).await?,
+                ServerFrame::Error(data) => {
+                    output.flush().await?;
+                    errors.write_all(&data).await?;
+                    errors.flush().await?;
+                }
+                ServerFrame::Exit(status) => {
+                    output.flush().await?;
+                    return Ok(status);
+                }
+            }
+        }
+        output.flush().await?;
+        match reader.read(&mut buffer).await {
+            Ok(length) if length > 0 => decoder.push(&buffer[..length]),
+            Ok(_) => return Err(broken("")),
+            Err(error) => return Err(broken(&format!(": {error}"))),
+        }
+    }
+}
+
+/// Sends the input. Returns only if the stream breaks, which `receive` usually notices first.
+async fn send(
+    mut writer: impl AsyncWrite + Unpin,
+    mut input: impl AsyncRead + Unpin,
+    resizes: bool,
+) -> CliError {
+    let mut window_changed = signal(SignalKind::window_change()).ok().filter(|_| resizes);
+    let mut input_open = true;
+    let mut buffer = vec![0; READ_LENGTH];
+    loop {
+        let frame = tokio::select! {
+            read = input.read(&mut buffer), if input_open => match read {
+                Ok(length) if length > 0 => ClientFrame::Data(buffer[..length].to_vec()),
+                _ => {
+                    input_open = false;
+                    ClientFrame::EndOfInput
+                }
+            },
+            () = changed(window_changed.as_mut()) => {
+                let (rows, columns) = size();
+                ClientFrame::Resize { rows, columns }
+            }
+        };
+        let mut bytes = Vec::new();
+        frame.encode(&mut bytes);
+        let written = writer.write_all(&bytes).await;
+        if written.is_err() || writer.flush().await.is_err() {
+            // Print the remaining output before the error: `receive` ends the session.
+            return std::future::pending().await;
+        }
+    }
+}
+
+async fn changed(signal: Option<&mut tokio::signal::unix::Signal>) {
+    let heard = match signal {
+        Some(signal) => signal.recv().await,
+        None => None,
+    };
+    if heard.is_none() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// The exit status of `ssh` after an error of its own. A remote command can end with it, too.
+const FAILED: i32 = 255;
+
+/// Time limit for a second connection that only checks the host key.
+const HOST_KEY_LIMIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SshResult {
+    /// It ended with the exit status of the shell or command, or the user stopped it.
+    Ended(ExitStatus),
+    /// It could not log in. Nothing ran on the machine.
+    Refused,
+}
+
+/// A file in memory that `ssh` empties after the login.
+struct LoginMarker(File);
+
+impl LoginMarker {
+    fn new() -> io::Result<Self> {
+        let mut file = File::from(rustix::fs::memfd_create("raptor-login", MemfdFlags::CLOEXEC)?);
+        file.write_all(b"not yet")?;
+        Ok(Self(file))
+    }
+
+    /// `ssh` runs `LocalCommand` after the login and before the remote command (`ssh_config(5)`).
+    fn options(&self) -> [String; 4] {
+        let (process, file) = (std::process::id(), self.0.as_raw_fd());
+        let command = format!("LocalCommand=cp /dev/null /proc/{process}/fd/{file}");
+        ["-o", "PermitLocalCommand=yes", "-o", &command].map(str::to_owned)
+    }
+
+    fn is_logged_in(&self) -> bool {
+        // If this is unknown, the command must not run a second time.
+        self.0.metadata().map_or(true, |file| file.len() == 0)
+    }
+}
+
+/// Runs the program `words[0]`, an `ssh`, with `options` before the other words.
+pub async fn run_ssh(words: &[String], options: &[String]) -> io::Result<SshResult> {
+    let (program, rest) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let mark = LoginMarker::new()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut child = Command::new(program).args(mark.options()).args(options).args(rest).spawn()?;
+    let process = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    let pass_on = |signal| {
+        // This fails if the process has just ended.
+        let _ = process.map(|process| rustix::process::kill_process(process, signal));
+    };
+    let mut is_ended_by_user = false;
+    let status = loop {
+        tokio::select! {
+            status = child.wait() => break status?,
+            _ = terminate.recv() => pass_on(Signal::TERM),
+            _ = hang_up.recv() => pass_on(Signal::HUP),
+            // The terminal sends Ctrl-C to `ssh` as well.
+            _ = interrupt.recv() => {}
+        }
+        is_ended_by_user = true;
+    };
+    if status.code() == Some(FAILED) && !is_ended_by_user && !mark.is_logged_in() {
+        return Ok(SshResult::Refused);
+    }
+    let ended = status.code().map(ExitStatus::of_program);
+    Ok(SshResult::Ended(ended.unwrap_or(ExitStatus::INTERRUPTED)))
+}
+
+/// Whether `ssh` refuses the machine because of its host key, for the arguments of [`run_ssh`]. Runs nothing
+/// on the machine.
+pub async fn is_host_key_refused(words: &[String], options: &[String]) -> bool {
+    let Some((program, rest)) = words.split_first() else { return false };
+    let asked = Command::new(program)
+        .args(["-N", "-o", "BatchMode=yes", "-o", "LogLevel=ERROR"])
+        .args(options)
+        .args(rest)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+    match timeout(HOST_KEY_LIMIT, asked).await {
+        Ok(Ok(output)) => {
+            String::from_utf8_lossy(&output.stderr).contains("Host key verification failed")
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+    use crate::cli::error::ExitStatus;
+
+    #[test]
+    fn password_is_one_line_without_its_newline() {
+        assert_eq!(read(&mut "pass word \r\nnext".as_bytes()).unwrap().as_str(), "pass word ");
+        assert!(read(&mut "\n".as_bytes()).is_err());
+    }
+
+    #[test]
+    fn secret_text_keeps_its_lines_and_loses_only_the_last_newline() {
+        let read = |text: &str| read_text(&mut text.as_bytes(), 8).map(|text| text.to_string());
+        assert_eq!(read("a\nb\n\n").unwrap(), "a\nb\n");
+        assert_eq!(read(" a\r\n").unwrap(), " a");
+        assert_eq!(read("12345678").unwrap(), "12345678");
+        assert!(read("123456789").is_err() && read("\n").is_err() && read("").is_err());
+        assert_eq!(read("\u{feff}a\r\n").unwrap(), "a");
+        assert_eq!(read("a\u{200b}\n").unwrap(), "a");
+        let utf16 = [0xff, 0xfe, b'a', 0, b'\r', 0, b'\n', 0];
+        assert_eq!(read_text(&mut utf16.as_slice(), 8).unwrap().as_str(), "a");
+        assert!(read_text(&mut [0xc3, 0x28].as_slice(), 8).is_err());
+    }
+
+    #[test]
+    fn typed_password_can_be_edited_with_the_usual_keys() {
+        for (keys, expected) in [
+            ("open\r", "open"),
+            ("opem\u{7f}n\nrest", "open"),
+            ("é\u{8}ö\u{4}", "ö"),
+            ("wrong\u{15}right\r", "right"),
+            ("\u{7f}a", "a"),
+        ] {
+            assert_eq!(read_keys(&mut keys.as_bytes()).unwrap().as_str(), expected, "{keys:?}");
+        }
+        let interrupted = read_keys(&mut "ope\u{3}n\r".as_bytes()).unwrap_err();
+        assert_eq!(interrupted.exit_status(), ExitStatus::INTERRUPTED);
+        assert!(read_keys(&mut "\r".as_bytes()).is_err());
+        assert!(read_keys(&mut vec![b'x'; TYPED_LENGTH_MAX + 1].as_slice()).is_err());
+    }
+
+    #[tokio::test]
+    async fn session_sends_input_and_returns_output_and_exit_status() {
+        let (near, mut far) = tokio::io::duplex(1024);
+        let machine = tokio::spawn(async move {
+            let mut decoder = FrameDecoder::default();
+            let mut typed = Vec::new();
+            'session: loop {
+                let mut buffer = [0; 16];
+                let length = far.read(&mut buffer).await.unwrap();
+                decoder.push(&buffer[..length]);
+                while let Some(frame) = decoder.next_frame::<ClientFrame>().unwrap() {
+                    match frame {
+                        ClientFrame::Data(data) => typed.extend(data),
+                        ClientFrame::EndOfInput => break 'session,
+                        ClientFrame::Resize { .. } => panic!("nothing was resized"),
+                    }
+                }
+            }
+            let mut answer = Vec::new();
+            ServerFrame::Data(typed).encode(&mut answer);
+            ServerFrame::Error(b"wrong".to_vec()).encode(&mut answer);
+            ServerFrame::Exit(7).encode(&mut answer);
+            far.write_all(&answer).await.unwrap();
+            far
+        });
+        let (mut output, mut errors) = (Vec::new(), Vec::new());
+        let session = converse("a", near, b"hello".as_slice(), &mut output, &mut errors, false);
+        assert_eq!(session.await.unwrap(), 7);
+        assert_eq!((output.as_slice(), errors.as_slice()), (&b"hello"[..], &b"wrong"[..]));
+        drop(machine.await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn session_without_an_exit_status_is_reported_as_interrupted() {
+        let (near, far) = tokio::io::duplex(64);
+        drop(far);
+        let error = converse("a", near, tokio::io::empty(), Vec::new(), Vec::new(), false)
+            .await
+            .unwrap_err();
+        assert!(error.render(false).contains("was interrupted"));
+    }
+
+    #[tokio::test]
+    async fn ssh_status_255_means_login_refused_only_before_the_login() {
+        let folder = tempfile::tempdir().unwrap();
+        let status = |code| SshResult::Ended(ExitStatus::of_program(code));
+        for (number, (script, expected)) in [
+            ("exit 255", SshResult::Refused),
+            ("exit 7", status(7)),
+            // What `ssh` does after the login.
+            ("sh -c \"${4#LocalCommand=}\"; exit 255", status(255)),
+            ("sh -c \"${4#LocalCommand=}\"; [ \"$5 $6\" = 'option host' ]", status(0)),
+            ("kill -INT $$", SshResult::Ended(ExitStatus::INTERRUPTED)),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let file = folder.path().join(number.to_string());
+            std::fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
+            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o700)).unwrap();
+            let words = [file.display().to_string(), "host".to_owned()];
+            let login = run_ssh(&words, &["option".to_owned()]).await.unwrap();
+            assert_eq!(login, expected, "{script}");
+        }
+    }
+}
