@@ -78,21 +78,18 @@ async fn watch(
         changes.mark_unchanged();
         let records = agent.handle().ask(Command::Apps).await?;
         let is_held = reports_version.is_some();
+        // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
         let reports = tokio::select! {
-            reports = all_reports(&agent, reports_version.take()) => reports.ok(),
+            reports = all_reports(&agent, reports_version.take()) => reports?,
             Ok(()) = changes.changed(), if is_held => continue,
         };
-        let known = reports.as_ref().map(|reports| &reports.apps);
-        let answer = Versioned::new(statuses(&agent, &records, known));
+        let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
         if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
             may_wait_for_log = false;
         } else if request.after.as_ref() != Some(&answer.version) || Instant::now() >= deadline {
             return Ok(answer);
         }
-        match reports {
-            Some(reports) => reports_version = Some(reports.version),
-            None => sleep(RETRY_INTERVAL).await,
-        }
+        reports_version = Some(reports.version);
     }
 }
 

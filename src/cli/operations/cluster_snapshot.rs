@@ -126,11 +126,18 @@ impl ClusterSnapshot {
         (is_here && join::is_own(&Home::new(&globals.home))).then_some(connection.status.node)
     }
 
-    /// True if the cluster has a machine that it did not have when it was read.
-    pub async fn has_grown(&self) -> bool {
-        let Some(connection) = &self.connection else { return false };
-        let Ok(document) = connection.client.document().await else { return false };
-        machines(&document).keys().any(|request_id| !self.world.machines.contains_key(request_id))
+    /// True if the cluster has a machine, a member or a rule that it did not have when it was read. Fails if
+    /// the member that answered then does not answer now.
+    pub async fn has_grown(&self, globals: &GlobalOptions) -> Result<bool, CliError> {
+        let Some(connection) = &self.connection else { return Ok(false) };
+        let document = connection.client.document().await?;
+        let members = connection.client.members().await?;
+        let rules = configuration::loaded(globals, Some(&document))?.config.rules;
+        Ok(machines(&document)
+            .keys()
+            .any(|request_id| !self.world.machines.contains_key(request_id))
+            || members.iter().any(|member| !self.world.members.contains_key(&member.id))
+            || rules.keys().any(|name| !self.config.rules.contains_key(name)))
     }
 
     /// True if no member is left after `plan`.

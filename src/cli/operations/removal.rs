@@ -139,10 +139,11 @@ impl Removal {
             count => format!("run these {count} steps"),
         };
         confirm(globals, &question).await?;
-        // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster.
-        if self.known.ends_with(plan) && self.known.has_grown().await {
+        // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster,
+        // and a member that has died meanwhile could not record what is destroyed.
+        if self.known.has_grown(globals).await? && self.known.ends_with(plan) {
             return Err(CliError::user(
-                "the cluster got another machine meanwhile; nothing was changed",
+                "the cluster got another machine or rule meanwhile; nothing was changed",
             )
             .with_hint("run the command again for a new plan"));
         }

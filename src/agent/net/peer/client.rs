@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use http_body_util::Limited;
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
 use quinn::{Connection, RecvStream, SendStream};
+use raptor_api::request::GetOwnLogs;
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
     AgentError, ApiClient, ClientError, Duplex, MeshView, TerminalRequest, Transport,
@@ -328,8 +330,12 @@ impl Transport for MeshTransport {
         let stream = within(EXCHANGE_TIMEOUT, opening).await?;
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
         tokio::spawn(connection.with_upgrades());
+        let is_stream = request.is::<GetOwnLogs>();
         let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
-        Ok(response.map(Body::wrap))
+        // A faulty member must not fill this one's memory. Only a log is passed on as it comes.
+        let is_unlimited = is_stream && response.status().is_success();
+        let limit = if is_unlimited { usize::MAX } else { BODY_SIZE_MAX };
+        Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
     }
 }
 
