@@ -40,7 +40,8 @@ fn forgotten_files(folder: &Path, root_file: &str) -> Vec<String> {
         let path = entry.unwrap().path();
         let stem = path.file_stem().unwrap().to_string_lossy().into_owned();
         let is_rust = path.extension().is_some_and(|extension| extension == "rs");
-        if path.file_name().unwrap() == root_file || !(path.is_dir() || is_rust) {
+        let is_module = is_rust || (path.is_dir() && stem != "snapshots");
+        if path.file_name().unwrap() == root_file || !is_module {
             continue;
         }
         if path.is_dir() {

@@ -223,6 +223,10 @@ impl Core {
         if others == 0 || is_early || !self.living().is_empty() {
             return None;
         }
+        // Members that said goodbye explain the silence, and each is reported by itself.
+        if self.members().iter().filter(|member| member.status == Status::Left).count() == others {
+            return None;
+        }
         let mut places = self.parts.remembered.iter().filter(|(node, _)| **node != self.me());
         let place = places.find_map(|(_, endpoints)| endpoints.first());
         let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();

@@ -73,7 +73,7 @@ fn killed_agents_restart_with_the_same_identity() {
     }
 }
 
-/// Rounds of the next test.
+/// Least number of rounds of the next test.
 const ROUNDS: u64 = 20;
 
 /// Longest run of an agent in one round, in milliseconds. A debug build answers after about 50.
@@ -89,7 +89,11 @@ fn acknowledged_writes_survive_sigkill_at_any_time() {
     let mut acknowledged: BTreeSet<String> = BTreeSet::new();
     // The random generator of Numerical Recipes, with the same values in every run.
     let mut draw = 1u64;
-    for round in 0..ROUNDS {
+    // A busy computer writes less in each round, and needs more of them.
+    for round in 0..ROUNDS * 20 {
+        if round >= ROUNDS && acknowledged.len() > 20 {
+            break;
+        }
         draw = draw.wrapping_mul(1_664_525).wrapping_add(1_013_904_223) % (1 << 32);
         let agent = run_agent(&sandbox, &home);
         std::thread::scope(|scope| {

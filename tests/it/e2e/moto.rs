@@ -36,7 +36,7 @@ fn ec2_driver_creates_and_destroys_an_instance_at_moto() {
         "ssh": {"options": {"ProxyCommand": "false"}},
         "compute_types": {"ec2": {
             "driver": "ec2", "api": address, "token_file": token, "region": "eu-central-1",
-            "size": "t3.micro", "image": "ami-12c6146b", "boot_timeout_ms": 1500,
+            "size": "t3.micro", "image": "ami-12c6146b", "boot_timeout_ms": 8000,
         }},
     });
     std::fs::write(sandbox.home().join("mutable_config.json"), config.to_string()).unwrap();

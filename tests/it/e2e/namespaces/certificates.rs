@@ -346,9 +346,8 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
             if note.contains(expected) { Ok(()) } else { Err(note) }
         });
     };
-    // The DNS server of the tests has no proper answer for a missing record.
-    note("does it have a DNS record?");
-    internet.ask(1, &["status"]).success().stdout_contains("does it have a DNS record?");
+    note("has no DNS record");
+    internet.ask(1, &["status"]).success().stdout_contains("has no DNS record");
     let (_, answer) = internet.visit(0, HOST).unwrap();
     assert!(
         answer.starts_with("HTTP/1.1 200"),
