@@ -11,7 +11,7 @@ use raptor_api::{
 };
 use raptor_model::{
     BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, SecretKey,
-    Timestamp,
+    Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
 use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};

@@ -1,24 +1,26 @@
 //! Two people who deploy the same app at once.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde_json::Value;
 
 use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
-use crate::support::run::Invocation;
+use crate::support::run::{Invocation, Running};
 use crate::support::wait::wait_until;
 
 const ROUNDS: usize = 20;
 
-/// Three services whose tasks say by whom they were deployed.
-fn file(word: &str) -> String {
+/// Three services whose tasks say by whom they were deployed. They are ready when the file `gate` exists.
+fn file(word: &str, gate: &Path) -> String {
+    let gate = gate.display();
     let service = |name: &str| {
         format!(
             "  {name}:
     provider: {{type: process, options: {{command: sleep 1000}}}}
     environment: {{WORD: {word}, RAPTOR_TEST_SANDBOX: '${{RAPTOR_TEST_SANDBOX}}'}}
-    healthcheck: {{test: [CMD, 'true'], interval: 100ms}}
+    healthcheck: {{test: [CMD, test, -e, '{gate}'], interval: 100ms, retries: 1000}}
     stop_grace_period: 0s
     deploy: {{update_config: {{monitor: 0s}}}}
 "
@@ -33,13 +35,20 @@ fn one_of_two_deploys_at_once_wins_whole() {
     let shop = Shop::new(2);
     let members = ["local-1", "local-2"];
     for round in 0..ROUNDS {
+        let gate = shop.sandbox.path().join(format!("gate-{round}"));
         let deploys = members.map(|member| {
             let name = format!("{member}.yaml");
-            shop.write(&name, &file(&format!("{member}-{round}")));
+            shop.write(&name, &file(&format!("{member}-{round}"), &gate));
             let path = shop.sandbox.path().join("shop").join(name);
             shop.sandbox.raptor_at(member, ["deploy", "-o", "json"]).arg(path)
         });
-        let done = deploys.map(Invocation::start).map(|deploy| deploy.finish(LIMIT));
+        let mut deploys = deploys.map(Invocation::start);
+        // Without the gate, one deploy could be over before the other begins.
+        wait_until(LIMIT, "the end of one deploy", || {
+            if deploys.iter_mut().all(Running::is_running) { Err("both run") } else { Ok(()) }
+        });
+        std::fs::write(&gate, "").unwrap();
+        let done = deploys.map(|deploy| deploy.finish(LIMIT));
         let results = done.each_ref().map(|run| run.stdout_json());
         let loser = results.iter().position(|result| result["result"] == "superseded");
         let loser = loser.unwrap_or_else(|| panic!("{round}: nobody was superseded: {results:?}"));
