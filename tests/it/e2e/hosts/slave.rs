@@ -23,7 +23,9 @@ fn repeated_slave_command_repairs_a_host_and_does_not_add_it_twice() {
     let (first, second) = (site.destination(&one), site.destination(&two));
     // Uses the default server type, so that its modules are tested too.
     let run = site.slave(&["--server-type", "headless", "--label", "zone=home", &first, &second]);
-    run.success().stderr_contains("copying raptor");
+    let run = run.success().stderr_contains("copying raptor");
+    let warnings = run.stderr.matches("warning: this is a development build").count();
+    assert_eq!(warnings, usize::from(cfg!(debug_assertions)), "{run:?}");
     let members = site.sandbox.wait_for_alive(2);
     assert_eq!(names(&members), ["one", "two"]);
     assert!(members.iter().all(|member| member["labels"]["zone"] == "home"), "{members:?}");
