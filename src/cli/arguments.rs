@@ -112,6 +112,7 @@ pub enum Command {
 
     Deploy(commands::deploy::DeployArguments),
     Run(commands::deploy::RunArguments),
+    #[command(visible_alias = "ps")]
     Services(commands::services::ServicesArguments),
     Logs(commands::services::LogsArguments),
     #[command(subcommand)]

@@ -39,7 +39,14 @@ pub fn lay_out(root: Command) -> Command {
     // clap copies a global option only into commands that lack it, so these hidden copies take its place.
     let globals = root.get_arguments().filter(|argument| argument.is_global_set());
     let hidden: Vec<Arg> = globals.map(|argument| argument.clone().hide(true)).collect();
-    root.help_template(template).mut_subcommands(|command| compare(command.args(&hidden)))
+    let root = root.help_template(template);
+    root.mut_subcommands(|command| point_to_globals(compare(command.args(&hidden))))
+}
+
+fn point_to_globals(command: Command) -> Command {
+    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let text = format!("{examples}\n\n`raptor --help` lists the global options.");
+    command.after_long_help(text.trim_start().to_owned()).mut_subcommands(point_to_globals)
 }
 
 fn compare(command: Command) -> Command {
@@ -82,7 +89,7 @@ fn entry(command: &Command) -> String {
 }
 
 /// Commands of other programs, and the same command here.
-const SYNONYMS: [(&str, &str); 36] = [
+const SYNONYMS: [(&str, &str); 37] = [
     ("attach", "ssh"),
     ("connect", "ssh"),
     ("create", "spawn"),
@@ -106,15 +113,16 @@ const SYNONYMS: [(&str, &str); 36] = [
     ("peers", "members"),
     ("port-forward", "net forward"),
     ("providers", "compute"),
-    ("ps", "members"),
     ("reboot", "agent start"),
     ("recover", "restore"),
     ("restart", "agent start"),
     ("resume", "agent start"),
     ("revive", "agent start"),
+    ("rollback", "service rollback"),
     ("secrets", "secret"),
     ("shell", "ssh"),
     ("socks", "net proxy"),
+    ("tasks", "service tasks"),
     ("token", "ticket"),
     ("traceroute", "net trace"),
     ("tunnel", "net forward"),
@@ -211,6 +219,36 @@ mod tests {
         for words in ["raptor members --help", "raptor net ping -h", "raptor help agent start"] {
             assert!(!help(words).contains("--ask-sudo-pass"), "{}", help(words));
         }
+    }
+
+    /// The words of an example, up to its description or to what the shell would take.
+    fn words_of(example: &str) -> Vec<String> {
+        let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
+        for character in example.chars().chain([' ']) {
+            match character {
+                '\'' => is_quoted = !is_quoted,
+                '<' | '>' | '|' | '&' | ' ' if !is_quoted && word.is_empty() => break,
+                ' ' if !is_quoted => words.push(std::mem::take(&mut word)),
+                _ => word.push(character),
+            }
+        }
+        words
+    }
+
+    #[test]
+    fn every_example_in_the_help_is_accepted() {
+        let root = Arguments::command();
+        let (mut commands, mut refused) = (vec![&root], Vec::new());
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands());
+            let text = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+            for example in text.lines().filter(|line| line.starts_with("  raptor ")) {
+                if let Err(error) = root.clone().try_get_matches_from(words_of(example.trim())) {
+                    refused.push(format!("{example}: {:?}", error.kind()));
+                }
+            }
+        }
+        assert_eq!(refused, [""; 0]);
     }
 
     #[test]

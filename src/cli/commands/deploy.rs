@@ -316,7 +316,7 @@ const FILE_NAME: &str = "raptor-run.json";
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor run nginx -p 8080:80
-  raptor run --name cache -v data:/data redis:7
+  raptor run --name cache -V data:/data redis:7
   raptor run -e TZ=UTC alpine -- sh -c 'while true; do date; sleep 10; done'
   raptor service rm nginx")]
 pub struct RunArguments {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use raptor_api::request::GetSshInfo;
 use raptor_api::{AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest};
-use raptor_model::{FieldPath, Name};
+use raptor_model::{FieldPath, Name, Status};
 use raptor_store::document::DRAINED;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -99,6 +99,11 @@ pub async fn run(
     let Some(member) = members.iter().find(|member| member.name == node) else {
         return Err(CliError::user(format!("{node} is not a member any more")));
     };
+    if member.status != Status::Alive && !arguments.undo {
+        globals.note(&format!(
+            "warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"
+        ));
+    }
     let path = FieldPath::root().join(DRAINED).join(member.id.to_string()).to_string();
     let (verb, change, (mut moved, staying)) = if arguments.undo {
         ("end the drain of", DocumentChange::Unset { path }, (BTreeSet::new(), BTreeSet::new()))

@@ -123,7 +123,7 @@ const MESH_PREFIX: u8 = 0xfc;
   curl --socks5-hostname 127.0.0.1:1080 http://web-1.raptor/
   ssh -o ProxyCommand='nc -X 5 -x 127.0.0.1:1080 %h %p' web-1.raptor
   raptor net proxy 1080 --direct                     also allow other destinations, for a browser
-  raptor net proxy '*:1080' --login-file proxy-login open to other computers, with a login")]
+  raptor net proxy '*:1080' --login-file login      open to other computers, with a login")]
 pub struct ProxyArguments {
     /// Local address [default: loopback] and port
     #[arg(value_name = "[LOCAL:]PORT")]

@@ -10,13 +10,15 @@ use hyper::Method;
 use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
 use raptor_sys::docker::{Answer, DockerError, Engine};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::docker::status::Container;
 use crate::take_overlong;
 
 /// A stopped container's log ends. Poll interval until it runs again.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a follower waits for the end of a line. The log driver `local` drops a long line's break.
+const OPEN_LINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// `2026-12-22T23:53:31.123456789Z` and a blank.
 const TIME_LENGTH: usize = 31;
 /// Type of the stream, three zeros and the length of the content.
@@ -111,7 +113,7 @@ impl Log<'_> {
             self.engine.call(Method::GET, &log_path(self.name, query, newest), None).await?;
         // The engine refuses while it removes the container, or if its log driver keeps nothing.
         let answer = answer.status().is_success().then_some(answer);
-        Ok(Reader { answer, decoder: Decoder::new(self.has_terminal) })
+        Ok(Reader { answer, follows: query.follow, decoder: Decoder::new(self.has_terminal) })
     }
 
     /// The engine's `tail` counts pieces. Returns how many the last `count` lines have.
@@ -160,6 +162,7 @@ fn log_path(name: &str, query: LogQuery, newest: Option<SystemTime>) -> String {
 struct Reader {
     /// None after its end.
     answer: Option<Answer>,
+    follows: bool,
     decoder: Decoder,
 }
 
@@ -168,7 +171,13 @@ impl Reader {
         while self.decoder.lines.is_empty()
             && let Some(answer) = &mut self.answer
         {
-            match answer.chunk().await? {
+            let is_line_open = self.follows && !self.decoder.open.is_empty();
+            let limit = if is_line_open { OPEN_LINE_TIMEOUT } else { Duration::MAX };
+            let Ok(chunk) = timeout(limit, answer.chunk()).await else {
+                self.decoder.end_open_lines();
+                continue;
+            };
+            match chunk? {
                 Some(bytes) if self.decoder.buffer.len() <= FRAME_LENGTH_MAX => {
                     self.decoder.push(&bytes);
                 }
@@ -240,6 +249,10 @@ impl Decoder {
         if self.has_terminal && !rest.is_empty() {
             self.add(LogStream::Stdout, &rest);
         }
+        self.end_open_lines();
+    }
+
+    fn end_open_lines(&mut self) {
         self.lines.extend(self.open.drain(..).map(|open| open.line(&open.bytes)));
     }
 

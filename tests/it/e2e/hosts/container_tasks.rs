@@ -214,7 +214,18 @@ fn long_line_of_a_log_arrives_whole() {
     let long = format!("{}END", "x".repeat(40_000));
     assert_eq!(app.agent().logs(&spec.id, LogQuery::default()), ["first", long.as_str()]);
     let last = LogQuery { tail: Some(1), ..LogQuery::default() };
-    assert_eq!(app.agent().logs(&spec.id, last), [long]);
+    assert_eq!(app.agent().logs(&spec.id, last), [long.as_str()]);
+
+    // A follower gets it although nothing comes after it.
+    let script = "head -c 40000 /dev/zero | tr '\\0' x; echo END; sleep 600";
+    let (spec, agent) = (app.spec("silent", &["sh", "-c", script]), app.agent());
+    agent.start_task(&spec).unwrap();
+    let line = agent.run(async {
+        let mut lines =
+            agent.runtime.logs(&spec.id, LogQuery { follow: true, ..LogQuery::default() });
+        tokio::time::timeout(Duration::from_secs(30), lines.recv()).await
+    });
+    assert_eq!(line.unwrap().unwrap().text, long);
 }
 
 #[test]

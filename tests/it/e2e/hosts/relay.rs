@@ -57,7 +57,7 @@ fn machine_without_udp_can_be_added_and_stays_linked_by_a_relay() {
     office.filter(NO_UDP);
     let destination = site.destination(&office);
     let run = site.slave(&[&destination]).success();
-    let words = ["relay", "-i", site.key.secret.to_str().unwrap(), &destination];
+    let words = ["net", "relay", "-i", site.key.secret.to_str().unwrap(), &destination];
     run.stderr_contains(&format!("keep `raptor {}` running", words.join(" ")));
     // It got the document before the link ended.
     assert!(office.sh("raptor members").contains("web"));
