@@ -38,7 +38,10 @@ pub(crate) mod tunnel;
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().collect();
     let is_empty = |name: &str| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    let parsed = command(is_empty).try_get_matches_from(&words);
+    // The layout of the help takes memory that an agent would keep, so only help and errors get it.
+    let parsed = command(is_empty)
+        .try_get_matches_from(&words)
+        .or_else(|_| help::lay_out(command(is_empty)).try_get_matches_from(&words));
     let parsed = parsed.and_then(|matches| {
         let options = repeated_options(&matches);
         Ok((Arguments::from_arg_matches(&matches)?, options))
@@ -77,7 +80,7 @@ fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
                 command.mut_arg(argument, |argument| argument.env(Resettable::<OsStr>::Reset));
         }
     }
-    help::lay_out(command)
+    command
 }
 
 /// Refuses empty names and ids, which a script gets from a variable that is not set.
