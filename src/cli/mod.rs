@@ -38,7 +38,7 @@ pub(crate) mod tunnel;
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().collect();
     let is_empty = |name: &str| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    // The layout of the help takes memory that an agent would keep, so only help and errors get it.
+    // The layout of the help copies every global option into every command, so only help and errors get it.
     let parsed = command(is_empty)
         .try_get_matches_from(&words)
         .or_else(|_| help::lay_out(command(is_empty)).try_get_matches_from(&words));

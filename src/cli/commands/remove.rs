@@ -62,7 +62,7 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let node = arguments.node;
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
-    let _ = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
+    let name = connection.client.call(&GetSshInfo { node: node.clone() }).await?.name;
     if connection.client.members().await?.len() == 1 {
         return Err(CliError::user(format!("{node} is the last member of the cluster"))
             .with_hint("`raptor destroy --all` destroys the cluster"));
@@ -72,6 +72,10 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
         warn_if_cut_off(globals, &connection);
         confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
         connection.client.evict(&node).await?;
+        if name == connection.status.name {
+            // Its agent answers for a moment longer, and would stop in the middle of the next command.
+            agent::prefer_another(globals, &connection).await;
+        }
         Ok(Evicted { evicted: node }.into())
     }))
 }

@@ -201,6 +201,18 @@ pub async fn open_excluding(
     None
 }
 
+/// Makes the next commands try another member before the one of `connection`, if another answers.
+pub async fn prefer_another(globals: &GlobalOptions, connection: &Connection) {
+    let AgentStatus { cluster, node, .. } = &connection.status;
+    if let Some(other) = open_excluding(globals, cluster, &BTreeSet::from([*node])).await
+        && let Ok(mut contexts) = read_contexts(globals)
+        && contexts.contexts.contains_key(cluster)
+        && contexts.remember(cluster, None, &other.endpoint)
+    {
+        save(globals, &contexts);
+    }
+}
+
 /// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
 /// of this home tell which clusters exist.
 pub fn read_contexts(globals: &GlobalOptions) -> Result<Contexts, CliError> {

@@ -308,8 +308,9 @@ fn tasks_end_with_the_home_of_their_machine() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn supervisor_needs_little_memory() {
-    /// The pages of the program's file are shared with the agent.
-    const OWN_MEMORY_MAX: u64 = 4 * 1024 * 1024;
+    /// For heap and stacks. The program's own pages are shared with the agent, but for its relocations, whose
+    /// size depends on the profile.
+    const OWN_MEMORY_MAX: u64 = 5 * 512 * 1024;
     let site = Site::new();
     let agent = site.agent();
     let spec = server("shop.web.1.1");
@@ -318,12 +319,15 @@ fn supervisor_needs_little_memory() {
     // Some checks of the folder later.
     pass(Duration::from_secs(3));
     let supervisor = site.supervisor(&spec).unwrap();
-    let maps = fs::read_to_string(format!("/proc/{}/smaps_rollup", supervisor.pid)).unwrap();
-    let own: u64 = maps
-        .lines()
-        .filter(|line| line.starts_with("Private_Dirty:"))
-        .map(|line| line.split_ascii_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024)
-        .sum();
-    assert!(own < OWN_MEMORY_MAX, "{own} bytes\n{maps}");
+    let maps = fs::read_to_string(format!("/proc/{}/smaps", supervisor.pid)).unwrap();
+    let (mut own, mut is_file) = (0, false);
+    for line in maps.lines() {
+        match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+            ["Private_Dirty:", size, _] if !is_file => own += size.parse::<u64>().unwrap() * 1024,
+            [range, _, _, _, inode, ..] if range.contains('-') => is_file = inode != "0",
+            _ => {}
+        }
+    }
+    assert!((1..OWN_MEMORY_MAX).contains(&own), "{own} bytes\n{maps}");
     agent.remove(&spec.id);
 }
