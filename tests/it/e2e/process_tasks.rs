@@ -323,7 +323,7 @@ fn supervisor_needs_little_memory() {
     let (mut own, mut is_file) = (0, false);
     for line in maps.lines() {
         match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-            ["Private_Dirty:", size, _] if !is_file => own += size.parse::<u64>().unwrap() * 1024,
+            ["Private_Dirty:", kib, _] if !is_file => own += kib.parse::<u64>().unwrap() * 1024,
             [range, _, _, _, inode, ..] if range.contains('-') => is_file = inode != "0",
             _ => {}
         }
