@@ -12,6 +12,7 @@ use raptor_api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, me
 use raptor_machines::config::Home;
 use raptor_machines::executor::TunnelError;
 use raptor_machines::initialise;
+use raptor_machines::provision::NOT_INSTALLED;
 use raptor_machines::ssh::{HostError, InstallPaths};
 use raptor_model::{Member, Name, NodeId};
 
@@ -353,10 +354,11 @@ async fn dial(
         }
         // The endpoint is named already.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
-        Err(error) => {
-            let failure = tunnel.and_then(|tunnel| tunnel.failure());
-            Err(FailureCause::of_agent(failure.unwrap_or(error.to_string()), endpoint))
-        }
+        Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.failure()) {
+            Some(failure) if failure.is_program_missing => FailureCause::not_installed(endpoint),
+            Some(failure) => failure.why.into(),
+            None => error.to_string().into(),
+        }),
     }
 }
 
@@ -482,18 +484,13 @@ impl FailureCause {
         }
     }
 
-    /// The login works, but the agent does not answer.
-    pub fn of_agent(why: String, endpoint: &Endpoint) -> Self {
-        /// A shell reports this if the program does not exist.
-        const NO_PROGRAM: &str = "it ended with status 127";
-        if !why.contains(NO_PROGRAM) {
-            return Self::from(why);
-        }
+    /// The login works, but the machine has no raptor.
+    fn not_installed(endpoint: &Endpoint) -> Self {
         let hint = match endpoint {
             Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),
             _ => "`raptor plan` shows what the cluster will do about the machine".to_owned(),
         };
-        Self { why: "raptor is not installed there".to_owned(), hint: Some(hint) }
+        Self { why: NOT_INSTALLED.to_owned(), hint: Some(hint) }
     }
 }
 

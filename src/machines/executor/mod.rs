@@ -50,7 +50,7 @@ use crate::ssh::{HostError, SecretFile, SshTarget, SudoPassword};
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
 pub use destroy::{DestroyContext, UninstallError, destroy_instance, evict_member};
 pub use pending_cluster::PendingCluster;
-pub use ssh_tunnel::{SshTunnel, TunnelError};
+pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};
 pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 
 #[derive(Clone)]

@@ -42,11 +42,27 @@ impl TunnelError {
     pub const HINT: &str = "check that you can write to this folder and that its disk is not full";
 }
 
-#[derive(Debug, Clone)]
-struct SessionError {
-    why: String,
-    /// True if another session would fail, too.
+/// Why a session did not reach the agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionError {
+    /// The cause and what helps. The caller names the machine.
+    pub why: String,
+    /// The machine's shell did not find raptor.
+    pub is_program_missing: bool,
+    /// Another session would fail, too.
     is_permanent: bool,
+}
+
+impl SessionError {
+    fn new(cause: &SshCause, machine: &str) -> Self {
+        let (why, hint) = (chain(cause), cause.hint(machine));
+        Self {
+            why: if hint.is_empty() { why } else { format!("{why}; {hint}") },
+            // POSIX shells end with this status for a program that does not exist.
+            is_program_missing: matches!(cause, SshCause::Ended { status: 127, .. }),
+            is_permanent: cause.is_permanent(),
+        }
+    }
 }
 
 impl SshTunnel {
@@ -74,17 +90,15 @@ impl SshTunnel {
         ApiClient::through(&self.socket, Arc::clone(self))
     }
 
-    /// Why the last session could not be opened; the socket's own error does not say it.
-    pub fn failure(&self) -> Option<String> {
-        lock(&self.failure).clone().map(|failure| failure.why)
+    /// Why the last session failed; the socket's own error does not say it. It is known before the client's
+    /// connection closes.
+    pub fn failure(&self) -> Option<SessionError> {
+        lock(&self.failure).clone()
     }
 
     /// The same, but only if another session would fail, too.
     pub(super) fn permanent_failure(&self) -> Option<String> {
-        lock(&self.failure)
-            .clone()
-            .filter(|failure| failure.is_permanent)
-            .map(|failure| failure.why)
+        self.failure().filter(|failure| failure.is_permanent).map(|failure| failure.why)
     }
 }
 
@@ -103,7 +117,7 @@ trait SessionOpener: Send + Sync {
         "the machine"
     }
 
-    async fn open(&self) -> Result<Box<dyn Duplex>, String>;
+    async fn open(&self) -> Result<Box<dyn Duplex>, SshCause>;
 }
 
 struct Login {
@@ -117,19 +131,13 @@ impl SessionOpener for Login {
         self.host.name()
     }
 
-    async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+    async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
         let argv = InstallPaths::default().agent_command("connect", self.sudo).argv;
         match self.host.bridge(argv, self.sudo).await {
             Ok(stream) => Ok(Box::new(stream)),
-            Err(error) => Err(describe(&error.cause, self.host.name())),
+            Err(error) => Err(error.cause),
         }
     }
-}
-
-/// The cause and what helps. The caller names the machine.
-fn describe(cause: &SshCause, machine: &str) -> String {
-    let (why, hint) = (chain(cause), cause.hint(machine));
-    if hint.is_empty() { why } else { format!("{why}; {hint}") }
 }
 
 /// The user's runtime folder, if there is one; the system removes it at logout.
@@ -146,31 +154,27 @@ async fn serve(
     failure: Arc<Mutex<Option<SessionError>>>,
 ) {
     let sessions = Arc::new(Semaphore::new(SESSIONS_MAX));
-    while let Ok((stream, _)) = listener.accept().await {
+    while let Ok((mut stream, _)) = listener.accept().await {
         let Ok(permit) = sessions.clone().acquire_owned().await else {
             return;
         };
         let (opener, failure) = (opener.clone(), failure.clone());
         tokio::spawn(async move {
-            if let Err(why) = join(stream, opener.as_ref()).await {
-                *lock(&failure) = Some(why);
+            if let Err(cause) = join(&mut stream, opener.as_ref()).await {
+                *lock(&failure) = Some(SessionError::new(&cause, opener.machine()));
             }
-            drop(permit);
+            // Only now: the client asks for the failure as soon as its connection closes.
+            drop((stream, permit));
         });
     }
 }
 
-async fn join(mut near: UnixStream, opener: &dyn SessionOpener) -> Result<(), SessionError> {
-    let mut far = opener.open().await.map_err(|why| SessionError { why, is_permanent: false })?;
+async fn join(near: &mut UnixStream, opener: &dyn SessionOpener) -> Result<(), SshCause> {
+    let mut far = opener.open().await?;
     // Either side may close first. If no agent was reached, the remote side reports it. Other errors are
     // reported by the request in progress.
-    let ended = tokio::io::copy_bidirectional(&mut near, &mut far).await;
-    let cause = ended.err().and_then(|error| error.downcast::<SshCause>().ok());
-    let Some(cause) = cause else { return Ok(()) };
-    Err(SessionError {
-        why: describe(&cause, opener.machine()),
-        is_permanent: cause.is_permanent(),
-    })
+    let ended = tokio::io::copy_bidirectional(near, &mut far).await;
+    ended.err().and_then(|error| error.downcast::<SshCause>().ok()).map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -185,7 +189,7 @@ mod tests {
 
     #[async_trait]
     impl SessionOpener for Echo {
-        async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+        async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
             let (near, far) = tokio::io::duplex(64);
             tokio::spawn(async move {
                 let (mut reader, mut writer) = tokio::io::split(far);
@@ -200,8 +204,8 @@ mod tests {
 
     #[async_trait]
     impl SessionOpener for Dead {
-        async fn open(&self) -> Result<Box<dyn Duplex>, String> {
-            Err("box: raptor is not there".to_owned())
+        async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
+            Err(SshCause::Ended { status: 127, message: "raptor: not found".to_owned() })
         }
     }
 
@@ -223,14 +227,22 @@ mod tests {
         assert!(!folder.exists());
     }
 
-    #[tokio::test]
-    async fn reason_of_a_failed_ssh_session_is_kept() {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn reason_of_a_failed_session_is_known_before_the_connection_closes() {
         let parent = tempfile::tempdir().unwrap();
-        let listener = SshTunnel::listen(parent.path(), Box::new(Dead)).unwrap();
-        let mut stream = UnixStream::connect(&listener.socket).await.unwrap();
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        assert_eq!(listener.failure().as_deref(), Some("box: raptor is not there"));
+        let tunnel = SshTunnel::listen(parent.path(), Box::new(Dead)).unwrap();
+        // While the test holds the lock, the tunnel cannot store the reason.
+        let held = lock(&tunnel.failure);
+        let mut stream = std::os::unix::net::UnixStream::connect(&tunnel.socket).unwrap();
+        stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        let early = io::Read::read(&mut stream, &mut [0]).map_err(|error| error.kind());
+        drop(held);
+        assert_eq!(early, Err(io::ErrorKind::WouldBlock));
+
+        stream.set_read_timeout(None).unwrap();
+        assert_eq!(io::Read::read(&mut stream, &mut [0]).unwrap(), 0);
+        let failure = tunnel.failure().unwrap();
+        assert!(failure.is_program_missing && failure.is_permanent, "{failure:?}");
     }
 
     /// Answers HTTP requests with an empty list. The first answers wait until all sessions are in use.
@@ -238,7 +250,7 @@ mod tests {
 
     #[async_trait]
     impl SessionOpener for Busy {
-        async fn open(&self) -> Result<Box<dyn Duplex>, String> {
+        async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
             let (near, mut far) = tokio::io::duplex(4096);
             let taken = Arc::clone(&self.0);
             tokio::spawn(async move {

@@ -47,7 +47,8 @@ pub trait Host: Send + Sync {
     /// Copies a file to the host: writes it under another name, verifies it, then renames it.
     async fn upload(&self, upload: Upload) -> Result<Uploaded, HostError>;
 
-    /// Runs one program and connects its standard input and output to the returned stream.
+    /// Runs one program and connects its standard input and output to the returned stream. If the program
+    /// fails, reading ends with its [`SshCause`]; what is written after its end is dropped.
     async fn bridge(&self, argv: Vec<String>, sudo: bool) -> Result<BoxedStream, HostError>;
 }
 

@@ -236,7 +236,14 @@ impl AsyncWrite for SessionStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.session.stdin).poll_write(context, bytes)
+        match Pin::new(&mut self.session.stdin).poll_write(context, bytes) {
+            // The program has ended. Reading gives its last output and its status, which say more than the
+            // broken pipe.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+                Poll::Ready(Ok(bytes.len()))
+            }
+            written => written,
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -223,7 +223,7 @@ fn attempt(endpoint: &str, cause: FailureCause) -> FailedAttempt {
 #[test]
 fn unreachable_endpoints_are_listed_each_with_its_own_hint() {
     let ssh: Endpoint = "root@a".parse().unwrap();
-    let bare = FailureCause::of_agent("it ended with status 127: raptor: not found".into(), &ssh);
+    let bare = FailureCause::not_installed(&ssh);
     let one = CliError::from(ConnectError::AllUnreachable(vec![attempt("root@a", bare.clone())]));
     assert_eq!(
         one.render(false),
