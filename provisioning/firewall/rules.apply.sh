@@ -5,14 +5,18 @@ old=$RAPTOR_STATE/firewall.old
 mark=$RAPTOR_STATE/unconfirmed.firewall
 sh "$RAPTOR_MODULE/rules.sh" >"$new"
 nft -c -f "$new"
-rm -f "$old"
-[ ! -e "$file" ] || cp -p "$file" "$old"
+# Rules that were never confirmed are nothing to return to.
+if [ ! -e "$mark" ]; then
+    rm -f "$old"
+    [ ! -e "$file" ] || cp -p "$file" "$old"
+fi
 # Rules that lock everybody out must not stay: if no new connection removes this mark in time, the old rules
-# are restored.
-: >"$mark"
+# are restored. The mark names this run, because the guard of an earlier run may still be waiting.
+run="$$ $(date +%s)"
+echo "$run" >"$mark"
 cat >"$RAPTOR_STATE/firewall.guard" <<GUARD
 sleep $rollback_s
-[ -e '$mark' ] || exit 0
+grep -qx '$run' '$mark' || exit 0
 nft delete table inet raptor
 rm -f '$file' '$mark'
 if [ -e '$old' ]; then cp -p '$old' '$file'; nft -f '$file'; fi
