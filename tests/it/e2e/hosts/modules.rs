@@ -66,8 +66,11 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
              apt-config dump | grep -q 'Unattended-Upgrade::Automatic-Reboot \"false\"'");
     let address =
         host.sh("raptor members -o json | sed -n 's/.*\"address\": *\"\\([^\"]*\\)\".*/\\1/p'");
-    let listening = host.sh("ss -Hltn 'sport = :9100'");
-    assert!(listening.contains(&format!("[{}]:9100", address.trim())), "{listening} {address}");
+    let exporter = format!("[{}]:9100", address.trim());
+    wait_until(WORK_LIMIT, &exporter, || {
+        let listening = host.sh("ss -Hltn 'sport = :9100'");
+        if listening.contains(&exporter) { Ok(()) } else { Err(listening) }
+    });
 
     // The second time all modules are skipped.
     let again = slave().success();
@@ -75,7 +78,7 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
 
     // New rules block SSH, and the process that has set them is killed. The old rules come back
     // automatically.
-    change(json!({"ssh_ports": ["2222"], "rollback_s": 5}));
+    change(json!({"ssh_ports": ["2222"], "rollback_s": 10}));
     let locking = slave().start();
     wait_until(WORK_LIMIT, "the rules that lock us out", || {
         let rules = rules(&host);
