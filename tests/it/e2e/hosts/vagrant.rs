@@ -38,14 +38,16 @@ impl Site {
         sandbox.program("vagrant").args(["global-status"]).limit(WORK_LIMIT).success();
         let key = sandbox.path().join("home/.vagrant.d/insecure_private_key");
         let public = sandbox.program("ssh-keygen").args(["-y", "-f"]).arg(key).success().stdout;
+        // The label keeps the engine from giving two tests one image, which the first to end would remove.
         let dockerfile = format!(
-            "FROM {}\nRUN useradd --create-home --shell /bin/bash vagrant \
+            "FROM {}\nLABEL vagrant.image={}\nRUN useradd --create-home --shell /bin/bash vagrant \
              && mkdir -p /run/sshd /home/vagrant/.ssh && ssh-keygen -q -A \
              && echo 'vagrant ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/vagrant \
              && echo '{}' >/home/vagrant/.ssh/authorized_keys \
              && chown -R vagrant: /home/vagrant/.ssh && chmod -R go= /home/vagrant/.ssh\n\
              CMD {}\n",
             image(),
+            sandbox.path().display(),
             public.trim(),
             json!(["/bin/sh", "-c", boot]),
         );
