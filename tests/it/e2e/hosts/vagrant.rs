@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 
 use crate::e2e::hosts::{WORK_LIMIT, configure, names};
@@ -75,6 +76,14 @@ impl Site {
         site
     }
 
+    /// Runs a command that creates machines, while no other test does. Vagrant chooses a free port some time
+    /// before the engine takes it, and knows only the choices that were made in the same home.
+    fn spawn(&self, words: &[&str]) {
+        let turn = fs::File::create(std::env::temp_dir().join("raptor-test-vagrant.lock")).unwrap();
+        flock(&turn, FlockOperation::LockExclusive).unwrap();
+        self.sandbox.raptor(words).limit(WORK_LIMIT).success();
+    }
+
     /// The label of its containers.
     fn mark(&self) -> String {
         format!("vagrant.home={}", self.sandbox.path().display())
@@ -111,8 +120,7 @@ fn vagrant_machines_are_created_joined_and_destroyed() {
     let sandbox = &site.sandbox;
     let checked = sandbox.raptor(["compute", "check", "vagrant"]).success();
     checked.stdout_contains("vagrant: Vagrant ").stdout_contains(", provider docker\n");
-    let spawn = ["spawn", "--compute-type", "vagrant", "--count", "2"];
-    sandbox.raptor(spawn).limit(WORK_LIMIT).success();
+    site.spawn(&["spawn", "--compute-type", "vagrant", "--count", "2"]);
     let members = sandbox.wait_for_alive(2);
     assert_eq!(names(&members), ["vagrant-1", "vagrant-2"]);
     assert_eq!((site.containers().lines().count(), site.folders()), (2, 2));
@@ -142,8 +150,7 @@ fn vagrant_machines_are_created_joined_and_destroyed() {
 fn vagrant_machine_creates_docker_machines_inside_itself() {
     let site = Site::with(NESTING, &NESTING_RIGHTS);
     let sandbox = &site.sandbox;
-    let spawn = ["spawn", "--compute-type", "vagrant", "--server-type", "docker"];
-    sandbox.raptor(spawn).limit(WORK_LIMIT).success();
+    site.spawn(&["spawn", "--compute-type", "vagrant", "--server-type", "docker"]);
     sandbox.wait_for_alive(1);
     // Its engine gets the tests' image from the outer engine, because there is no registry.
     let (outer, image) = (site.containers(), image());
