@@ -30,6 +30,9 @@ use crate::compute::local::lock_machines;
 use crate::compute::vagrant::project::{Project, SshAddress};
 use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
 
+/// How often `vagrant up` may run if containers of others disappear meanwhile.
+const UP_TRIES_MAX: u32 = 5;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long Vagrant may clean up after Ctrl-C before it is killed.
@@ -182,9 +185,12 @@ impl VagrantDriver {
         }
         let mut up = self.act(project, &arguments).await;
         // The provider `docker` inspects every container that it listed, and one may disappear in between.
-        if let Err(ComputeCause::System(SystemError::Command { stderr, .. })) = &up
+        let mut tries = 1;
+        while let Err(ComputeCause::System(SystemError::Command { stderr, .. })) = &up
             && stderr.contains("No such object")
+            && tries < UP_TRIES_MAX
         {
+            tries += 1;
             up = self.act(project, &arguments).await;
         }
         let up = up.map_err(|cause| ("boot it", cause))?;
