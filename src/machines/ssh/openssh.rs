@@ -54,7 +54,6 @@ pub struct OpenSshHost {
 impl OpenSshHost {
     /// Connects. Waits while too many connections are being made.
     pub async fn connect(mut target: SshTarget) -> Result<Self, HostError> {
-        let mut tries = 0;
         if target.secret_key.is_none() {
             target.secret_key = unlocked(target.identity_file.as_deref()).await;
         }
@@ -64,12 +63,6 @@ impl OpenSshHost {
                 Err(cause) => cause,
             };
             match &cause {
-                // The host is busy; the next try may succeed.
-                cause if cause.is_temporary() && tries < TRIES_MAX => {
-                    tries += 1;
-                    target.is_verbose = true;
-                    tokio::time::sleep(pause(tries)).await;
-                }
                 // ssh does not apply our options to the jump hosts in `ssh_config`.
                 _ if cause.is_unknown_jump() && target.via.is_empty() => {
                     target.via = jumps_to_record(&target).await;
@@ -171,9 +164,19 @@ impl Connection {
     }
 }
 
+/// Makes a connection, the first or a further one. A busy host drops some, and the next try may succeed.
 async fn connected(target: &SshTarget) -> Result<Master, SshCause> {
-    let _permit = handshake(&target.via).await;
-    Master::start(target).await
+    let (mut target, mut tries) = (target.clone(), 0);
+    loop {
+        let permit = handshake(&target.via).await;
+        match Master::start(&target).await {
+            Err(cause) if cause.is_temporary() && tries < TRIES_MAX => tries += 1,
+            started => return started,
+        }
+        drop(permit);
+        target.is_verbose = true;
+        sleep(pause(tries)).await;
+    }
 }
 
 /// Opens sessions. `session` only talks to the master's socket.
