@@ -135,6 +135,20 @@ impl Container {
         });
     }
 
+    /// Lets its sshd read its settings and keys anew, and waits until it listens again. It refuses
+    /// connections in between, and writes the file with its id afterwards.
+    pub fn reload_sshd(&self) {
+        let listening = || {
+            wait_until(Duration::from_secs(60), "the id of sshd", || {
+                let id = self.try_input(&["cat", "/run/sshd.pid"], b"").stdout;
+                if id.is_empty() { Err("it has written none") } else { Ok(()) }
+            });
+        };
+        listening();
+        self.sh("id=$(cat /run/sshd.pid); rm /run/sshd.pid; kill -HUP \"$id\"");
+        listening();
+    }
+
     /// Its address on `network`.
     pub fn address(&self, network: &Network) -> String {
         let template = format!(

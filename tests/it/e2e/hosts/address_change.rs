@@ -61,7 +61,8 @@ fn cluster_recovers_when_all_members_restart_with_new_addresses() {
         let labelled: Vec<&Value> = labelled.map(|member| &member["name"]).collect();
         if labelled == ["one"] { Ok(()) } else { Err(format!("{members:?}")) }
     });
-    hosts[0].sh("rm /etc/ssh/ssh_host_*; ssh-keygen -A >/dev/null; kill -HUP $(cat /run/sshd.pid)");
+    hosts[0].sh("rm /etc/ssh/ssh_host_*; ssh-keygen -A >/dev/null");
+    hosts[0].reload_sshd();
     let connect = site.destination(hosts[0]);
     let refused = site.sandbox.raptor(["--connect", &connect, "members"]).run().status(1);
     refused.stderr_contains("the host key has changed");

@@ -64,7 +64,8 @@ fn every_member_checks_the_host_keys_that_the_cluster_recorded() {
     assert!(way.contains("StrictHostKeyChecking=yes"), "{way}");
     one.sh(&format!("raptor --yes slave --no-provision {second}"));
     assert_eq!(one.input(&["raptor", "-q", "ssh", "two", "--", "hostname"], b""), "two\n");
-    two.sh("rm /etc/ssh/ssh_host_*; ssh-keygen -A >/dev/null; pkill -HUP -o sshd");
+    two.sh("rm /etc/ssh/ssh_host_*; ssh-keygen -A >/dev/null");
+    two.reload_sshd();
     one.sh("rm -f /var/lib/raptor/known_hosts");
     let refused = one.try_input(&["raptor", "--yes", "slave", "--no-provision", &second], b"");
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();

@@ -10,10 +10,8 @@ use crate::support::wait::wait_until;
 
 /// Sets sshd options and reloads them.
 fn set_sshd(host: &Container, lines: &str) {
-    host.sh(&format!(
-        "printf '{lines}\\n' >/etc/ssh/sshd_config.d/00-test.conf
-         kill -HUP $(cat /run/sshd.pid)"
-    ));
+    host.sh(&format!("printf '{lines}\\n' >/etc/ssh/sshd_config.d/00-test.conf"));
+    host.reload_sshd();
 }
 
 #[test]

@@ -133,6 +133,10 @@ fn inventory_sets_jump_hosts_names_ports_and_labels() {
     let site = Site::new();
     let (jump, behind, moved) = (site.host("jump"), site.host("behind"), site.host("moved"));
     moved.sh("/usr/sbin/sshd -p 2222");
+    // It detaches before it listens.
+    wait_until(CONVERGENCE_LIMIT, "the second sshd", || {
+        if moved.sh("ss -Hltn 'sport = :2222'").is_empty() { Err("nobody listens") } else { Ok(()) }
+    });
     let address = |host: &Container| host.address(&site.network);
     let inventory = site.sandbox.path().join("hosts.toml");
     let toml = format!(
