@@ -66,7 +66,12 @@ pub(super) fn kill_at(sandbox: &Sandbox, words: &[&str], step: &str, limit: Dura
         if text.contains(step) { Ok(()) } else { Err(text) }
     });
     running.signal(Signal::KILL);
-    running.finish(CONVERGENCE_LIMIT).status(-9);
+    let run = running.finish(CONVERGENCE_LIMIT);
+    // The last step takes a moment only, so the command may be done before the signal comes.
+    let is_done = STEPS.last() == Some(&step) && run.code() == 0;
+    if !is_done {
+        run.status(-9);
+    }
 }
 
 /// Waits until no ssh is running and the machine is either complete or gone.
