@@ -175,17 +175,21 @@ fn next_spawn_continues_an_interrupted_first_spawn() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn machine_with_a_new_address_is_found_through_its_driver() {
+    // In the default network, other tests free and take addresses at any time.
+    let network = Network::create();
     let sandbox = sandbox();
+    let settings = json!({"driver": "docker", "image": image(), "network": network.id});
+    configure(&sandbox, &json!({"compute_types": {"docker": settings}}));
     spawn(&sandbox, 1).success();
     sandbox.wait_for_alive(1);
     let machine = container_of(&sandbox, "docker-1");
-    let address = || docker(&["inspect", "-f", "{{.NetworkSettings.IPAddress}}", &machine]);
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    let address = || docker(&["inspect", "-f", format, &machine]);
     let before = address();
     docker(&["stop", "--time", "0", &machine]);
-    // Docker gives the address to the first container that starts.
     let label = format!("{}={}", crate::support::docker::LABEL, crate::support::docker::run_name());
-    let image = crate::support::docker::image();
-    let squatter = docker(&["run", "--detach", "--label", &label, &image, "sleep", "600"]);
+    let run = ["run", "--detach", "--label", &label, "--network", &network.id, "--ip", &before];
+    let squatter = docker(&[&run[..], &[&image(), "sleep", "600"]].concat());
     docker(&["start", &machine]);
     let moved = address() != before;
     let outcome = wait_until(CONVERGENCE_LIMIT, "an answer", || {
