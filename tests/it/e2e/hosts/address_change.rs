@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::e2e::hosts::{Site, assert_sound, names, traces, wait_for_agreement};
+use crate::e2e::hosts::{Site, assert_sound, members_seen_by, names, traces, wait_for_agreement};
 use crate::support::container::Container;
 use crate::support::docker::Network;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
@@ -17,6 +17,8 @@ const NO_BROADCAST: &str = "table inet provider {\n\
 /// Kills all hosts, and starts them in `to` at the addresses that end with these numbers, with these
 /// rules in their packet filters.
 fn restart_at(hosts: &[&Container], from: &Network, to: &Network, addresses: [u8; 3], rules: &str) {
+    // Only the member that a command asked is sure to know all others when the command ends.
+    wait_for_agreement(hosts, hosts.len());
     for host in hosts {
         host.kill();
         host.disconnect(from);
@@ -96,6 +98,9 @@ fn cli_reconnects_members_that_lost_each_other() {
 
     let elsewhere = Network::create();
     restart_at(&hosts, &site.network, &elsewhere, [21, 22, 23], NO_BROADCAST);
+    for host in &hosts {
+        wait_until(CONVERGENCE_LIMIT, "its agent", || members_seen_by(host));
+    }
     let members_at = |host: &Container| {
         let way = format!("{} -i {}", host.destination(&elsewhere), site.key.secret.display());
         site.sandbox.raptor(["--connect", &way, "members"]).success()

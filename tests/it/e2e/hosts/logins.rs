@@ -4,7 +4,7 @@
 use std::io::Write as _;
 use std::process::Command;
 
-use crate::e2e::hosts::{Site, WORK_LIMIT, assert_sound, names};
+use crate::e2e::hosts::{Site, WORK_LIMIT, assert_sound, names, wait_for_agreement};
 use crate::support::container::{Container, Sudo};
 use crate::support::wait::wait_until;
 
@@ -37,6 +37,7 @@ END");
     // Each creates a cluster or joins one, so that all cases are tested.
     site.slave(&["--via", &jumps, &rocky, &loud_at, &single_at]).success();
     assert_eq!(names(&site.sandbox.wait_for_alive(3)), ["loud", "narrow", "single"]);
+    wait_for_agreement(&[&loud, &single, &narrow], 3);
     for login in [&rocky, &loud_at, &single_at] {
         let way = format!("{login} -i {}", site.key.secret.display());
         let run = site.sandbox.raptor(["--connect", &way, "-o", "json", "members"]).success();

@@ -1,6 +1,8 @@
 //! A network that blocks UDP: the mesh uses SSH.
 
-use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, assert_sound, wait_for_agreement};
+use crate::e2e::hosts::{
+    CONVERGENCE_LIMIT, Site, assert_sound, members_seen_by, wait_for_agreement,
+};
 use crate::support::wait::wait_until;
 
 /// Blocks all UDP except DNS, as some offices and hotels do.
@@ -78,6 +80,7 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
     let places: Vec<String> = hosts.iter().map(|host| site.destination(host)).collect();
     site.slave(&places.iter().map(String::as_str).collect::<Vec<_>>()).success();
     site.sandbox.wait_for_alive(3);
+    wait_for_agreement(&hosts.each_ref(), 3);
     hosts[0].filter(NO_UDP);
     let way = format!("{} -i {}", places[0], site.key.secret.display());
     wait_until(CONVERGENCE_LIMIT, "one misses the others", || {
@@ -85,6 +88,16 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
         let members = run.stdout_json()["members"].clone();
         if members["failed"] == 2 { Ok(()) } else { Err(members.to_string()) }
     });
+    // Each side notices the loss by itself.
+    for host in &hosts[1..] {
+        wait_until(CONVERGENCE_LIMIT, &format!("{} misses only one", host.name), || {
+            let members = members_seen_by(host)?;
+            let is_so = members.iter().all(|member| {
+                member["status"] == if member["name"] == "one" { "failed" } else { "alive" }
+            });
+            if is_so { Ok(()) } else { Err(format!("{members:?}")) }
+        });
+    }
     let run = site.sandbox.raptor(["--connect", &way, "prune", "--yes"]).success();
     run.stderr_contains("two stays: its agent answers this computer");
     let run = site.sandbox.raptor(["exec", "--", "hostname"]).success();
