@@ -56,7 +56,8 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     wait_for_servers(three, 3);
     let members = one.sh("consul members");
     assert_eq!(members.matches(" alive ").count(), 3, "{members}");
-    let run = one.sh("consul exec cat /etc/os-release");
+    // By default it ends after two seconds without an answer.
+    let run = one.sh("consul exec -wait=10s cat /etc/os-release");
     assert_eq!(run.matches("PRETTY_NAME=").count(), 3, "{run}");
     assert!(run.contains("3 / 3 node(s) completed / acknowledged"), "{run}");
     one.sh("consul kv put motto 'one for all'");

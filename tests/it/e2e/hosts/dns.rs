@@ -20,8 +20,12 @@ fn wait_for_name(host: &Container, address: &str) {
             if found.starts_with(&format!("{address} ")) { Ok(()) } else { Err(found) }
         });
     }
-    let found = host.input(&["getent", "hosts", address], b"");
-    assert!(found.contains(" box.raptor"), "{found}");
+    // The resolver gives up after one second.
+    wait_until(CONVERGENCE_LIMIT, "a name for an address", || {
+        let found = host.try_input(&["getent", "hosts", address], b"");
+        let found = String::from_utf8_lossy(&found.stdout).into_owned();
+        if found.contains(" box.raptor") { Ok(()) } else { Err(found) }
+    });
 }
 
 #[test]

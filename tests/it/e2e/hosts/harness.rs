@@ -50,12 +50,14 @@ fn test_harness_creates_hosts_users_and_partitions() {
     assert_ne!(keys(&one), keys(&two), "hosts of one image share a host key");
 
     let address = two.address(&network);
-    let reach = format!("timeout 1 bash -c 'exec 3<>/dev/tcp/{address}/22'");
-    one.sh(&reach);
+    let connect = format!("bash -c 'exec 3<>/dev/tcp/{address}/22'");
+    // Only the attempts that must fail are cut short.
+    let reach = format!("timeout 1 {connect}");
+    one.sh(&connect);
     two.disconnect(&network);
     assert!(!one.try_input(&["sh", "-c", &reach], b"").status.success(), "still reachable");
     two.connect(&network, Some(&address));
-    one.sh(&reach);
+    one.sh(&connect);
     two.kill();
     assert!(!one.try_input(&["sh", "-c", &reach], b"").status.success(), "killed and reachable");
     two.boot();
