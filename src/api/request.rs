@@ -106,7 +106,7 @@ routes! {
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
     GET    "/v1/apps/{app}/logs"              LogsRequest => JsonLines<LogRecord>, UNLIMITED;
     GET    "/v1/certificates"                 ListCertificates => Vec<CertificateStatus>, QUICK;
-    GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, QUICK;
+    GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, SLOW;
     POST   "/v1/volumes"                      CreateVolume => (), SLOW;
     DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
 

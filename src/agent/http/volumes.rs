@@ -15,7 +15,7 @@ use crate::handle::Command;
 use crate::http::server::Routes;
 use crate::services::volumes;
 
-/// Time limit for another member's volumes.
+/// Time limit for another member's volumes. The caller of [`ListVolumes`] must wait longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -92,4 +92,16 @@ async fn other_member(
     let Some(name) = &volume.node else { return Ok(None) };
     let member = agent.handle().ask(|reply| Command::Find(name.to_string(), reply)).await?;
     Ok((member.id != agent.me()).then_some(member.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::Request;
+
+    use super::*;
+
+    #[test]
+    fn caller_outwaits_a_member_whose_engine_hangs() {
+        assert!(ListVolumes::TIMEOUT.is_none_or(|limit| limit >= LIST_TIMEOUT * 2));
+    }
 }
