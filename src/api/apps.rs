@@ -128,6 +128,10 @@ pub struct ServiceReport {
     /// Why ports are not published, with the members if it is not all.
     #[serde(default)]
     pub unpublished: Vec<String>,
+    /// For each member with its containers whose Docker engine does not answer: the member, why, and the
+    /// remedy. The states of those tasks are the last known ones.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub engine_problems: BTreeSet<String>,
     /// What is wrong, or what it waits for.
     pub note: String,
     /// Its tasks.
@@ -243,6 +247,8 @@ pub struct MemberReport {
     pub version: u64,
     /// Whether it has a Docker engine.
     pub has_docker: bool,
+    /// Why its engine does not list its containers, with the remedy. They keep their last known state.
+    pub docker_problem: Option<String>,
     /// Its architecture, as Docker names it.
     pub architecture: String,
     /// Its memory; 0 if unknown.

@@ -234,6 +234,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
         kind: ServiceKind::of(&spec),
         published: Vec::new(),
         unpublished: Vec::new(),
+        engine_problems: BTreeSet::new(),
         note: "unknown".to_owned(),
         tasks: Vec::new(),
     };

@@ -182,6 +182,7 @@ impl KnownApp {
             kind: ServiceKind::of(spec),
             published: places,
             unpublished,
+            engine_problems: engine_problems(app, service, members),
             note: notes.join("; "),
             tasks,
         }
@@ -254,10 +255,25 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         kind: ServiceKind::Free,
         published: Vec::new(),
         unpublished: Vec::new(),
+        engine_problems: engine_problems(app, service, members),
         note: String::new(),
         tasks,
     };
     AppReport { services: services.into_iter().map(service).collect(), ..AppReport::default() }
+}
+
+/// See [`ServiceReport::engine_problems`]. A member without containers needs no engine.
+fn engine_problems(app: &str, service: &str, members: &KnownReports) -> BTreeSet<String> {
+    let mut problems = BTreeSet::new();
+    for (_, member, task) in tasks_of(app, members) {
+        if task.report.is_container
+            && task.report.id.service() == service
+            && let Some(problem) = &member.report.docker_problem
+        {
+            problems.insert(format!("Docker on {}: {problem}", member.name));
+        }
+    }
+    problems
 }
 
 fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {

@@ -302,6 +302,7 @@ pub(super) struct OwnTasks {
     /// Grows with each change, also over restarts of the agent.
     pub(super) version: u64,
     pub(super) has_docker: bool,
+    pub(super) docker_problem: Option<String>,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
     pub(super) listeners: Vec<ListenerReport>,
 }
@@ -322,6 +323,7 @@ impl OwnTasks {
         MemberReport {
             version: self.version,
             has_docker: self.has_docker,
+            docker_problem: self.docker_problem.clone(),
             architecture: architecture().to_owned(),
             memory_bytes: memory_bytes(),
             tasks: self.tasks.values().map(|task| task.report(now)).collect(),

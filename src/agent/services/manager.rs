@@ -473,6 +473,7 @@ impl TaskManager {
             own.replace(OwnTasks {
                 version: 0,
                 has_docker: !self.runtimes[&RuntimeKind::Docker].has_failed(),
+                docker_problem: self.runtimes[&RuntimeKind::Docker].watch.problem(),
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
             })

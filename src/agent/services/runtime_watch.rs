@@ -11,13 +11,16 @@ use raptor_model::{Health, TaskId, TaskStatus};
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// Events come in bursts. Those within this time cause one listing.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// How long a new agent waits for a runtime before it goes by what the agent before it saw.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A runtime that takes longer for a listing is said to hang. A busy one takes some seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The time between two listings without an event, unless somebody sets a shorter one.
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -43,6 +46,8 @@ pub(super) enum Listing {
 pub(super) struct RuntimeWatch {
     pub(super) runtime: Arc<dyn TaskRuntime>,
     listing: watch::Sender<Arc<Listing>>,
+    /// Whether the listing that is under way has taken more than [`SILENCE_MAX`].
+    hangs: watch::Sender<bool>,
     requests: watch::Sender<u64>,
     poll_interval: watch::Sender<Duration>,
 }
@@ -52,6 +57,7 @@ impl RuntimeWatch {
         Self {
             runtime,
             listing: watch::Sender::default(),
+            hangs: watch::Sender::default(),
             requests: watch::Sender::default(),
             poll_interval: watch::Sender::new(IDLE_POLL_INTERVAL),
         }
@@ -59,6 +65,18 @@ impl RuntimeWatch {
 
     pub(super) fn listing(&self) -> Arc<Listing> {
         Arc::clone(&self.listing.borrow())
+    }
+
+    /// Why the state of its tasks is not known, with the remedy. None if the runtime answers.
+    pub(super) fn problem(&self) -> Option<String> {
+        if *self.hangs.borrow() {
+            let seconds = SILENCE_MAX.as_secs();
+            return Some(format!("no answer for more than {seconds} s; restart it there"));
+        }
+        match &*self.listing() {
+            Listing::Failed { reason, .. } => Some(reason.clone()),
+            _ => None,
+        }
     }
 
     /// Asks for a listing that begins after now, and returns the number of this request.
@@ -131,6 +149,7 @@ impl RuntimeWatch {
         loop {
             events.mark_unchanged();
             let request = *requests.borrow_and_update();
+            let hangs_at = Instant::now() + SILENCE_MAX;
             let mut list = pin!(self.runtime.list());
             let answer = if let Ok(answer) = timeout(FIRST_LISTING_TIMEOUT, &mut list).await {
                 answer
@@ -138,8 +157,15 @@ impl RuntimeWatch {
                 if matches!(*self.listing(), Listing::Pending) {
                     publish(Listing::Remembered(remembered.clone()));
                 }
-                list.await
+                if let Ok(answer) = timeout_at(hangs_at, &mut list).await {
+                    answer
+                } else {
+                    self.hangs.send_replace(true);
+                    wake.notify_one();
+                    list.await
+                }
             };
+            self.hangs.send_replace(false);
             match answer {
                 Ok(tasks) => {
                     if tasks != remembered {

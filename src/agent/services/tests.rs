@@ -162,6 +162,33 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    cluster.deploy("tool", process("one"));
+    let problems = |app: &str| -> Vec<String> {
+        let reports = member.apps().reports.borrow().clone().unwrap();
+        reports[app].services[0].engine_problems.iter().cloned().collect()
+    };
+    let hangs = ["Docker on m0: no answer for more than 30 s; restart it there"];
+    member.docker.hang(&Call::ALL);
+    member.docker.change_tasks(|_| {});
+    pass(25).await;
+    assert_eq!(problems("shop"), NONE);
+    pass(10).await;
+    assert_eq!(problems("shop"), hangs);
+    assert_eq!(problems("tool"), NONE);
+    member.docker.hang(&[]);
+    pass(1).await;
+    assert_eq!(problems("shop"), NONE);
+
+    member.docker.set_down(true);
+    cluster.remove("shop");
+    pass(6).await;
+    assert!(problems("shop")[0].contains("start the Docker engine"), "{:?}", problems("shop"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn tasks_of_a_runtime_that_fails_are_not_gone() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];

@@ -576,8 +576,18 @@ impl Changer {
                 confirm(globals, &question).await?;
             }
             client.write(&request).await?;
-            let is_gone =
-                |apps: &[AppStatus]| apps.iter().all(|known| known.app != app).then_some(());
+            let mut warned = BTreeSet::new();
+            let is_gone = |apps: &[AppStatus]| {
+                let Some(left) = apps.iter().find(|known| known.app == app) else {
+                    return Some(());
+                };
+                for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
+                    if warned.insert(problem.clone()) {
+                        globals.note(&format!("warning: {}", output::printable(problem)));
+                    }
+                }
+                None
+            };
             match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await? {
                 Waited::Done(()) => {}
                 Waited::Interrupted => return Err(interrupted()),

@@ -100,7 +100,7 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
         !note.is_empty() && !error.is_some_and(|error| error.contains(note.as_str()))
     };
     let own = std::iter::once(&service.note).chain(&service.unpublished).filter(is_new);
-    error.into_iter().chain(own).cloned().collect::<Vec<_>>().join("; ")
+    error.into_iter().chain(&service.engine_problems).chain(own).cloned().collect::<Vec<_>>().join("; ")
 }
 
 fn table(apps: &[AppStatus]) -> String {

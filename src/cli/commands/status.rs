@@ -1,5 +1,6 @@
 //! `raptor status`, `members` and `plan`: what holds, and what the cluster does about the rest.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -58,7 +59,9 @@ pub async fn status(globals: &GlobalOptions, _: StatusArguments) -> CommandResul
 }
 
 pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
-    let mut problems = Vec::new();
+    let services = apps.iter().flat_map(|app| &app.services);
+    let engines: BTreeSet<&String> = services.flat_map(|one| &one.engine_problems).collect();
+    let mut problems: Vec<String> = engines.into_iter().cloned().collect();
     for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
     {
         for ServiceReport { service, ready, replicas, note, .. } in &app.services {
