@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_api::{
-    AppState, AppStatus, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
+    AppState, AppStatus, LogRecord, LogsRequest, ReportedState, ServiceKind, ServiceReport,
+    TaskReport,
 };
 use raptor_model::Name;
 use serde::{Serialize, Serializer};
@@ -100,7 +101,24 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
         !note.is_empty() && !error.is_some_and(|error| error.contains(note.as_str()))
     };
     let own = std::iter::once(&service.note).chain(&service.unpublished).filter(is_new);
-    error.into_iter().chain(&service.engine_problems).chain(own).cloned().collect::<Vec<_>>().join("; ")
+    error
+        .into_iter()
+        .chain(&service.engine_problems)
+        .chain(own)
+        .cloned()
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
+/// A job that has succeeded counts as ready, but `1/1` would say that it runs.
+fn readiness(service: &ServiceReport) -> String {
+    let ServiceReport { ready, replicas, tasks, .. } = service;
+    let has_ended = tasks.iter().all(|task| task.state == ReportedState::Ended);
+    if has_ended && *ready > 0 && ready == replicas {
+        "done".to_owned()
+    } else {
+        format!("{ready}/{replicas}")
+    }
 }
 
 fn table(apps: &[AppStatus]) -> String {
@@ -112,7 +130,7 @@ fn table(apps: &[AppStatus]) -> String {
             table.push([
                 app.app.clone(),
                 service.service.clone(),
-                format!("{}/{}", service.ready, service.replicas),
+                readiness(service),
                 service.kind.name().to_owned(),
                 nodes.join(","),
                 app.revision.to_string(),
@@ -197,5 +215,29 @@ impl Report for LogRecord {
             self.task.slot(),
             printable(&self.text)
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_job_that_has_succeeded_is_done() {
+        for (state, ready, expected) in
+            [("ended", 1, "done"), ("ended", 0, "0/1"), ("ready", 1, "1/1")]
+        {
+            let task = json!({
+                "id": "shop.job.1.1", "state": state, "is_container": true, "revision": "0123456789ab",
+                "restarts": 0, "problem": "",
+            });
+            let service = json!({
+                "service": "job", "ready": ready, "replicas": 1, "kind": "free", "published": [],
+                "note": "", "tasks": [task],
+            });
+            assert_eq!(readiness(&serde_json::from_value(service).unwrap()), expected);
+        }
     }
 }
