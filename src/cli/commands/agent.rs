@@ -237,10 +237,18 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentStatus, CliError> {
         return Ok(agent::open(globals).await?.status);
     }
     client(globals)?.status().await.map_err(|error| {
-        let hint = failing_start(&Home::new(&globals.home));
-        let hint = hint.unwrap_or_else(|| "`raptor agent start` starts it".to_owned());
-        CliError::from(error).with_hint(hint)
+        CliError::from(error).with_local_hint(no_answer_hint(&Home::new(&globals.home)))
     })
+}
+
+/// What helps if no agent answers in a home. `local` members have homes of their own, and `agent start`
+/// starts no agent in the one that only made them.
+fn no_answer_hint(home: &Home) -> String {
+    if matches!(home.identity_file().try_exists(), Ok(false)) {
+        return "this home has no agent of its own; `raptor status` asks a member of its cluster"
+            .to_owned();
+    }
+    failing_start(home).unwrap_or_else(|| "`raptor agent start` starts it".to_owned())
 }
 
 /// Adds what helps; `raptor slave` prints it on the user's computer.
@@ -400,5 +408,20 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
             Err(CliError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_is_suggested_only_in_the_home_of_an_agent() {
+        let folder = tempfile::tempdir().unwrap();
+        let home = Home::new(folder.path());
+        assert!(no_answer_hint(&home).contains("`raptor status`"));
+        std::fs::create_dir(home.agent_folder()).unwrap();
+        std::fs::write(home.identity_file(), "").unwrap();
+        assert_eq!(no_answer_hint(&home), "`raptor agent start` starts it");
     }
 }
