@@ -67,18 +67,29 @@ struct Drained {
     staying: BTreeSet<String>,
     #[serde(skip)]
     is_undone: bool,
+    /// Its agent does not answer. That is no failure: the drain is stored, and holds when the agent is back.
+    #[serde(skip)]
+    is_silent: bool,
 }
 
-impl Report for Drained {
-    fn text(&self, text: &mut Text) {
+impl Drained {
+    fn summary(&self) -> String {
         let node = &self.node;
-        text.note(if self.is_undone {
+        if self.is_undone {
             format!("{node} may run services again; nothing moves back by itself")
+        } else if self.is_silent && self.moved.is_empty() {
+            format!("{node} gets no new services; what runs there goes on until its agent is back")
         } else if self.moved.is_empty() {
             format!("{node} has no services that could move")
         } else {
             format!("{node} is drained: {} moved to other members", list(&self.moved))
-        });
+        }
+    }
+}
+
+impl Report for Drained {
+    fn text(&self, text: &mut Text) {
+        text.note(self.summary());
         if !self.staying.is_empty() {
             let staying = list(&self.staying);
             text.note(format!("these stay with their data, and stop with the machine: {staying}"));
@@ -99,7 +110,8 @@ pub async fn run(
     let Some(member) = members.iter().find(|member| member.name == node) else {
         return Err(CliError::user(format!("{node} is not a member any more")));
     };
-    if member.status != Status::Alive && !arguments.undo {
+    let is_silent = member.status != Status::Alive;
+    if is_silent && !arguments.undo {
         globals.note(&format!(
             "warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"
         ));
@@ -116,7 +128,14 @@ pub async fn run(
     Ok(Outcome::change(plan, async move {
         client.write(&request).await?;
         if arguments.undo {
-            return Ok(Drained { moved, node, staying: BTreeSet::new(), is_undone: true }.into());
+            return Ok(Drained {
+                moved,
+                node,
+                staying: BTreeSet::new(),
+                is_undone: true,
+                is_silent,
+            }
+            .into());
         }
         let mut left = BTreeSet::new();
         let waiting = wait_until(&client, &interrupt, CHANGE_TIMEOUT, |apps| {
@@ -126,7 +145,7 @@ pub async fn run(
             left.is_empty().then_some(staying)
         });
         match waiting.await? {
-            Waited::Done(staying) => Ok(Drained { moved, node, staying, is_undone: false }.into()),
+            Waited::Done(staying) => Ok(Drained { moved, node, staying, is_undone: false, is_silent }.into()),
             Waited::Interrupted => Err(CliError::interrupted().with_hint(format!(
                 "the members go on: `raptor services` shows it, `raptor drain {node} --undo` ends it"
             ))),
@@ -152,4 +171,23 @@ fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<S
 
 fn list(services: &BTreeSet<String>) -> String {
     services.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::error::ExitStatus;
+
+    #[test]
+    fn member_that_does_not_answer_is_not_called_empty() {
+        let drained = Drained {
+            moved: BTreeSet::new(),
+            node: "web-1".parse().unwrap(),
+            staying: BTreeSet::new(),
+            is_undone: false,
+            is_silent: true,
+        };
+        assert!(drained.summary().ends_with("goes on until its agent is back"));
+        assert_eq!(drained.exit_status(), ExitStatus::DONE);
+    }
 }
