@@ -317,9 +317,18 @@ mod tests {
     use axum::body::to_bytes;
     use raptor_api::transport::{RawRequest, RawResponse};
     use raptor_api::{ApiClient, ClientError, Transport};
+    use raptor_machines::config::Home;
+    use raptor_mesh::StreamEndpoint;
+    use raptor_mesh::stream::packet_channel::packet_channel;
+    use raptor_model::identity::testing::key;
 
     use super::*;
+    use crate::controller::ControllerHandle;
+    use crate::handle::AgentHandle;
     use crate::http::server::error_response;
+    use crate::images::Images;
+    use crate::net::{PeerClient, PeerTable};
+    use crate::secrets::Vault;
 
     /// A coordinator that refuses everything, as its router would.
     struct Refusing(AgentError);
@@ -348,5 +357,28 @@ mod tests {
     async fn successor_of_a_stopping_coordinator_is_waited_for() {
         let (error, waited) = ask(AgentError::Stopping).await;
         assert!(matches!(error, AgentError::Unavailable(_)) && waited >= COORDINATOR_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watch_fails_if_the_agent_stops_before_it_has_the_reports() {
+        let folder = tempfile::tempdir().unwrap();
+        let (home, me) = (Home::new(folder.path()), key(1).node_id());
+        let (channel, _driver) = packet_channel(me, 8);
+        let streams =
+            StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
+        let (handle, mut commands) = AgentHandle::new();
+        let client = PeerClient::new(streams, handle.clone());
+        let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()));
+        let vault = Arc::clone(&controller.vault);
+        let images = Images::new(&home, me, handle.clone(), client.clone(), vault);
+        let agent = AgentContext::new(me, handle, client, controller, images, &home);
+        // The document has no app, as after `service rm`. Only the reports could show its last tasks.
+        let event_loop = async move {
+            let Some(Command::Apps(reply)) = commands.recv().await else { panic!() };
+            assert!(reply.send(Ok(Arc::default())).is_ok());
+            drop(commands);
+        };
+        let (answer, ()) = tokio::join!(watch(agent, WatchApps { after: None }), event_loop);
+        assert_eq!(answer.unwrap_err(), AgentError::Stopping);
     }
 }

@@ -325,18 +325,27 @@ struct MeshTransport {
 #[async_trait]
 impl Transport for MeshTransport {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
-        let failed = |error| AgentError::Unavailable(format!("{}: {error}", self.node.short()));
         let opening = self.client.open_duplex(self.node, &PeerRequest::Api);
         let stream = within(EXCHANGE_TIMEOUT, opening).await?;
-        let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
-        tokio::spawn(connection.with_upgrades());
-        let is_stream = request.is::<GetOwnLogs>();
-        let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
-        // A faulty member must not fill this one's memory. Only a log is passed on as it comes.
-        let is_unlimited = is_stream && response.status().is_success();
-        let limit = if is_unlimited { usize::MAX } else { BODY_SIZE_MAX };
-        Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
+        send_over(stream, self.node, request).await
     }
+}
+
+/// One HTTP request on a stream to `node`.
+async fn send_over(
+    stream: Box<dyn Duplex>,
+    node: NodeId,
+    request: RawRequest,
+) -> Result<RawResponse, ClientError> {
+    let failed = |error| AgentError::Unavailable(format!("{}: {error}", node.short()));
+    let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    tokio::spawn(connection.with_upgrades());
+    let is_stream = request.is::<GetOwnLogs>();
+    let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
+    // A faulty member must not fill this one's memory. Only a log is passed on as it comes.
+    let is_unlimited = is_stream && response.status().is_success();
+    let limit = if is_unlimited { usize::MAX } else { BODY_SIZE_MAX };
+    Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
 }
 
 async fn within<T>(
@@ -386,5 +395,42 @@ pub(super) async fn read_batches(receive: &mut RecvStream) -> Result<Vec<Batch>,
         if !incoming.add(&frame).map_err(|error| unavailable(&error))? {
             return Ok(incoming.into_batches());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+    use raptor_api::request::ListApps;
+    use raptor_api::{LogsRequest, Request};
+    use raptor_model::identity::testing::key;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    /// Whether an answer with this status and size is read to its end.
+    async fn is_read(request: &impl Request, status: &str, size: usize) -> bool {
+        let (near, mut far) = duplex(64 * 1024);
+        let mut answer =
+            format!("HTTP/1.1 {status}\r\ncontent-length: {size}\r\n\r\n").into_bytes();
+        answer.extend_from_slice(&vec![0; size]);
+        let _member = tokio::spawn(async move {
+            far.read_u8().await.unwrap();
+            // The caller hangs up at the limit.
+            let _ = far.write_all(&answer).await;
+            far
+        });
+        let request = RawRequest::new(request).unwrap();
+        let response = send_over(Box::new(near), key(1).node_id(), request).await.unwrap();
+        response.into_body().collect().await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn only_a_log_may_be_longer_than_the_limit() {
+        let logs = GetOwnLogs(LogsRequest { app: "shop".to_owned(), ..LogsRequest::default() });
+        assert!(is_read(&ListApps, "200 OK", BODY_SIZE_MAX).await);
+        assert!(!is_read(&ListApps, "200 OK", BODY_SIZE_MAX + 1).await);
+        assert!(is_read(&logs, "200 OK", BODY_SIZE_MAX + 1).await);
+        assert!(!is_read(&logs, "404 Not Found", BODY_SIZE_MAX + 1).await);
     }
 }
