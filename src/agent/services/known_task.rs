@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::{MemberReport, MemberTask, ReportedState, TaskReport};
@@ -341,12 +341,16 @@ fn architecture() -> &'static str {
     }
 }
 
-/// The machine's memory; 0 if unknown.
+/// The machine's memory; 0 if unknown. It is read until it is known.
 fn memory_bytes() -> u64 {
+    static KNOWN: OnceLock<u64> = OnceLock::new();
+    if let Some(bytes) = KNOWN.get() {
+        return *bytes;
+    }
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kilobytes.unwrap_or_default() * 1024
+    kilobytes.map_or(0, |kilobytes| *KNOWN.get_or_init(|| kilobytes * 1024))
 }
 
 /// The highest serial of each slot, by app, service and slot, so that no id is used twice.
