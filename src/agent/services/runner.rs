@@ -63,12 +63,12 @@ pub(super) struct TaskRunner {
 }
 
 /// Why a step did not reach its end.
-enum Interrupted {
+enum StepAbort {
     Stopped,
     Failed(String),
 }
 
-impl From<TaskError> for Interrupted {
+impl From<TaskError> for StepAbort {
     fn from(error: TaskError) -> Self {
         Self::Failed(explain(&error))
     }
@@ -79,9 +79,9 @@ impl TaskRunner {
     pub(super) async fn run_new(self, app: Arc<AppSpec>) {
         match self.prepare(app).await {
             Ok(spec) => self.run_prepared(&spec).await,
-            Err(Interrupted::Stopped) => {}
+            Err(StepAbort::Stopped) => {}
             // The runtime has nothing of it, and may be missing. So a stop does not ask it.
-            Err(Interrupted::Failed(reason)) => drop(self.show_failure(reason).await),
+            Err(StepAbort::Failed(reason)) => drop(self.show_failure(reason).await),
         }
         self.context.preparer.forget(&self.id);
     }
@@ -107,14 +107,14 @@ impl TaskRunner {
     }
 
     /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
-    async fn prepare(&self, app: Arc<AppSpec>) -> Result<TaskSpec, Interrupted> {
+    async fn prepare(&self, app: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
         let preparer = self.context.preparer.clone();
         self.unless_stopped(preparer.wait_for_files(&app, self.id.service())).await?;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
         let task = self.task.borrow().clone();
         let joined = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
         let outcome = joined.unwrap_or_else(|error| Err(error.to_string()));
-        let mut spec = outcome.map_err(Interrupted::Failed)?;
+        let mut spec = outcome.map_err(StepAbort::Failed)?;
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
@@ -124,8 +124,8 @@ impl TaskRunner {
     async fn run_prepared(&self, spec: &TaskSpec) {
         let ended = match self.start(spec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
-            Err(Interrupted::Failed(reason)) => self.show_failure(reason).await,
-            Err(Interrupted::Stopped) => Err(Interrupted::Stopped),
+            Err(StepAbort::Failed(reason)) => self.show_failure(reason).await,
+            Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
         };
         if ended.is_err() {
             self.remove().await;
@@ -134,17 +134,17 @@ impl TaskRunner {
 
     /// A stop waits for each of the two calls: the engine would finish a call that was dropped, after the
     /// task has been removed.
-    async fn start(&self, spec: &TaskSpec) -> Result<(), Interrupted> {
+    async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.watch.runtime.create(spec).await?;
         if self.task.borrow().is_stopping {
-            return Err(Interrupted::Stopped);
+            return Err(StepAbort::Stopped);
         }
         Ok(self.watch.runtime.start(spec).await?)
     }
 
     /// Returns when it is time for another try. What the runtime has kept of the task, such as a container
     /// whose program is missing, stays until the coordinator stops it.
-    async fn show_failure(&self, reason: String) -> Result<(), Interrupted> {
+    async fn show_failure(&self, reason: String) -> Result<(), StepAbort> {
         tracing::warn!(task = %self.id, error = %reason, "a task could not be started");
         self.update(|task| (task.is_starting, task.start_error) = (false, Some(reason)));
         self.watch.refresh();
@@ -270,10 +270,10 @@ impl TaskRunner {
     }
 
     /// Drops `work` when the task must stop.
-    async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, Interrupted> {
+    async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, StepAbort> {
         tokio::select! {
             biased;
-            () = self.wait_for(|task| task.is_stopping.then_some(())) => Err(Interrupted::Stopped),
+            () = self.wait_for(|task| task.is_stopping.then_some(())) => Err(StepAbort::Stopped),
             result = work => Ok(result),
         }
     }
