@@ -1,29 +1,30 @@
 //! `raptor service`: inspects services and their certificates, and changes them.
 
-use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 
 use clap::{Args, Subcommand};
 use raptor_agent::certificates::ROOT_SECRET;
-use raptor_api::deploy::{self, DeployResult, app_path};
+use raptor_api::deploy::app_path;
 use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes, RemoveVolume};
 use raptor_api::{
     ApiClient, AppState, AppStatus, CertificateStatus, CommandRequest, DocumentChange, ServiceKind,
     ServiceReport, TaskReport, VolumeReport, VolumeRequest, WriteRequest,
 };
-use raptor_model::{AppRecord, Deploy, FieldPath, Name, Revision, SecretRecord, Timestamp};
+use raptor_model::{FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_store::document::{CERTIFICATES, SECRETS};
-use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
+use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{
-    CHANGE_TIMEOUT, ServiceSelector, Waited, follow, person, wait_until,
+use crate::cli::operations::apps::change::{
+    Rollback, RolledBack, ServiceChanged, ServiceWrite, interrupted, name_of, restart, scale,
+    start, stop,
 };
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, ServiceSelector, Waited, wait_until};
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{describe, own_volumes};
@@ -284,83 +285,6 @@ async fn exec(
     terminal::run(client, &command.node.to_string(), command.argv).await
 }
 
-type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
-
-fn name_of((app, service): AppService<'_>) -> String {
-    format!("{}/{}", app.app, service.service)
-}
-
-/// One write to the document, and how the service shows that it has had its effect.
-struct ServiceWrite {
-    app: String,
-    service: String,
-    request: WriteRequest,
-    is_done: Box<dyn Fn(&ServiceReport) -> bool>,
-}
-
-impl ServiceWrite {
-    /// Sets the service's entry in `section` of the app's record, or removes it.
-    fn new(
-        (app, service): AppService<'_>,
-        note: String,
-        (section, value): (&str, Option<Value>),
-        is_done: impl Fn(&ServiceReport) -> bool + 'static,
-    ) -> Self {
-        let path = app_path(&app.app, &[section, &service.service]);
-        let change = match value {
-            Some(value) => DocumentChange::Set { path, value },
-            None => DocumentChange::Unset { path },
-        };
-        let request = WriteRequest { note, changes: vec![change] };
-        Self {
-            app: app.app.clone(),
-            service: service.service.clone(),
-            request,
-            is_done: Box::new(is_done),
-        }
-    }
-}
-
-fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
-    let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-    let old: BTreeSet<String> = target.1.tasks.iter().map(|task| task.id.to_string()).collect();
-    let note = format!("restart {}", name_of(target));
-    Ok(ServiceWrite::new(target, note, ("restarts", Some(json!(nonce))), move |now| {
-        now.ready >= now.replicas
-            && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
-    }))
-}
-
-fn stop(target: AppService<'_>) -> ServiceWrite {
-    let note = format!("stop {}", name_of(target));
-    ServiceWrite::new(target, note, ("stopped", Some(json!(true))), |now| {
-        now.replicas == 0 && now.tasks.is_empty()
-    })
-}
-
-fn start(target: AppService<'_>) -> ServiceWrite {
-    let note = format!("start {}", name_of(target));
-    ServiceWrite::new(target, note, ("stopped", None), |now| {
-        now.replicas > 0 && now.ready >= now.replicas
-    })
-}
-
-fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
-    let tasks = if count == 1 { "task" } else { "tasks" };
-    let note = format!("scale {} to {count} {tasks}", name_of(target));
-    ServiceWrite::new(target, note, ("scale", Some(json!(count))), move |now| {
-        now.replicas == count && now.ready == count && now.tasks.len() == count as usize
-    })
-}
-
-#[derive(Debug, Serialize)]
-struct ServiceChanged {
-    #[serde(skip)]
-    name: String,
-    #[serde(flatten)]
-    service: ServiceReport,
-}
-
 impl Report for ServiceChanged {
     fn text(&self, text: &mut Text) {
         text.note(format!(
@@ -368,13 +292,6 @@ impl Report for ServiceChanged {
             self.name, self.service.ready, self.service.replicas
         ));
     }
-}
-
-#[derive(Debug, Serialize)]
-struct RolledBack {
-    app: String,
-    result: DeployResult,
-    revision: Revision,
 }
 
 impl Report for RolledBack {
@@ -452,32 +369,9 @@ struct Changer {
 
 impl Changer {
     fn change<'a>(self, write: ServiceWrite) -> Outcome<'a> {
-        Outcome::change(
-            write.request.clone(),
-            async move { Ok(self.perform(&write).await?.into()) },
-        )
-    }
-
-    async fn perform(&self, write: &ServiceWrite) -> Result<ServiceChanged, CliError> {
-        let name = format!("{}/{}", write.app, write.service);
-        self.client.write(&write.request).await?;
-        let mut note = String::new();
-        let waiting = wait_until(&self.client, &self.interrupt, CHANGE_TIMEOUT, |apps| {
-            let app = apps.iter().find(|app| app.app == write.app);
-            let now =
-                app.and_then(|app| app.services.iter().find(|now| now.service == write.service));
-            let Some(now) = now else {
-                return Some(Err(CliError::user(format!("{name} was removed meanwhile"))));
-            };
-            note.clone_from(&now.note);
-            (write.is_done)(now).then(|| Ok(now.clone()))
-        });
-        match waiting.await? {
-            Waited::Done(service) => Ok(ServiceChanged { name, service: service? }),
-            Waited::Interrupted => Err(interrupted()),
-            Waited::TimedOut => Err(CliError::user(format!("{name} is not ready: {note}"))
-                .with_hint(format!("`raptor logs {name}` shows what it writes"))),
-        }
+        Outcome::change(write.request.clone(), async move {
+            Ok(write.perform(&self.client, &self.interrupt).await?.into())
+        })
     }
 
     async fn relocate<'a>(self, apps: &[AppStatus], arguments: MoveArguments) -> CommandResult<'a> {
@@ -498,7 +392,7 @@ impl Changer {
             });
         let path = app_path(&app.app, &["moves", &service.service]);
         Ok(Outcome::change(write.request.clone(), async move {
-            let moved = self.perform(&write).await;
+            let moved = write.perform(&self.client, &self.interrupt).await;
             // The request ends with the move, so that a later failure does not bring the service back.
             let changes = vec![DocumentChange::Unset { path }];
             let request = WriteRequest { note: format!("end the move of {name}"), changes };
@@ -513,40 +407,10 @@ impl Changer {
         app: String,
         prefix: Option<String>,
     ) -> CommandResult<'_> {
-        let record = deploy::records(&self.client.document().await?).remove(&app);
-        let record = record.ok_or_else(|| CliError::user(format!("{app} was removed")))?;
-        let revision = match prefix {
-            Some(prefix) => {
-                let mut found = record.revisions.keys().filter(|known| known.starts_with(&prefix));
-                let (Some(only), None) = (found.next(), found.next()) else {
-                    let known = record.revisions.keys().map(Revision::as_str);
-                    return Err(CliError::unknown(
-                        "revision",
-                        &prefix,
-                        known,
-                        "choose one exactly",
-                    ));
-                };
-                only.clone()
-            }
-            None => revision_before(&record).cloned().ok_or_else(|| {
-                CliError::user(format!("{app} has had only one revision that was ready"))
-                    .with_hint(format!("`raptor service rm {app}` removes the app"))
-            })?,
-        };
-        let attempt = deploy::attempt_name(Some(&record), &revision);
-        let changes =
-            deploy::desire(&app, &attempt, &Deploy { by: person(), at: wall_clock() }).into();
-        let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
-        Ok(Outcome::change(request.clone(), async move {
-            self.client.write(&request).await?;
+        let rollback = Rollback::prepare(&self.client, app, prefix).await?;
+        Ok(Outcome::change(rollback.request.clone(), async move {
             let progress = progress(globals);
-            let outcome =
-                follow(&self.client, &app, &attempt, progress.as_ref(), &self.interrupt).await?;
-            match outcome.error {
-                Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
-                None => Ok(RolledBack { app, result: outcome.result, revision }.into()),
-            }
+            Ok(rollback.perform(&self.client, progress.as_ref(), &self.interrupt).await?.into())
         }))
     }
 
@@ -602,18 +466,6 @@ impl Changer {
             Ok(AppRemoved { removed: app, volumes }.into())
         }))
     }
-}
-
-fn interrupted() -> CliError {
-    CliError::interrupted()
-        .with_hint("the members go on with the change: `raptor services` shows it")
-}
-
-/// The revision that ran before the desired one, or runs until that is ready.
-fn revision_before(record: &AppRecord) -> Option<&Revision> {
-    let is_under_way = !record.failed.contains_key(&record.desired)
-        && record.last_good.as_ref() != Some(record.desired.revision());
-    if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
 }
 
 #[derive(Debug, Args)]
@@ -698,27 +550,4 @@ fn certificate_table(certificates: &[CertificateStatus]) -> String {
         ]);
     }
     table.render()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {
-        let good = |text: &str| Some(Revision::from(text));
-        let mut record = AppRecord { desired: "b".into(), ..AppRecord::default() };
-        assert_eq!(revision_before(&record), None, "the first deploy");
-        record.last_good = good("a");
-        assert_eq!(revision_before(&record), good("a").as_ref());
-        record.failed = [("b".into(), String::new())].into();
-        assert_eq!(revision_before(&record), None, "it was rolled back already");
-        record = AppRecord {
-            desired: "b.2".into(),
-            last_good: good("b"),
-            previous_good: good("a"),
-            ..AppRecord::default()
-        };
-        assert_eq!(revision_before(&record), good("a").as_ref());
-    }
 }

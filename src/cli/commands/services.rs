@@ -13,7 +13,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::connect::agent;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::ServiceSelector;
+use crate::cli::operations::apps::{ServiceSelector, list_apps};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print_line, printable};
 
@@ -77,11 +77,7 @@ impl Report for Services {
 
 pub async fn services(globals: &GlobalOptions, _: ServicesArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
-    let mut apps = connection.client.apps().await?;
-    for app in &mut apps {
-        connection.name_places(app);
-    }
-    Ok(Services(apps).into())
+    Ok(Services(list_apps(&connection).await?).into())
 }
 
 /// The members that run a service.

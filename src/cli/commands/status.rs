@@ -1,26 +1,23 @@
 //! `raptor status`, `members` and `plan`: what holds, and what the cluster does about the rest.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::rc::Rc;
 
 use clap::Args;
+use raptor_api::AgentStatus;
 use raptor_api::request::{GetFleetPlan, Rejoin};
-use raptor_api::{AgentStatus, AppState, AppStatus, ServiceReport};
 use raptor_model::Timestamp;
 use raptor_planner::machines::FleetPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use tokio::time::timeout;
 
-use crate::cli::connect::agent;
 use crate::cli::connect::reconnect_members::introduce;
+use crate::cli::connect::{Connection, agent};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::CommandResult;
+use crate::cli::operations::status::{ClusterStatus, service_problems};
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{self, Report, Table, Text, printable};
-
-const APPS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Show the cluster's health and problems
 #[derive(Debug, Args)]
@@ -28,14 +25,6 @@ const APPS_TIMEOUT: Duration = Duration::from_secs(3);
   raptor status
   raptor status --connect root@10.0.0.7 -o json")]
 pub struct StatusArguments {}
-
-/// The status of the agent that answers, with the problems of the services.
-#[derive(Debug, Serialize)]
-struct ClusterStatus {
-    #[serde(flatten)]
-    agent: AgentStatus,
-    fleet: Option<FleetPlan>,
-}
 
 impl Report for ClusterStatus {
     const SORTS_KEYS: bool = true;
@@ -51,34 +40,7 @@ impl Report for ClusterStatus {
 
 pub async fn status(globals: &GlobalOptions, _: StatusArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
-    let (mut agent, fleet) = (connection.status, connection.client.call(&GetFleetPlan).await.ok());
-    if let Ok(Ok(apps)) = timeout(APPS_TIMEOUT, connection.client.apps()).await {
-        agent.problems.extend(service_problems(&apps));
-    }
-    Ok(ClusterStatus { agent, fleet }.into())
-}
-
-pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
-    let services = apps.iter().flat_map(|app| &app.services);
-    let engines: BTreeSet<&String> = services.flat_map(|one| &one.engine_problems).collect();
-    let mut problems: Vec<String> = engines.into_iter().cloned().collect();
-    for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
-    {
-        for ServiceReport { service, ready, replicas, note, .. } in &app.services {
-            if ready < replicas {
-                let why = if note.is_empty() { String::new() } else { format!(": {note}") };
-                problems.push(format!("{}/{service}: {ready} of {replicas} ready{why}", app.app));
-            }
-        }
-    }
-    for app in apps {
-        for service in &app.services {
-            for why in &service.unpublished {
-                problems.push(format!("{}/{}: {why}", app.app, service.service));
-            }
-        }
-    }
-    problems
+    Ok(ClusterStatus::read(&connection.client, connection.status).await.into())
 }
 
 /// The status for people. `is_settled` is true if the fleet needs no changes.
@@ -183,10 +145,18 @@ pub struct MembersArguments {
 }
 
 pub async fn members(globals: &GlobalOptions, arguments: MembersArguments) -> CommandResult<'_> {
-    let connection = agent::open(globals).await?;
-    if arguments.rejoin && !globals.dry_run {
-        connection.client.call(&Rejoin).await?;
+    let connection = Rc::new(agent::open(globals).await?);
+    let list = list_members(globals, Rc::clone(&connection));
+    if !arguments.rejoin {
+        return list.await;
     }
+    Ok(Outcome::change_with(list, async move {
+        connection.client.call(&Rejoin).await?;
+        list_members(globals, connection).await
+    }))
+}
+
+async fn list_members(globals: &GlobalOptions, connection: Rc<Connection>) -> CommandResult<'_> {
     let members = connection.client.members().await?;
     Ok(Members::new(introduce(globals, &connection, members).await).into())
 }

@@ -11,6 +11,7 @@ pub mod join;
 pub mod machines;
 pub mod removal;
 pub mod secrets;
+pub mod status;
 pub mod survivors;
 pub mod volumes;
 

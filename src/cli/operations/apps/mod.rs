@@ -2,6 +2,7 @@
 //!
 //! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique.
 
+pub mod change;
 pub mod deploy;
 pub mod images;
 
@@ -9,10 +10,21 @@ use std::str::FromStr;
 
 use raptor_api::{AppStatus, ServiceReport};
 
+use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 
 pub use deploy::{CHANGE_TIMEOUT, Project, Waited, follow, wait_until};
 pub use images::{LocalImage, build_images, pin_images, push_image};
+
+/// All apps with their services and tasks. Published ports have the address at which this computer reaches
+/// them.
+pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, CliError> {
+    let mut apps = connection.client.apps().await?;
+    for app in &mut apps {
+        connection.name_places(app);
+    }
+    Ok(apps)
+}
 
 pub fn person() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));

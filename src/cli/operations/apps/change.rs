@@ -1,0 +1,223 @@
+//! Changes an app that is deployed: restarts, stops, starts or scales a service, or rolls the app back.
+//!
+//! Each change is first a value, whose `request` is its plan, and is then performed. Nothing here prints or
+//! asks.
+
+use std::collections::BTreeSet;
+
+use raptor_api::deploy::{self, DeployResult, app_path};
+use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
+use raptor_model::{AppRecord, Attempt, Deploy, Progress, Revision};
+use raptor_sys::clock::{self, wall_clock};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::error::{CliError, ErrorKind};
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, person, wait_until};
+
+pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
+
+pub fn name_of((app, service): AppService<'_>) -> String {
+    format!("{}/{}", app.app, service.service)
+}
+
+/// One write to the document, and how the service shows that it has had its effect.
+pub struct ServiceWrite {
+    app: String,
+    service: String,
+    pub request: WriteRequest,
+    is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
+}
+
+impl ServiceWrite {
+    /// Sets the service's entry in `section` of the app's record, or removes it.
+    pub fn new(
+        (app, service): AppService<'_>,
+        note: String,
+        (section, value): (&str, Option<Value>),
+        is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let path = app_path(&app.app, &[section, &service.service]);
+        let change = match value {
+            Some(value) => DocumentChange::Set { path, value },
+            None => DocumentChange::Unset { path },
+        };
+        let request = WriteRequest { note, changes: vec![change] };
+        Self {
+            app: app.app.clone(),
+            service: service.service.clone(),
+            request,
+            is_done: Box::new(is_done),
+        }
+    }
+
+    /// Writes, and waits for the effect.
+    pub async fn perform(
+        &self,
+        client: &ApiClient,
+        interrupt: &Interrupt,
+    ) -> Result<ServiceChanged, CliError> {
+        let name = format!("{}/{}", self.app, self.service);
+        client.write(&self.request).await?;
+        let mut note = String::new();
+        let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
+            let app = apps.iter().find(|app| app.app == self.app);
+            let now =
+                app.and_then(|app| app.services.iter().find(|now| now.service == self.service));
+            let Some(now) = now else {
+                return Some(Err(CliError::user(format!("{name} was removed meanwhile"))));
+            };
+            note.clone_from(&now.note);
+            (self.is_done)(now).then(|| Ok(now.clone()))
+        });
+        match waiting.await? {
+            Waited::Done(service) => Ok(ServiceChanged { name, service: service? }),
+            Waited::Interrupted => Err(interrupted()),
+            Waited::TimedOut => Err(CliError::user(format!("{name} is not ready: {note}"))
+                .with_hint(format!("`raptor logs {name}` shows what it writes"))),
+        }
+    }
+}
+
+pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
+    let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let old: BTreeSet<String> = target.1.tasks.iter().map(|task| task.id.to_string()).collect();
+    let note = format!("restart {}", name_of(target));
+    Ok(ServiceWrite::new(target, note, ("restarts", Some(json!(nonce))), move |now| {
+        now.ready >= now.replicas
+            && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
+    }))
+}
+
+pub fn stop(target: AppService<'_>) -> ServiceWrite {
+    let note = format!("stop {}", name_of(target));
+    ServiceWrite::new(target, note, ("stopped", Some(json!(true))), |now| {
+        now.replicas == 0 && now.tasks.is_empty()
+    })
+}
+
+pub fn start(target: AppService<'_>) -> ServiceWrite {
+    let note = format!("start {}", name_of(target));
+    ServiceWrite::new(target, note, ("stopped", None), |now| {
+        now.replicas > 0 && now.ready >= now.replicas
+    })
+}
+
+pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
+    let tasks = if count == 1 { "task" } else { "tasks" };
+    let note = format!("scale {} to {count} {tasks}", name_of(target));
+    ServiceWrite::new(target, note, ("scale", Some(json!(count))), move |now| {
+        now.replicas == count && now.ready == count && now.tasks.len() == count as usize
+    })
+}
+
+#[derive(Debug, Serialize)]
+pub struct ServiceChanged {
+    #[serde(skip)]
+    pub name: String,
+    #[serde(flatten)]
+    pub service: ServiceReport,
+}
+
+/// The return of an app to an earlier revision.
+pub struct Rollback {
+    app: String,
+    revision: Revision,
+    attempt: Attempt,
+    pub request: WriteRequest,
+}
+
+#[derive(Debug, Serialize)]
+pub struct RolledBack {
+    pub app: String,
+    pub result: DeployResult,
+    pub revision: Revision,
+}
+
+impl Rollback {
+    /// To the only revision that begins with `prefix`; without one, to the revision before.
+    pub async fn prepare(
+        client: &ApiClient,
+        app: String,
+        prefix: Option<String>,
+    ) -> Result<Self, CliError> {
+        let record = deploy::records(&client.document().await?).remove(&app);
+        let record = record.ok_or_else(|| CliError::user(format!("{app} was removed")))?;
+        let revision = match prefix {
+            Some(prefix) => {
+                let mut found = record.revisions.keys().filter(|known| known.starts_with(&prefix));
+                let (Some(only), None) = (found.next(), found.next()) else {
+                    let known = record.revisions.keys().map(Revision::as_str);
+                    return Err(CliError::unknown(
+                        "revision",
+                        &prefix,
+                        known,
+                        "choose one exactly",
+                    ));
+                };
+                only.clone()
+            }
+            None => revision_before(&record).cloned().ok_or_else(|| {
+                CliError::user(format!("{app} has had only one revision that was ready"))
+                    .with_hint(format!("`raptor service rm {app}` removes the app"))
+            })?,
+        };
+        let attempt = deploy::attempt_name(Some(&record), &revision);
+        let changes =
+            deploy::desire(&app, &attempt, &Deploy { by: person(), at: wall_clock() }).into();
+        let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
+        Ok(Self { app, revision, attempt, request })
+    }
+
+    /// Writes, and waits until the revision is ready.
+    pub async fn perform(
+        self,
+        client: &ApiClient,
+        progress: &dyn Progress,
+        interrupt: &Interrupt,
+    ) -> Result<RolledBack, CliError> {
+        let Self { app, revision, attempt, request } = self;
+        client.write(&request).await?;
+        let outcome = follow(client, &app, &attempt, progress, interrupt).await?;
+        match outcome.error {
+            Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
+            None => Ok(RolledBack { app, result: outcome.result, revision }),
+        }
+    }
+}
+
+pub fn interrupted() -> CliError {
+    CliError::interrupted()
+        .with_hint("the members go on with the change: `raptor services` shows it")
+}
+
+/// The revision that ran before the desired one, or runs until that is ready.
+fn revision_before(record: &AppRecord) -> Option<&Revision> {
+    let is_under_way = !record.failed.contains_key(&record.desired)
+        && record.last_good.as_ref() != Some(record.desired.revision());
+    if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {
+        let good = |text: &str| Some(Revision::from(text));
+        let mut record = AppRecord { desired: "b".into(), ..AppRecord::default() };
+        assert_eq!(revision_before(&record), None, "the first deploy");
+        record.last_good = good("a");
+        assert_eq!(revision_before(&record), good("a").as_ref());
+        record.failed = [("b".into(), String::new())].into();
+        assert_eq!(revision_before(&record), None, "it was rolled back already");
+        record = AppRecord {
+            desired: "b.2".into(),
+            last_good: good("b"),
+            previous_good: good("a"),
+            ..AppRecord::default()
+        };
+        assert_eq!(revision_before(&record), good("a").as_ref());
+    }
+}

@@ -1,0 +1,55 @@
+//! Collects the cluster's health: the problems of the agent, of the fleet and of the services.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_api::request::GetFleetPlan;
+use raptor_api::{AgentStatus, ApiClient, AppState, AppStatus, ServiceReport};
+use raptor_planner::machines::FleetPlan;
+use serde::Serialize;
+use tokio::time::timeout;
+
+const APPS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The status of the agent that answers, with the problems of the services.
+#[derive(Debug, Serialize)]
+pub struct ClusterStatus {
+    #[serde(flatten)]
+    pub agent: AgentStatus,
+    pub fleet: Option<FleetPlan>,
+}
+
+impl ClusterStatus {
+    /// Completes the status of the agent behind `client`. What the agent does not answer is left out, because
+    /// the status is needed most when something is broken.
+    pub async fn read(client: &ApiClient, mut agent: AgentStatus) -> Self {
+        let fleet = client.call(&GetFleetPlan).await.ok();
+        if let Ok(Ok(apps)) = timeout(APPS_TIMEOUT, client.apps()).await {
+            agent.problems.extend(service_problems(&apps));
+        }
+        Self { agent, fleet }
+    }
+}
+
+pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
+    let services = apps.iter().flat_map(|app| &app.services);
+    let engines: BTreeSet<&String> = services.flat_map(|one| &one.engine_problems).collect();
+    let mut problems: Vec<String> = engines.into_iter().cloned().collect();
+    for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
+    {
+        for ServiceReport { service, ready, replicas, note, .. } in &app.services {
+            if ready < replicas {
+                let why = if note.is_empty() { String::new() } else { format!(": {note}") };
+                problems.push(format!("{}/{service}: {ready} of {replicas} ready{why}", app.app));
+            }
+        }
+    }
+    for app in apps {
+        for service in &app.services {
+            for why in &service.unpublished {
+                problems.push(format!("{}/{}: {why}", app.app, service.service));
+            }
+        }
+    }
+    problems
+}
