@@ -31,13 +31,19 @@ pub struct JoinRequest {
     proof: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum JoinRequestError {
+/// Why a member refuses a request. It is sent as a sentence, which builds that do not know the reason print.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum JoinRefusal {
     #[error("the join request is not valid")]
+    #[serde(rename = "the join request is not valid")]
     Malformed,
     /// The machine does not have the key that it claims.
     #[error("the join request is not signed with the machine's key")]
+    #[serde(rename = "the join request is not signed with the machine's key")]
     Forged,
+    #[error("{0}")]
+    #[serde(untagged)]
+    Other(String),
 }
 
 /// Asks whether a ticket is valid, before anything changes on the new machine. This does not use up the
@@ -55,7 +61,7 @@ pub enum JoinResponse {
     Admitted(BootstrapInfo),
     /// The answer to a [`TicketCheck`]: the ticket is valid.
     Holds,
-    Refused(String),
+    Refused(JoinRefusal),
 }
 
 impl JoinRequest {
@@ -81,14 +87,13 @@ impl JoinRequest {
         bytes: &[u8],
         cluster: &ClusterId,
         invitation: NodeId,
-    ) -> Result<Self, JoinRequestError> {
-        let request: Self =
-            serde_json::from_slice(bytes).map_err(|_| JoinRequestError::Malformed)?;
-        let proof = Signature::from_text(&request.proof).ok_or(JoinRequestError::Malformed)?;
+    ) -> Result<Self, JoinRefusal> {
+        let request: Self = serde_json::from_slice(bytes).map_err(|_| JoinRefusal::Malformed)?;
+        let proof = Signature::from_text(&request.proof).ok_or(JoinRefusal::Malformed)?;
         if request.node.verify(SigningDomain::Ticket, &proof_message(cluster, invitation), &proof) {
             Ok(request)
         } else {
-            Err(JoinRequestError::Forged)
+            Err(JoinRefusal::Forged)
         }
     }
 }
@@ -150,7 +155,7 @@ pub async fn join_with_ticket(
         JoinResponse::Admitted(_) | JoinResponse::Holds => {
             Err(refused(&ticket, "it answered for another cluster".to_owned()))
         }
-        JoinResponse::Refused(reason) => Err(refused(&ticket, reason)),
+        JoinResponse::Refused(reason) => Err(refused(&ticket, reason.to_string())),
     }
 }
 
@@ -158,11 +163,11 @@ pub async fn join_with_ticket(
 pub async fn check_ticket(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(), JoinError> {
     let question = TicketCheck { newcomer };
     match ask(ticket, &ticket.key, question.write()).await? {
-        // An earlier build cannot read the question.
-        JoinResponse::Refused(reason) if reason != JoinRequestError::Malformed.to_string() => {
-            Err(refused(ticket, reason))
-        }
-        _ => Ok(()),
+        // An earlier build cannot read the question, and calls it malformed.
+        JoinResponse::Refused(JoinRefusal::Malformed)
+        | JoinResponse::Holds
+        | JoinResponse::Admitted(_) => Ok(()),
+        JoinResponse::Refused(reason) => Err(refused(ticket, reason.to_string())),
     }
 }
 
@@ -377,13 +382,21 @@ mod tests {
         assert_eq!(TicketCheck::read(&request.write()), None);
         assert_eq!(
             JoinRequest::read(&request.write(), &cluster, other.node_id()),
-            Err(JoinRequestError::Forged)
+            Err(JoinRefusal::Forged)
         );
         let stolen = JoinRequest { node: other.node_id(), ..request };
-        assert_eq!(
-            JoinRequest::read(&stolen.write(), &cluster, ticket),
-            Err(JoinRequestError::Forged)
-        );
+        assert_eq!(JoinRequest::read(&stolen.write(), &cluster, ticket), Err(JoinRefusal::Forged));
+    }
+
+    #[test]
+    fn refusal_is_sent_as_its_sentence() {
+        let other = JoinRefusal::Other("the ticket was revoked".to_owned());
+        for refusal in [JoinRefusal::Malformed, JoinRefusal::Forged, other] {
+            let sent = serde_json::json!({"refused": refusal.to_string()}).to_string();
+            let response = JoinResponse::Refused(refusal);
+            assert_eq!(response.write(), sent.as_bytes());
+            assert_eq!(JoinResponse::read(sent.as_bytes()), Some(response));
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::core::endpoints::JOIN_PEERS_MAX;
 use crate::core::fleet::is_restarting;
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::ReplySender;
-use crate::join::{JoinRequest, JoinResponse, TicketCheck};
+use crate::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
 
 /// How long members still talk to an evicted member. It has to learn of the eviction, and to send everybody's
 /// facts to its neighbours, which may know no other member. It usually leaves within a second.
@@ -364,22 +364,24 @@ impl Core {
         let made_here = |ticket: &TicketRecord| ticket.key == invitation && ticket.created_by == me;
         let ticket = self.document_members().tickets.iter().find(|(_, ticket)| made_here(ticket));
         let Some((id, ticket)) = ticket.map(|(id, ticket)| (id.clone(), ticket.clone())) else {
-            return self.refuse_join_request(join_request, "the ticket was revoked");
+            let refusal = JoinRefusal::Other("the ticket was revoked".to_owned());
+            return self.refuse_join_request(join_request, refusal);
         };
         if let Some(TicketCheck { newcomer }) = TicketCheck::read(request) {
             let known =
                 newcomer.is_some_and(|node| self.document_members().members.contains_key(&node));
             let fault = member_overview::ticket_fault(&ticket, wall_clock()).filter(|_| !known);
-            let answer = fault.map_or(JoinResponse::Holds, JoinResponse::Refused);
+            let answer =
+                fault.map(JoinRefusal::Other).map_or(JoinResponse::Holds, JoinResponse::Refused);
             return self.answer_join_request(join_request, &answer);
         }
         let asked = match JoinRequest::read(request, &self.parts.genesis.cluster_id(), invitation) {
             Ok(asked) => asked,
-            Err(error) => return self.refuse_join_request(join_request, &error.to_string()),
+            Err(refusal) => return self.refuse_join_request(join_request, refusal),
         };
         let known = self.document_members().members.contains_key(&asked.node);
         if let Some(why) = member_overview::ticket_fault(&ticket, wall_clock()).filter(|_| !known) {
-            return self.refuse_join_request(join_request, &why);
+            return self.refuse_join_request(join_request, JoinRefusal::Other(why));
         }
         let path = ticket_path(&id).join("uses_left");
         let used = FieldChange::Set { path, value: json!(ticket.uses_left.saturating_sub(1)) };
@@ -397,15 +399,15 @@ impl Core {
         tokio::spawn(async move {
             let answer = match answer.await {
                 Ok(Ok(bootstrap)) => JoinResponse::Admitted(bootstrap),
-                Ok(Err(error)) => JoinResponse::Refused(error.to_string()),
+                Ok(Err(error)) => JoinResponse::Refused(JoinRefusal::Other(error.to_string())),
                 Err(_) => return,
             };
             let _ = inbox.send(CoreEvent::JoinDecided(join_request, answer)).await;
         });
     }
 
-    fn refuse_join_request(&mut self, join_request: JoinRequestId, why: &str) {
-        self.answer_join_request(join_request, &JoinResponse::Refused(why.to_owned()));
+    fn refuse_join_request(&mut self, join_request: JoinRequestId, refusal: JoinRefusal) {
+        self.answer_join_request(join_request, &JoinResponse::Refused(refusal));
     }
 
     pub(super) fn answer_join_request(
