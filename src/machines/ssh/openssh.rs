@@ -263,6 +263,7 @@ impl Transport for Connection {
 async fn failure(master: &Master, error: openssh::Error) -> SshCause {
     let reason = std::error::Error::source(&error).map(|source| format!(": {source}"));
     let detail = format!("{error}{}", reason.unwrap_or_default());
+    // These are the words of ssh's master process: its protocol has no code for this failure.
     if detail.contains("Session open refused") {
         return SshCause::SessionRefused;
     }
