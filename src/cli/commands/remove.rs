@@ -62,7 +62,7 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let node = arguments.node;
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
-    let name = connection.client.call(&GetSshInfo { node: node.clone() }).await?.name;
+    let id = connection.client.call(&GetSshInfo { node: node.clone() }).await?.node;
     if connection.client.members().await?.len() == 1 {
         return Err(CliError::user(format!("{node} is the last member of the cluster"))
             .with_hint("`raptor destroy --all` destroys the cluster"));
@@ -71,11 +71,16 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, &connection);
         confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
-        connection.client.evict(&node).await?;
-        if name == connection.status.name {
-            // Its agent answers for a moment longer, and would stop in the middle of the next command.
-            agent::prefer_another(globals, &connection).await;
-        }
+        // An agent that evicts itself stops soon: maybe before the others have the change, or in the middle
+        // of the next command.
+        let other = if id == connection.status.node {
+            agent::prefer_another(globals, &connection).await
+        } else {
+            None
+        };
+        let other = other.filter(|other| other.status.document_updates > 0);
+        let other = other.filter(|other| !other.status.may_be_cut_off());
+        other.as_ref().unwrap_or(&connection).client.evict(&node).await?;
         Ok(Evicted { evicted: node }.into())
     }))
 }

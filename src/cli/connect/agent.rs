@@ -202,16 +202,20 @@ pub async fn open_excluding(
     None
 }
 
-/// Makes the next commands try another member before the one of `connection`, if another answers.
-pub async fn prefer_another(globals: &GlobalOptions, connection: &Connection) {
+/// Another member than the one of `connection`, if another answers. The next commands try it first.
+pub async fn prefer_another(
+    globals: &GlobalOptions,
+    connection: &Connection,
+) -> Option<Connection> {
     let AgentStatus { cluster, node, .. } = &connection.status;
-    if let Some(other) = open_excluding(globals, cluster, &BTreeSet::from([*node])).await
-        && let Ok(mut contexts) = read_contexts(globals)
+    let other = open_excluding(globals, cluster, &BTreeSet::from([*node])).await?;
+    if let Ok(mut contexts) = read_contexts(globals)
         && contexts.contexts.contains_key(cluster)
         && contexts.remember(cluster, None, &other.endpoint)
     {
         save(globals, &contexts);
     }
+    Some(other)
 }
 
 /// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
