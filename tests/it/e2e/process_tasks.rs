@@ -112,6 +112,7 @@ fn task_that_was_only_recorded_is_started_once() {
     }
     let agent = site.agent();
     agent.wait(&spec.id, "running", is_running);
+    wait_for_line(&agent, &spec, "started");
     agent.stop(&spec.id, Duration::ZERO);
     assert_eq!(agent.logs(&spec.id, LogQuery::default()), ["started"]);
 }
@@ -125,15 +126,19 @@ fn killed_supervisor_is_replaced_and_its_program_goes_on() {
     let spec = task("shop.web.1.1", &["/bin/sh", "-c", text]);
     agent.start_task(&spec).unwrap();
     agent.wait(&spec.id, "running", is_running);
+    wait_for_line(&agent, &spec, "started");
     let program = site.program(&spec);
     for has_record in [true, false] {
-        site.supervisor(&spec).unwrap().kill();
+        let supervisor = site.supervisor(&spec).unwrap();
         if !has_record {
-            // As if it had been killed between the start of the program and its record.
+            // As if it had been killed between the start of the program and its record. It has no successor
+            // yet, which would read the file meanwhile.
+            supervisor.signal(Signal::STOP);
             let mut state = site.state(&spec);
             state["program"] = Value::Null;
             fs::write(site.file(&spec, "state.json"), state.to_string()).unwrap();
         }
+        supervisor.kill();
         wait_until(LIMIT, "another supervisor", || site.supervisor(&spec).ok_or("none"));
         agent.wait(&spec.id, "running", is_running);
         wait_until(LIMIT, "the same program", || {
