@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::e2e::fleet::{MENDED, cut_off};
+use crate::e2e::fleet::{MENDED, cut_off, wait_for_rule};
 use crate::e2e::removal::ask;
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
@@ -37,6 +37,7 @@ fn cluster_works_with_invalid_settings_and_reports_how_to_fix_them() {
     let limits = r#"{"destroy_stopped_after_ms": 1000, "stabilization_window_ms": 2000}"#;
     sandbox.raptor(["config", "set", "fleet", limits]).success();
     sandbox.raptor(["scale", "2"]).success();
+    wait_for_rule(&sandbox, "local-1", 2);
     write(
         &sandbox,
         "local-1",

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::e2e::fleet::{MENDED, cut_off};
+use crate::e2e::fleet::{MENDED, cut_off, wait_for_rule};
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::{stays, wait_until};
@@ -58,6 +58,7 @@ fn any_single_surviving_member_recreates_the_fleet() {
     for order in [[0, 1, 2, 3], [3, 2, 0, 1], [1, 3, 2, 0], [2, 0, 3, 1]] {
         let before: Vec<String> = wait_for_exactly(&sandbox, COUNT).into_iter().collect();
         let (survivor, victims) = order.split_last().unwrap();
+        wait_for_rule(&sandbox, &before[*survivor], COUNT);
         let started = Instant::now();
         for victim in victims {
             cut_off(&sandbox, &before[*victim]);
@@ -73,8 +74,7 @@ fn any_single_surviving_member_recreates_the_fleet() {
     }
     let four = wait_for_exactly(&sandbox, COUNT);
     for name in four {
-        let output = sandbox.raptor_at(&name, ["config", "get", "user.motto"]).success();
-        output.stdout_is("\"kept\"\n");
+        sandbox.wait_for_value(&name, "user.motto", &Value::from("kept"));
     }
 }
 
@@ -101,6 +101,7 @@ fn last_member_recreates_the_fleet_when_others_die_during_a_spawn() {
         let before = wait_for_exactly(&sandbox, COUNT);
         let order: Vec<&String> = before.iter().cycle().skip(round).take(COUNT).collect();
         let (survivor, victims) = order.split_last().unwrap();
+        wait_for_rule(&sandbox, survivor, COUNT);
         cut_off(&sandbox, victims[0]);
         let newcomer = wait_for_newcomer(&sandbox, &before, moment);
         for victim in &victims[1..] {
@@ -115,8 +116,7 @@ fn last_member_recreates_the_fleet_when_others_die_during_a_spawn() {
         assert_eq!(old, 1, "the dead are no members any more: {before:?} became {after:?}");
     }
     for name in wait_for_exactly(&sandbox, COUNT) {
-        let output = sandbox.raptor_at(&name, ["config", "get", "user.motto"]).success();
-        output.stdout_is("\"kept\"\n");
+        sandbox.wait_for_value(&name, "user.motto", &Value::from("kept"));
     }
 }
 
@@ -151,8 +151,7 @@ fn new_members_that_only_know_dead_members_are_found_by_the_others() {
     eprintln!("{after:?} without the founder after {:?}", started.elapsed());
     assert!(!after.contains("local-1"), "{after:?}");
     for name in after {
-        let output = sandbox.raptor_at(&name, ["config", "get", "user.motto"]).success();
-        output.stdout_is("\"kept\"\n");
+        sandbox.wait_for_value(&name, "user.motto", &Value::from("kept"));
     }
 }
 

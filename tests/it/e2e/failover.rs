@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::e2e::fleet::wait_for_rule;
 use crate::e2e::services::Shop;
 use crate::e2e::text;
 use crate::support::load::{Load, get};
@@ -244,6 +245,7 @@ fn last_of_five_members_serves_and_makes_the_others_again() {
     shop.write_web("one", 1, more);
     shop.deploy(&[]).success();
     shop.sandbox.raptor(["scale", "5"]).success();
+    wait_for_rule(&shop.sandbox, "local-1", 5);
     let killed = Instant::now();
     let lost = shop.sandbox.members().split_off(1);
     for member in &lost {

@@ -31,6 +31,12 @@ fn wait_for(sandbox: &Sandbox, count: usize) -> BTreeSet<String> {
     })
 }
 
+/// Waits until the member `name` has the rule that `raptor scale COUNT` wrote, and so all earlier changes.
+/// Commands talk to the member that was ready first, which can be any.
+pub(super) fn wait_for_rule(sandbox: &Sandbox, name: &str, count: usize) {
+    sandbox.wait_for_value(name, "rules.default.min", &json!(count));
+}
+
 /// Kills all processes of a machine at once, as a power cut does.
 pub(super) fn cut_off(sandbox: &Sandbox, name: &str) {
     for verb in ["supervise", "run"] {
@@ -137,6 +143,7 @@ fn last_surviving_member_recreates_the_fleet() {
     sandbox.spawn(4);
     sandbox.raptor(["config", "set", "user.motto", "\"kept\""]).success();
     sandbox.raptor(["scale", "4"]).success();
+    wait_for_rule(&sandbox, "local-3", 4);
     for name in ["local-1", "local-2", "local-4"] {
         cut_off(&sandbox, name);
     }
