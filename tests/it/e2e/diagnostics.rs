@@ -6,7 +6,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::e2e::text;
-use crate::support::sandbox::Sandbox;
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
+use crate::support::wait::wait_until;
 
 fn keys(value: &Value) -> BTreeSet<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
@@ -121,6 +122,11 @@ fn metrics_have_the_prometheus_format() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     let home = sandbox.machine("local-1");
+    // A member is alive as soon as it is reached through another.
+    wait_until(CONVERGENCE_LIMIT, "links to both others", || {
+        let mesh = sandbox.raptor_at("local-1", ["mesh", "-o", "json"]).success().stdout_json();
+        if mesh["links"][1].is_object() { Ok(()) } else { Err(mesh) }
+    });
     // The mesh may choose either of two paths.
     let run = sandbox.raptor(["--home", home.to_str().unwrap()]);
     run.args(["exec", "--", "true"]).success();

@@ -84,10 +84,14 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
 
     sandbox.raptor(["install", &url]).success();
     let newest = git(&repository_folder, &["rev-parse", "main"]);
-    sandbox.wait_for_value("local-3", path, &json!(newest));
+    for member in ["local-2", "local-3"] {
+        sandbox.wait_for_value(member, path, &json!(newest));
+    }
     assert_eq!(effective("local-3"), json!("second"));
     sandbox.raptor_at("local-2", ["install", "greeter", "--remove"]).success();
-    sandbox.wait_for_value("local-3", path, &Value::Null);
+    for member in ["local-1", "local-3"] {
+        sandbox.wait_for_value(member, path, &Value::Null);
+    }
     sandbox.raptor(["install", "greeter", "--remove"]).run().status(1).stderr_contains("no module");
 }
 

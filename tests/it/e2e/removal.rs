@@ -112,7 +112,10 @@ fn prune_destroys_failed_members() {
     for name in ["local-1", "local-3"] {
         sandbox.agent(name, "run").unwrap().kill();
     }
-    sandbox.wait_for_status("local-1", "local-2", "failed");
+    // Each counts the time from its own start, and `prune` may ask either.
+    for name in ["local-1", "local-3"] {
+        sandbox.wait_for_status(name, "local-2", "failed");
+    }
     sandbox
         .raptor(["prune", "--dry-run"])
         .success()

@@ -52,7 +52,11 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
     let get = ["secret", "get", "token"];
     sandbox.raptor(get).success().stdout_is(&format!("{secret}\n"));
     let member = sandbox.machine("local-2").display().to_string();
-    sandbox.raptor(["--home", &member]).args(get).success().stdout_is(&format!("{secret}\n"));
+    let read = wait_until(SETTLED, "the secret at local-2", || {
+        let run = sandbox.raptor(["--home", &member]).args(get).run();
+        if run.code() == 0 { Ok(run) } else { Err(format!("{run:?}")) }
+    });
+    read.stdout_is(&format!("{secret}\n"));
     let labelled = ["spawn", "--label", "zone=home"];
     sandbox.raptor(labelled).success();
     wait_for_row(
@@ -117,6 +121,7 @@ fn member_uses_a_cloud_token_that_is_stored_only_as_a_secret() {
     });
     let set = ["config", "set", "compute_types.rented", &settings.to_string()];
     sandbox.raptor(set).success();
+    sandbox.wait_for_value("local-2", "compute_types.rented.driver", &json!("hetzner"));
     let check = |sandbox: &Sandbox, home: &Path| {
         sandbox.raptor(["--home", home.to_str().unwrap(), "compute", "check", "rented"]).run()
     };
@@ -131,7 +136,11 @@ fn member_uses_a_cloud_token_that_is_stored_only_as_a_secret() {
         let is_refused = run.stderr.contains("this machine has no key to decrypt it");
         if is_refused { Ok(()) } else { Err(format!("{run:?}")) }
     });
-    check(&sandbox, &sandbox.machine("local-1")).success().stdout_contains("rented: ");
+    let checked = wait_until(SETTLED, "the secret at local-1", || {
+        let run = check(&sandbox, &sandbox.machine("local-1"));
+        if run.code() == 0 { Ok(run) } else { Err(format!("{run:?}")) }
+    });
+    checked.stdout_contains("rented: ");
     // The user's home has the recovery key.
     sandbox.raptor(["compute", "check", "rented"]).success();
     // The agent itself can use it. It is neither in the agent's environment nor on its disk.

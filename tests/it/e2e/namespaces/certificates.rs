@@ -347,7 +347,14 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
         });
     };
     note("has no DNS record");
-    internet.ask(1, &["status"]).success().stdout_contains("has no DNS record");
+    let wait_for_output = |member: usize, words: &[&str], expected: &str| {
+        wait_until(CONVERGENCE_LIMIT, expected, || {
+            let run = internet.ask(member, words).run();
+            let is_there = run.code() == 0 && run.stdout.contains(expected);
+            if is_there { Ok(()) } else { Err(format!("{run:?}")) }
+        });
+    };
+    wait_for_output(1, &["status"], "has no DNS record");
     let (_, answer) = internet.visit(0, HOST).unwrap();
     assert!(
         answer.starts_with("HTTP/1.1 200"),
@@ -366,8 +373,5 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
         let issuer = internet.certificates(0)[0]["issuer"].as_str().unwrap_or_default().to_owned();
         if issuer.starts_with("internal") { Ok(()) } else { Err(issuer) }
     });
-    internet
-        .ask(2, &["service", "certificates", "--root"])
-        .success()
-        .stdout_contains("-----BEGIN CERTIFICATE-----");
+    wait_for_output(2, &["service", "certificates", "--root"], "-----BEGIN CERTIFICATE-----");
 }
