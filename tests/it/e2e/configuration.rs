@@ -36,8 +36,12 @@ fn setting_changed_on_one_member_reaches_all_members() {
     let again = sandbox.raptor(["config", "unset", path]).success();
     assert_eq!(again.stderr, "no changes\n");
 
-    let log = sandbox.raptor_at("local-3", ["config", "log", "-o", "json", "--limit", "4"]);
-    let log = log.success().stdout_json();
+    // The history is written after the document.
+    let log = wait_until(CONVERGENCE_LIMIT, "the last change in the log", || {
+        let log = sandbox.raptor_at("local-3", ["config", "log", "-o", "json", "--limit", "4"]);
+        let log = log.success().stdout_json();
+        if log[0]["note"] == format!("unset {path}") { Ok(log) } else { Err(log) }
+    });
     let changes: Vec<(String, String)> = log
         .as_array()
         .unwrap()
