@@ -16,7 +16,7 @@ pub const MARK: &str = "RAPTOR_TEST_SANDBOX";
 pub struct Process {
     pub pid: i32,
     /// When it started, in ticks since boot. This detects reused ids.
-    start_ticks: u64,
+    pub start_ticks: u64,
     pub command_line: String,
 }
 

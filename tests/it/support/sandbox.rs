@@ -183,7 +183,9 @@ impl Sandbox {
     pub fn agent(&self, name: &str, verb: &str) -> Option<Process> {
         let home = self.machine(name).display().to_string();
         let line = format!("--home {home} agent {verb}");
-        self.processes_with(&[&line]).pop()
+        // A child has the same command line until it runs its own program.
+        let found = self.processes_with(&[&line]).into_iter();
+        found.min_by_key(|process| process.start_ticks)
     }
 
     /// Waits until the agent of the local machine `name` reports this status of `other`.
