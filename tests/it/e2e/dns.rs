@@ -10,6 +10,7 @@ use rustix::process::Signal;
 
 use crate::e2e::services::Shop;
 use crate::e2e::text;
+use crate::support::load::free_port;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
@@ -36,7 +37,7 @@ fn data(message: &Message) -> Vec<String> {
 fn agent_dns_resolves_the_names_of_current_members() {
     let shop = Shop::new(2);
     let (sandbox, members) = (&shop.sandbox, shop.sandbox.members());
-    let free = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
+    let free = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
     let config = format!("{{\"dns\": {{\"enabled\": \"on\", \"listen\": \"{free}\"}}}}");
     let home = sandbox.machine("local-1");
     fs::write(home.join("mutable_config.json"), config).unwrap();

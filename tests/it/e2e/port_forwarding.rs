@@ -143,8 +143,8 @@ fn failed_port_forward_reports_the_reason() {
         "error: no member \"lokal-2\"; did you mean \"local-2\"?\n  \
          hint: `raptor members` lists all members\n",
     );
-    let busy = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let holder = TcpListener::bind(busy).unwrap();
+    let holder = TcpListener::bind("127.0.0.1:0").unwrap();
+    let busy = holder.local_addr().unwrap();
     let spec = format!("{}:local-2:80", busy.port());
     refused(
         &["forward", "0:local-1:80", &spec],

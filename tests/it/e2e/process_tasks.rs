@@ -13,6 +13,7 @@ use raptor_runtime::{ProcessRuntime, ProcessSettings, TaskRuntime as _};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::support::load::free_port;
 use crate::support::process::Process;
 use crate::support::tasks::{TaskAgent, task};
 use crate::support::wait::{pass, wait_until};
@@ -251,7 +252,7 @@ fn program_gets_a_free_port_or_is_found_at_its_own() {
         ReuseAddr => 1) or die $!; while (my $c = $s->accept) { print $c \"HTTP/1.1 200 OK\\r\\n\\r\\n\" }";
     let site = Site::new();
     let agent = site.agent();
-    let own = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let own = free_port();
     for (id, argument) in [("shop.given.1.1", "$PORT"), ("shop.own.1.1", own.to_string().as_str())]
     {
         let mut spec = task(id, &["perl", "-e", SERVER, argument]);

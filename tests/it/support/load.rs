@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -16,7 +18,13 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// test uses thousands of them each second.
 pub fn free_port() -> u16 {
     let mut ports = std::iter::repeat_with(|| rand::random_range(15_000..30_000)).take(100);
-    ports.find(|port| TcpListener::bind(("0.0.0.0", *port)).is_ok()).unwrap()
+    ports.find(|port| reserve(*port) && TcpListener::bind(("0.0.0.0", *port)).is_ok()).unwrap()
+}
+
+/// Keeps other tests from choosing `port` until this process ends. False if one has chosen it.
+fn reserve(port: u16) -> bool {
+    let name = SocketAddr::from_abstract_name(format!("raptor-test-port-{port}")).unwrap();
+    UnixDatagram::bind_addr(&name).map(std::mem::forget).is_ok()
 }
 
 /// The body that `GET /` on this port of the loopback interface gives. An error for everything that is not a
