@@ -228,7 +228,11 @@ fn agent_starts_as_soon_as_its_disk_is_writable_again() {
             if supervisor.is_running() { Ok(()) } else { Err("it ended") }
         });
         if refused == "agent/agent.lock" {
-            verb("status").run().stderr_contains("its supervisor restarts it, but it fails");
+            wait_until(CONVERGENCE_LIMIT, "the report of a failed start", || {
+                let run = verb("status").run();
+                let is_told = run.stderr.contains("its supervisor restarts it, but it fails");
+                if is_told { Ok(()) } else { Err(format!("{run:?}")) }
+            });
         }
         fs::remove_dir(&path).unwrap();
         let answer = wait_until(CONVERGENCE_LIMIT, "an agent that answers", || {

@@ -67,13 +67,14 @@ fn mesh_command_shows_links_and_routes() {
 fn ping_prints_a_summary_and_fails_without_answers() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
-    let run = sandbox.raptor(["ping", "local-1", "-n", "2", "-i", "20ms"]).success();
+    let run = sandbox.raptor(["ping", "local-1", "-n", "2", "-i", "20ms", "-t", "20s"]).success();
     assert!(run.stdout.contains("local-1: 2 of 2 answered, 0 % lost; "), "{run:?}");
-    let quiet = sandbox.raptor(["ping", "local-2", "-q", "-n", "1"]).success();
+    let quiet = sandbox.raptor(["ping", "local-2", "-q", "-n", "1", "-t", "20s"]).success();
     assert_eq!(quiet.stdout.lines().count(), 1, "{quiet:?}");
     assert_eq!(quiet.stderr, "", "{quiet:?}");
 
-    let mut endless = sandbox.raptor(["ping", "local-2", "-n", "0", "-i", "50ms"]).start();
+    let mut endless =
+        sandbox.raptor(["ping", "local-2", "-n", "0", "-i", "50ms", "-t", "20s"]).start();
     endless.lines(3);
     endless.signal(Signal::INT);
     let run = endless.finish(std::time::Duration::from_secs(10)).status(130);

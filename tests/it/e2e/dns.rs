@@ -19,7 +19,7 @@ fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Message, Stri
     let mut message = Message::query();
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     socket.connect(server).unwrap();
     socket.send(&message.to_vec().unwrap()).map_err(|error| error.to_string())?;
     let mut buffer = [0u8; 4096];

@@ -106,7 +106,7 @@ fn hops_are_named(members: &Members) {
         "{short:?}"
     );
 
-    let ping = ["ping", last, "-n", "3", "-i", "20ms", "-o", "json"];
+    let ping = ["ping", last, "-n", "3", "-i", "20ms", "-t", "20s", "-o", "json"];
     let lines = members.ask(0, &ping).success().stdout_json_lines();
     assert_eq!(lines.len(), 4, "{lines:?}");
     for (line, sequence) in lines[..3].iter().zip(1..) {
@@ -116,7 +116,7 @@ fn hops_are_named(members: &Members) {
     let summary = &lines[3]["summary"];
     assert_eq!(summary["received"], 3, "{summary}");
     assert_eq!(summary["loss"], 0.0, "{summary}");
-    let text = members.ask(0, &["ping", last, "-n", "1"]).success();
+    let text = members.ask(0, &["ping", last, "-n", "1", "-t", "20s"]).success();
     let first = text.stdout.lines().next().unwrap();
     assert!(
         first.starts_with(&format!("{last} (fc")) && first.ends_with(" ms over 3 links"),

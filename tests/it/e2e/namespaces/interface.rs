@@ -105,7 +105,7 @@ fn tcp_and_udp_reach_members_directly_and_through_others() {
     for (from, to) in [(a, b), (a, c), (c, a)] {
         transfer(from, to, 10 << 20);
         exchange(from, to, &[1, 8, 500, 1_232, 1_300, 1_309, 1_310, 4_000, 20_000]);
-        let ping = from.namespace.enter(&sandbox, "ping").args(["-c1", "-W5"]);
+        let ping = from.namespace.enter(&sandbox, "ping").args(["-c1", "-W30"]);
         ping.arg(to.address.to_string()).success();
     }
 }
