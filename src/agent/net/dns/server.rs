@@ -19,6 +19,9 @@ pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
 /// Limit of parallel forwarded questions and connections.
 const CONCURRENT_MAX: usize = 256;
 
+/// How many ports are tried to find one that is free for both TCP and UDP.
+const PORTS_TRIED_MAX: u32 = 16;
+
 const ACCEPT_PAUSE: Duration = Duration::from_secs(2);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,14 +52,27 @@ impl DnsServer {
         zone: Arc<SharedZone>,
         upstreams: Upstreams,
     ) -> io::Result<Self> {
-        let socket = Arc::new(UdpSocket::bind(listen).await?);
-        let local = socket.local_addr()?;
-        let listener = TcpListener::bind(local).await?;
+        let (listener, socket) = bind(listen).await?;
+        let (local, socket) = (socket.local_addr()?, Arc::new(socket));
         let permits = Arc::new(Semaphore::new(CONCURRENT_MAX));
         let shared = Arc::new(DnsServerState { zone, upstreams, permits });
         let datagrams = tokio::spawn(serve_datagrams(socket, Arc::clone(&shared)));
         let connections = tokio::spawn(serve_connections(listener, shared));
         Ok(Self { tasks: vec![datagrams.abort_handle(), connections.abort_handle()], local })
+    }
+}
+
+/// Opens one port for TCP and UDP. For port 0 the system only finds one that is free for one of the two. TCP
+/// chooses, because each connection of the last minute occupies a port.
+async fn bind(listen: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
+    let mut ports_left = if listen.port() == 0 { PORTS_TRIED_MAX } else { 1 };
+    loop {
+        let listener = TcpListener::bind(listen).await?;
+        ports_left -= 1;
+        match UdpSocket::bind(listener.local_addr()?).await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && ports_left > 0 => {}
+            socket => return Ok((listener, socket?)),
+        }
     }
 }
 
