@@ -362,6 +362,16 @@ impl SupervisorRecord {
     /// does if a process of the group has the machine's home as an argument. (A process never gets an id that
     /// is still in use by a group.)
     fn alive(&self, home: &Path) -> Vec<ProcessStat> {
+        self.processes(|member| member.start_ticks >= self.start_ticks && member.has_argument(home))
+    }
+
+    /// What still runs of a group that was [`Self::alive`] a moment ago. The process by which it was
+    /// recognised may be the first to end.
+    fn remaining(&self) -> Vec<ProcessStat> {
+        self.processes(|_| true)
+    }
+
+    fn processes(&self, is_ours: impl Fn(&ProcessStat) -> bool) -> Vec<ProcessStat> {
         match self.leader() {
             Some(leader) if leader.group != self.pid => {
                 Some(leader).filter(|leader| !leader.ended).into_iter().collect()
@@ -370,10 +380,7 @@ impl SupervisorRecord {
             None if ProcessStat::read(self.pid).is_some() => Vec::new(),
             None => {
                 let members = process::group_members(self.pid);
-                let ours = members.iter().any(|member| {
-                    member.start_ticks >= self.start_ticks && member.has_argument(home)
-                });
-                if ours { members } else { Vec::new() }
+                if members.iter().any(is_ours) { members } else { Vec::new() }
             }
         }
     }
@@ -401,18 +408,19 @@ pub fn is_running(home: &Path) -> bool {
 /// process is still running at the end.
 pub async fn stop(home: &Path, term_timeout: Duration) -> Result<(), ComputeCause> {
     let Some(record) = SupervisorRecord::read(home) else { return Ok(()) };
+    let mut alive = record.alive(home);
     for (signal, timeout) in [(Signal::TERM, term_timeout), (Signal::KILL, KILL_TIMEOUT)] {
-        let alive = record.alive(home);
         if alive.is_empty() {
             return Ok(());
         }
         record.signal(&alive, signal);
-        let has_ended = || ready(record.alive(home).is_empty().then_some(()));
+        let has_ended = || ready(record.remaining().is_empty().then_some(()));
         if retry_until(timeout, POLL_INTERVAL, has_ended).await.is_some() {
             return Ok(());
         }
+        alive = record.remaining();
     }
-    match record.alive(home).first() {
+    match alive.first() {
         Some(process) => Err(ComputeCause::System(SystemError::DoesNotEnd { pid: process.pid })),
         None => Ok(()),
     }

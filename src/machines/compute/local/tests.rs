@@ -128,6 +128,20 @@ async fn destroying_a_local_machine_kills_an_agent_without_a_supervisor() {
 }
 
 #[tokio::test]
+async fn process_that_outlives_an_agent_without_a_supervisor_is_killed() {
+    let place = place();
+    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let home = home_of(&machine);
+    let script = r#"/bin/sh -c '(trap "" TERM; : >"$0/ready"; exec sleep 600); :' "$0" & wait"#;
+    let mut leader = start(&machine, script);
+    ready(&home).await;
+    leader.kill().unwrap();
+    leader.wait().unwrap();
+    stop(&home, Duration::from_millis(100)).await.unwrap();
+    assert!(raptor_sys::process::group_members(i32::try_from(leader.id()).unwrap()).is_empty());
+}
+
+#[tokio::test]
 async fn unrelated_process_with_a_reused_id_is_not_killed() {
     let place = place();
     let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
