@@ -1,5 +1,7 @@
 //! What goes to another member besides short requests: datagrams, and whatever is open when the member dies.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raptor_model::gateway::{Backend, BackendAddress, BackendState, Protocol};
@@ -11,20 +13,24 @@ use tokio::time::{Instant, timeout};
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, run, until};
 use crate::tests::members::Member;
 
-/// Sends back each line. To a `GET` it gives half of an answer, and to a `POST` none.
-async fn slow_task() -> Task {
-    Task::new("far", |stream| async move {
-        let (mut stream, mut line) = (BufReader::new(stream), String::new());
-        while stream.read_line(&mut line).await.is_ok_and(|length| length > 0) {
-            if line.starts_with("GET") {
-                let half = b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf";
-                stream.write_all(half).await.unwrap();
+/// Sends back each line. To a `GET` it gives half of an answer, and to a `POST` none. It counts both.
+async fn slow_task(requests: Arc<AtomicUsize>) -> Task {
+    Task::new("far", move |stream| {
+        let requests = Arc::clone(&requests);
+        async move {
+            let (mut stream, mut line) = (BufReader::new(stream), String::new());
+            while stream.read_line(&mut line).await.is_ok_and(|length| length > 0) {
+                if line.starts_with("GET") {
+                    let half = b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf";
+                    stream.write_all(half).await.unwrap();
+                }
+                if line.contains("HTTP") {
+                    requests.fetch_add(1, Ordering::Relaxed);
+                    std::future::pending::<()>().await;
+                }
+                stream.write_all(line.as_bytes()).await.unwrap();
+                line.clear();
             }
-            if line.contains("HTTP") {
-                std::future::pending::<()>().await;
-            }
-            stream.write_all(line.as_bytes()).await.unwrap();
-            line.clear();
         }
     })
     .await
@@ -40,7 +46,8 @@ async fn hear(stream: &mut TcpStream, end: &str) {
 
 #[tokio::test]
 async fn everything_open_to_a_member_ends_when_it_has_died() {
-    let task = slow_task().await;
+    let requests = Arc::<AtomicUsize>::default();
+    let task = slow_task(Arc::clone(&requests)).await;
     let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
     let near = Fixture::start().await;
     let address = near.publish(Protocol::Tcp, &[far.backend()]).await;
@@ -54,6 +61,8 @@ async fn everything_open_to_a_member_ends_when_it_has_died() {
     let begun = ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half").await;
     let post = "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let post = ask(post, "").await;
+    // A connection counts before its request is sent, and a request that is not sent waits for another task.
+    until(async || requests.load(Ordering::Relaxed) == 2).await;
     until(async || far.gateway.open("far").await == 3).await;
 
     far.is_dead.send_replace(true);
