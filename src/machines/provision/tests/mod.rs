@@ -5,9 +5,12 @@ mod pure;
 mod world;
 
 use std::fs;
+use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raptor_model::{NoProgress, Progress};
+use raptor_sys::retry::retry_until;
 use serde_json::json;
 
 use crate::provision::ProvisionCause;
@@ -70,7 +73,9 @@ async fn failed_step_is_named_and_earlier_steps_are_rolled_back() {
 async fn agent_that_does_not_start_is_uninstalled() {
     let world = World::new();
     fs::write(world.path("broken"), "error: UDP port 4863 is in use\n  hint: choose\n").unwrap();
-    let error = provision(&world.host, &world.order(), &silent()).await.unwrap_err();
+    let mut order = world.order();
+    order.join.as_mut().unwrap().health_timeout = Duration::from_secs(2);
+    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
     assert_eq!(error.step, "waiting for the agent");
     assert_eq!(error.cause.to_string(), "the agent does not start: UDP port 4863 is in use");
     let log = fs::read_to_string(error.log_path.as_ref().unwrap()).unwrap();
@@ -100,7 +105,7 @@ async fn step_that_exceeds_its_timeout_is_stopped() {
     let world = World::new();
     let mut order = world.order();
     order.modules[0].steps = vec![step("slow", "sleep 600")];
-    order.modules[0].steps[0].timeout = std::time::Duration::from_secs(1);
+    order.modules[0].steps[0].timeout = Duration::from_secs(1);
     let error = provision(&world.host, &order, &silent()).await.unwrap_err();
     assert!(matches!(error.cause, ProvisionCause::TimedOut), "{:?}", error.cause);
 }
@@ -147,7 +152,10 @@ async fn agent_stopped_for_provisioning_is_restarted_after_a_failure() {
     let error = provision(&world.host, &order, &silent()).await.unwrap_err();
     assert_eq!(error.step, "agent adopt");
     assert!(world.calls().iter().filter(|call| *call == "stop").count() > 1, "it was not stopped");
-    assert!(world.path("var/lib/raptor/running").exists(), "it is down");
+    // The failed script starts it in the background.
+    let runs = || ready(world.path("var/lib/raptor/running").exists().then_some(()));
+    let started = retry_until(Duration::from_secs(20), Duration::from_millis(10), runs).await;
+    assert!(started.is_some(), "it is down");
 }
 
 #[tokio::test]

@@ -13,8 +13,8 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::provision::{
-    AgentSpec, ModuleInput, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
-    Requirements, Rollback, StepSpec,
+    AgentSpec, HEALTH_TIMEOUT_DEFAULT, ModuleInput, ProvisionError, ProvisionRun, ProvisionSpec,
+    RaptorBinary, Requirements, Rollback, StepSpec,
 };
 use crate::ssh::upload::sha256_of_file;
 use crate::ssh::{Host, InstallPaths, LocalHost};
@@ -29,7 +29,11 @@ case $4 in
   adopt) cat >"$home/adopt.json"; test ! -e "$world/refuses";;
   supervise) touch "$home/running"; test ! -e "$world/broken" || cat "$world/broken";;
   stop) rm -f "$home/running";;
-  status) test ! -e "$world/broken" && test -e "$home/running" && echo '{}';;
+  status)
+    # A broken one starts in the background. The time limit must not end before it has said why.
+    log=$home/agent/agent.log
+    while test -e "$world/broken" && test -e "$log" && test ! -s "$log"; do sleep 0.01; done
+    test ! -e "$world/broken" && test -e "$home/running" && echo '{}';;
 esac
 "#;
 
@@ -73,7 +77,7 @@ impl World {
             is_root: true,
             is_new: false,
             modules: vec![ModuleInput { name: "test".to_owned(), ..ModuleInput::default() }],
-            join: Some(AgentSpec { program, init, health_timeout: Duration::from_secs(2) }),
+            join: Some(AgentSpec { program, init, health_timeout: HEALTH_TIMEOUT_DEFAULT }),
         }
     }
 
