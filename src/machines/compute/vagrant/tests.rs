@@ -1,9 +1,11 @@
 //! Tests with a shell script instead of Vagrant. `tests/it/e2e/hosts/vagrant.rs` tests with the real one.
 
+use std::future::ready;
 use std::os::unix::fs::PermissionsExt;
 
 use raptor_model::MachineAccess;
 use raptor_sys::error::SystemError;
+use raptor_sys::retry::retry_until;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -11,20 +13,21 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 
-/// Imitates Vagrant with files instead of machines, including its lock for each machine.
+/// Imitates Vagrant with files instead of machines, including its lock for each machine, which ends with the
+/// process.
 const SCRIPT: &str = r#"#!/bin/sh
 set -eu
 case $1 in
 --version) echo 'Vagrant 9.9.9' ;;
 up)
     grep -q authorized_keys vagrant.json
-    mkdir busy 2>/dev/null || {
+    exec 9>busy
+    flock -n 9 || {
         echo 'An action was attempted, but another process is already executing an' >&2
         echo 'action on the machine.' >&2
         exit 1
     }
-    trap 'rmdir busy' EXIT
-    trap 'exit 130' INT
+    : >../../booting
     echo '==> booting'
     tries=0
     while [ -e ../../slow ] && [ $tries -lt 1000 ]; do sleep 0.02; tries=$((tries + 1)); done
@@ -40,7 +43,8 @@ ssh-config)
     printf 'Host it\n  HostName 127.0.0.1\n  User ann\n  Port %s\n' "$(cat ../../port)"
     ;;
 destroy)
-    [ ! -e busy ] || { echo 'another process is already executing an action on the machine'; exit 1; }
+    exec 9>busy
+    flock -n 9 || { echo 'another process is already executing an action on the machine'; exit 1; }
     [ ! -e ../../broken ] || { echo 'no such provider'; exit 1; }
     rm -rf booted .vagrant
     ;;
@@ -129,6 +133,8 @@ async fn vagrant_boot_continues_after_a_timeout_until_the_machine_is_destroyed()
     let spec = fresh_spec("web-1", fresh_cluster());
     let cut_off = tokio::time::timeout(Duration::from_millis(500), vagrant.create(&spec)).await;
     assert!(cut_off.is_err());
+    let boots = || ready(bench.file("booting").exists().then_some(()));
+    retry_until(Duration::from_secs(20), Duration::from_millis(10), boots).await.unwrap();
     let found = vagrant.find(spec.request_id).await.unwrap().unwrap();
     assert!(!found.running && found.access.is_none(), "{found:?}");
     assert_eq!(vagrant.at_work(spec.request_id).len(), 1);
