@@ -434,16 +434,17 @@ mod tests {
 
     #[tokio::test]
     async fn program_that_exceeds_its_time_limit_is_killed_with_its_children() {
-        let script = "sleep 1000 & echo $!; wait";
-        // Long enough for a busy machine to start it and read its first line.
-        let events = collect(&["sh", "-c", script], Duration::from_secs(2)).await;
-        let Some(ProcessEvent::Failed(reason)) = events.last() else { panic!("{events:?}") };
-        assert!(reason.contains("2s"), "{reason}");
-        let child = events.iter().find_map(|event| match event {
-            ProcessEvent::Output(_, bytes) => String::from_utf8_lossy(bytes).trim().parse().ok(),
-            _ => None,
-        });
-        wait_until_gone(child.expect("it printed its child")).await;
+        let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
+        tokio::spawn(async move { run(&sleeper(), b"", LONG, sender).await });
+        // The time is over as soon as it has its child, however slowly it starts.
+        let child = printed(&mut receiver).await;
+        tokio::time::pause();
+        tokio::time::advance(LONG).await;
+        tokio::time::resume();
+        let last = receiver.recv().await;
+        let Some(ProcessEvent::Failed(reason)) = &last else { panic!("{last:?}") };
+        assert!(reason.contains("within 1m"), "{reason}");
+        wait_until_gone(child).await;
     }
 
     /// The process id on the first line of a program's output.

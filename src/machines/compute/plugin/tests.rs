@@ -191,11 +191,20 @@ const STUBBORN: &str = "trap '' TERM\nsleep 100 &\nprintf '%s\\n' $$ $! >\"${0%/
 #[tokio::test]
 async fn plugin_is_killed_with_its_children_at_its_deadline() {
     let bench = Bench::new();
-    let plugin = bench.says(STUBBORN, json!({"timeout_ms": 1000}));
-    let error = plugin.describe().await.unwrap_err();
+    let plugin = bench.says(STUBBORN, json!({"timeout_ms": 30_000}));
+    // The deadline comes as soon as it has its child, however slowly it starts.
+    let pass_the_deadline = async {
+        let pids = bench.pids(2).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(30)).await;
+        tokio::time::resume();
+        pids
+    };
+    let (described, pids) = tokio::join!(plugin.describe(), pass_the_deadline);
+    let error = described.unwrap_err();
     assert!(matches!(error, ComputeCause::System(SystemError::TimedOut { .. })), "{error}");
     assert!(error.to_string().starts_with("`raptor-driver-it describe` took longer than"));
-    wait_until_gone(&bench.pids(2).await).await;
+    wait_until_gone(&pids).await;
 }
 
 #[tokio::test]
