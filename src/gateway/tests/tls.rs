@@ -29,19 +29,22 @@ fn certificate(host: &str) -> TlsCertificate {
     TlsCertificate { chain, key: PrivateKeyPem::new(key.serialize_pem()) }
 }
 
-async fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port()
+/// Both are open at the same time, so that they differ.
+async fn free_ports() -> [u16; 2] {
+    let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+    [listen().await, listen().await].map(|listener| listener.local_addr().unwrap().port())
 }
 
 /// TLS for `shop.org`, whose visitors use the port 443, and `www.shop.org` at 8443.
 async fn tls(certificate: Option<&TlsCertificate>) -> GatewayTls {
     let certificates = certificate.map(|certificate| ("shop.org".to_owned(), certificate.clone()));
+    let [http_port, https_port] = free_ports().await;
     GatewayTls {
         hosts: [("shop.org".to_owned(), 443), ("www.shop.org".to_owned(), 8443)].into(),
         certificates: certificates.into_iter().collect(),
         acme_thumbprint: Some("thumb".to_owned()),
-        http_port: free_port().await,
-        https_port: free_port().await,
+        http_port,
+        https_port,
     }
 }
 
