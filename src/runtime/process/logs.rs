@@ -82,15 +82,16 @@ impl LogCopier {
                 // Impossible for a pipe. Without log the program must still run.
                 return std::future::pending().await;
             }
-            self.stdout.copy(&mut self.log);
-            self.stderr.copy(&mut self.log);
+            self.stdout.copy(&mut self.log, Receiver::try_read);
+            self.stderr.copy(&mut self.log, Receiver::try_read);
         }
     }
 
     /// Copies what is in the pipes, after the program has ended.
     pub(super) fn finish(&mut self) {
         for output in [&mut self.stdout, &mut self.stderr] {
-            output.copy(&mut self.log);
+            // `try_read` gives nothing until the runtime has noticed that the pipe is readable.
+            output.copy(&mut self.log, |pipe, chunk| Ok(rustix::io::read(pipe, chunk)?));
             output.end_line(&mut self.log);
         }
     }
@@ -101,10 +102,10 @@ impl LogCopier {
 }
 
 impl OutputPipe {
-    fn copy(&mut self, log: &mut LogWriter) {
+    fn copy(&mut self, log: &mut LogWriter, read: fn(&Receiver, &mut [u8]) -> io::Result<usize>) {
         let mut chunk = [0u8; CHUNK_SIZE];
         for _ in 0..CHUNKS_AT_ONCE {
-            let Ok(count @ 1..) = self.pipe.try_read(&mut chunk) else { return };
+            let Ok(count @ 1..) = read(&self.pipe, &mut chunk) else { return };
             let mut rest = &chunk[..count];
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 self.line.extend_from_slice(&rest[..end]);
@@ -335,6 +336,20 @@ mod tests {
         let last = fs::read_to_string(file_path(folder.path(), 4)).unwrap();
         let lines: Vec<&str> = last.lines().map(|line| &line[24..30]).collect();
         assert_eq!(lines, [" out 6", " out 7"]);
+    }
+
+    #[tokio::test]
+    async fn last_output_is_copied_before_the_runtime_has_noticed_it() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("log")).unwrap();
+        for pipe in ["stdout", "stderr"] {
+            let path = folder.path().join(pipe);
+            rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+        }
+        let mut copier = LogCopier::open(&TaskFolder::new(folder.path())).unwrap();
+        fs::write(folder.path().join("stdout"), "last words").unwrap();
+        copier.finish();
+        assert_eq!(read(&folder, LogQuery::default()).await, ["last words"]);
     }
 
     fn log(files: &[&[u32]]) -> tempfile::TempDir {
