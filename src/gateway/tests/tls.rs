@@ -38,13 +38,13 @@ async fn free_ports() -> [u16; 2] {
 /// TLS for `shop.org`, whose visitors use the port 443, and `www.shop.org` at 8443.
 async fn tls(certificate: Option<&TlsCertificate>) -> GatewayTls {
     let certificates = certificate.map(|certificate| ("shop.org".to_owned(), certificate.clone()));
-    let [http_port, https_port] = free_ports().await;
+    let ports = free_ports().await;
     GatewayTls {
         hosts: [("shop.org".to_owned(), 443), ("www.shop.org".to_owned(), 8443)].into(),
         certificates: certificates.into_iter().collect(),
         acme_thumbprint: Some("thumb".to_owned()),
-        http_port,
-        https_port,
+        http_port: ports[0],
+        https_port: ports[1],
     }
 }
 
