@@ -18,7 +18,7 @@ use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEn
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 const VERSION: u32 = 1;
 
@@ -77,6 +77,8 @@ enum StorageJob {
         attempt: u64,
     },
     Record(Vec<HistoryEntry>),
+    /// Tell a reader of the history that the jobs before this one are done.
+    Confirm(oneshot::Sender<()>),
     Export(Json),
     Peers(Vec<BootstrapPeer>),
     /// Another member has the same document, so damaged files are not needed.
@@ -93,8 +95,8 @@ pub enum StorageResult {
     Rewritten(Result<(), String>),
 }
 
-/// The thread's queue. The caller limits the number of queued appends; each other kind of job is queued at
-/// most once.
+/// The thread's queue. The caller limits the number of queued appends and readers; each other kind of job is
+/// queued at most once.
 #[derive(Debug)]
 pub struct Storage {
     jobs: Option<Sender<StorageJob>>,
@@ -157,6 +159,14 @@ impl Storage {
         if !entries.is_empty() {
             self.queue(StorageJob::Record(entries));
         }
+    }
+
+    /// Ends when the history on disk has all that was recorded so far, or when the thread has crashed. A
+    /// write is acknowledged before that.
+    pub fn recorded(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.queue(StorageJob::Confirm(sender));
+        receiver
     }
 
     /// Removes the copies of damaged files.
@@ -234,6 +244,9 @@ impl StorageWorker {
             StorageJob::Record(entries) => {
                 let written = self.history.append(&entries, wall_clock());
                 tidied("history", written.map_err(|error| chain(&error)));
+            }
+            StorageJob::Confirm(reader) => {
+                let _ = reader.send(());
             }
             StorageJob::Export(json) => {
                 self.waiting.export.store(false, Ordering::Release);

@@ -1,6 +1,7 @@
 //! Answers requests from the API and from other members.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,14 +78,11 @@ impl Core {
                 self.when_stored(Box::new(done));
             }
             Command::Log(limit, reply) => self.log(limit, reply),
-            Command::Entry(id, reply) => {
-                let folder = self.parts.home.document_folder();
-                tokio::task::spawn_blocking(move || {
-                    let missing = || format!("the history of this member has no change {id:?}");
-                    let entry = find_entry(&folder, &id);
-                    answer(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
-                });
-            }
+            Command::Entry(id, reply) => self.with_history(move |folder| {
+                let missing = || format!("the history of this member has no change {id:?}");
+                let entry = find_entry(folder, &id);
+                answer(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
+            }),
             Command::Tickets(reply) => answer(reply, Ok(self.tickets())),
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
@@ -274,9 +272,7 @@ impl Core {
             .chain(evicted)
             .map(|(node, admission)| (*node, admission.name.clone()))
             .collect();
-        let folder = self.parts.home.document_folder();
-        // Nobody waits for these files but the caller.
-        tokio::task::spawn_blocking(move || {
+        self.with_history(move |folder| {
             let line = |entry: HistoryEntry| DocumentLogLine {
                 id: entry.id,
                 time: entry.time,
@@ -285,7 +281,18 @@ impl Core {
                 note: entry.note,
                 paths: entry.changes.into_iter().map(|change| change.path).collect(),
             };
-            answer(reply, Ok(read_history(&folder, limit).into_iter().map(line).collect()));
+            answer(reply, Ok(read_history(folder, limit).into_iter().map(line).collect()));
+        });
+    }
+
+    /// Calls `read` with the folder of the history, once that has every acknowledged write. Nobody waits for
+    /// these files but the caller.
+    fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
+        let (folder, recorded) = (self.parts.home.document_folder(), self.parts.storage.recorded());
+        tokio::task::spawn_blocking(move || {
+            // After a crash of the thread, the files have all that they will get.
+            let _ = recorded.blocking_recv();
+            read(&folder);
         });
     }
 
