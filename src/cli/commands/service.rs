@@ -1,5 +1,6 @@
 //! `raptor service`: inspects services and their certificates, and changes them.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 
 use clap::{Args, Subcommand};
