@@ -5,15 +5,17 @@ old=$RAPTOR_STATE/firewall.old
 mark=$RAPTOR_STATE/unconfirmed.firewall
 sh "$RAPTOR_MODULE/rules.sh" >"$new"
 nft -c -f "$new"
-# Rules that were never confirmed are nothing to return to.
-if [ ! -e "$mark" ]; then
+# Rules whose guard still waits are nothing to return to. A reboot ends the guard, but leaves its mark.
+if ! grep -qFf "$mark" /proc/[0-9]*/cmdline 2>/dev/null; then
     rm -f "$old"
     [ ! -e "$file" ] || cp -p "$file" "$old"
 fi
 # Rules that lock everybody out must not stay: if no new connection removes this mark in time, the old rules
 # are restored. The mark names this run, because the guard of an earlier run may still be waiting.
-run="$$ $(date +%s)"
+run=firewall-$$-$(date +%s)
 echo "$run" >"$mark"
+# An earlier guard keeps its own file: bash reads a script while it runs.
+rm -f "$RAPTOR_STATE/firewall.guard"
 cat >"$RAPTOR_STATE/firewall.guard" <<GUARD
 sleep $rollback_s
 grep -qx '$run' '$mark' || exit 0
@@ -23,7 +25,7 @@ if [ -e '$old' ]; then cp -p '$old' '$file'; nft -f '$file'; fi
 GUARD
 detach=
 if command -v setsid >/dev/null 2>&1; then detach=setsid; fi
-$detach sh "$RAPTOR_STATE/firewall.guard" </dev/null >/dev/null 2>&1 &
+$detach sh "$RAPTOR_STATE/firewall.guard" "$run" </dev/null >/dev/null 2>&1 &
 nft -f "$new"
 mkdir -p "${file%/*}"
 chmod 600 "$new"

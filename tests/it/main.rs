@@ -15,6 +15,7 @@
 mod cloud;
 mod dependencies;
 mod e2e;
+mod firewall_guard;
 mod purity;
 mod sim;
 mod source;
