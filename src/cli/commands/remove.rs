@@ -6,7 +6,7 @@ use raptor_model::Name;
 use raptor_planner::machines::remove::DestroyRequest;
 use serde::Serialize;
 
-use crate::cli::connect::agent;
+use crate::cli::connect::agent::{self, Connection};
 use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
@@ -63,7 +63,8 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
     let id = connection.client.call(&GetSshInfo { node: node.clone() }).await?.node;
-    if connection.client.members().await?.len() == 1 {
+    let members = connection.client.members().await?;
+    if members.len() == 1 {
         return Err(CliError::user(format!("{node} is the last member of the cluster"))
             .with_hint("`raptor destroy --all` destroys the cluster"));
     }
@@ -78,8 +79,11 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
         } else {
             None
         };
-        let other = other.filter(|other| other.status.document_updates > 0);
-        let other = other.filter(|other| !other.status.may_be_cut_off());
+        // The others refuse the changes of an agent that was evicted, even if it does not know that yet.
+        let other = other.filter(|Connection { status, .. }| {
+            let is_member = members.iter().any(|member| member.id == status.node);
+            is_member && status.document_updates > 0 && !status.may_be_cut_off()
+        });
         other.as_ref().unwrap_or(&connection).client.evict(&node).await?;
         Ok(Evicted { evicted: node }.into())
     }))
