@@ -53,3 +53,26 @@ pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
     }
     problems
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn engine_that_hangs_is_named_once_although_its_tasks_seem_ready() {
+        let hangs = "Docker on web-1: no answer";
+        let service = |name: &str| {
+            json!({
+                "service": name, "ready": 1, "replicas": 1, "kind": "free", "published": [], "note": "",
+                "tasks": [], "engine_problems": [hangs],
+            })
+        };
+        let app = json!({
+            "app": "shop", "revision": "0123456789ab", "desired": "0123456789ab", "state": "ready",
+            "nodes": [], "log": [], "services": [service("web"), service("db")],
+        });
+        assert_eq!(service_problems(&[serde_json::from_value(app).unwrap()]), [hangs]);
+    }
+}
