@@ -22,12 +22,11 @@ const END_OF_TRANSMISSION: u8 = 4;
 
 /// Runs one session over `stream` until the program ends or the caller hangs up. Without a program in the
 /// request it runs the login shell; with zero rows it uses pipes instead of a terminal. If the caller hangs
-/// up, the program and everything it started are killed.
+/// up, the program and everything it started are killed. It returns only after the caller has hung up.
 pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest) {
-    let (reader, writer) = split(stream);
-    let mut writer = writer;
+    let (mut reader, mut writer) = split(stream);
     let outcome = match open(&request) {
-        Ok(session) => relay(reader, &mut writer, session).await,
+        Ok(session) => relay(&mut reader, &mut writer, session).await,
         Err(error) => {
             let text = format!("raptor: cannot start the program: {error}\r\n").into_bytes();
             send(&mut writer, &ServerFrame::Data(text)).await.and(Some(CANNOT_START))
@@ -36,6 +35,9 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
     if let Some(status) = outcome {
         let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
         let _ = writer.shutdown().await;
+        // A lingering close. If input that is still on its way met a closed stream, the agent that carries
+        // the session would give up, and drop the last output and the status.
+        let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
     }
 }
 
@@ -207,6 +209,8 @@ mod tests {
         near.write_all(&bytes).await.unwrap();
         let mut received = Vec::new();
         near.read_to_end(&mut received).await.unwrap();
+        near.write_all(b"late").await.expect("input after the end is accepted");
+        drop(near);
         serving.await.unwrap();
         let mut frames = FrameDecoder::default();
         frames.push(&received);
@@ -270,6 +274,7 @@ mod tests {
         let limit = std::time::Duration::from_secs(30);
         tokio::time::timeout(limit, exchange).await.expect("both sides wait").1.unwrap();
         assert!(received.len() > 1_000_000);
+        drop((reader, writer));
         serving.await.unwrap();
     }
 
