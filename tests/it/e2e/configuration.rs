@@ -67,8 +67,7 @@ fn deleted_setting_stays_deleted_when_an_offline_member_returns() {
     for member in MEMBERS {
         sandbox.wait_for_value(member, path, &json!([]));
     }
-    sandbox.agent("local-3", "supervise").unwrap().kill();
-    sandbox.agent("local-3", "run").unwrap().kill();
+    sandbox.kill_machine("local-3");
     sandbox.raptor(["config", "unset", path]).success();
 
     let home = sandbox.machine("local-3").display().to_string();

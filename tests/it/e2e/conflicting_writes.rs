@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::e2e::fleet::{MENDED, cut_off, wait_for_rule};
+use crate::e2e::fleet::{MENDED, wait_for_rule};
 use crate::e2e::removal::ask;
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
@@ -55,7 +55,7 @@ fn cluster_works_with_invalid_settings_and_reports_how_to_fix_them() {
     });
 
     // A dead member is replaced, by the rules that are valid.
-    cut_off(&sandbox, "local-2");
+    sandbox.kill_machine("local-2");
     wait_until(MENDED, "another machine in the place of the dead one", || {
         let members = sandbox.members();
         let alive = members.iter().filter(|member| member["status"] == "alive").count();

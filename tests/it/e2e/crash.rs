@@ -22,8 +22,7 @@ fn identities(members: &[Value]) -> BTreeSet<(String, String, String)> {
 
 /// Stops a machine's supervisor and agent, so that the test decides when the agent runs.
 fn take_down(sandbox: &Sandbox, name: &str) -> PathBuf {
-    sandbox.agent(name, "supervise").unwrap().kill();
-    sandbox.agent(name, "run").unwrap().kill();
+    sandbox.kill_machine(name);
     sandbox.machine(name)
 }
 

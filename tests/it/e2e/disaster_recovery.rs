@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::e2e::fleet::{MENDED, cut_off, wait_for_rule};
+use crate::e2e::fleet::{MENDED, wait_for_rule};
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::{stays, wait_until};
@@ -61,7 +61,7 @@ fn any_single_surviving_member_recreates_the_fleet() {
         wait_for_rule(&sandbox, &before[*survivor], COUNT);
         let started = Instant::now();
         for victim in victims {
-            cut_off(&sandbox, &before[*victim]);
+            sandbox.kill_machine(&before[*victim]);
         }
         let survivor = &before[*survivor];
         let after = wait_until(MENDED, &format!("rebuilt by {survivor}"), || {
@@ -102,10 +102,10 @@ fn last_member_recreates_the_fleet_when_others_die_during_a_spawn() {
         let order: Vec<&String> = before.iter().cycle().skip(round).take(COUNT).collect();
         let (survivor, victims) = order.split_last().unwrap();
         wait_for_rule(&sandbox, survivor, COUNT);
-        cut_off(&sandbox, victims[0]);
+        sandbox.kill_machine(victims[0]);
         let newcomer = wait_for_newcomer(&sandbox, &before, moment);
         for victim in &victims[1..] {
-            cut_off(&sandbox, victim);
+            sandbox.kill_machine(victim);
         }
         let started = Instant::now();
         let after = wait_for_exactly(&sandbox, COUNT);
@@ -141,7 +141,7 @@ fn new_members_that_only_know_dead_members_are_found_by_the_others() {
         };
         there.difference(&founder).find(has_it).cloned().ok_or("none")
     });
-    cut_off(&sandbox, "local-1");
+    sandbox.kill_machine("local-1");
     let started = Instant::now();
     // The others call it alive for some seconds more.
     wait_until(MENDED, "the dead machine destroyed", || {
@@ -174,7 +174,7 @@ fn member_that_dies_right_after_joining_is_replaced() {
             };
             new.filter(runs).ok_or("none")
         });
-        cut_off(&sandbox, &newcomer);
+        sandbox.kill_machine(&newcomer);
         let started = Instant::now();
         let after = wait_for_exactly(&sandbox, count);
         eprintln!("{newcomer} replaced after {:?}", started.elapsed());
@@ -245,8 +245,8 @@ fn isolated_member_asks_the_driver_before_it_replaces_others() {
     });
     assert_eq!(sandbox.folders(), three);
     // Stopped machines are replaced at once, because the driver reports them as stopped.
-    cut_off(&sandbox, "local-1");
-    cut_off(&sandbox, "local-3");
+    sandbox.kill_machine("local-1");
+    sandbox.kill_machine("local-3");
     wait_for_exactly(&sandbox, 3);
 }
 

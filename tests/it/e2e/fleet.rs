@@ -37,13 +37,6 @@ pub(super) fn wait_for_rule(sandbox: &Sandbox, name: &str, count: usize) {
     sandbox.wait_for_value(name, "rules.default.min", &json!(count));
 }
 
-/// Kills all processes of a machine at once, as a power cut does.
-pub(super) fn cut_off(sandbox: &Sandbox, name: &str) {
-    for verb in ["supervise", "run"] {
-        sandbox.agent(name, verb).unwrap().kill();
-    }
-}
-
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn rule_replaces_the_first_member_after_it_dies() {
@@ -53,7 +46,7 @@ fn rule_replaces_the_first_member_after_it_dies() {
     let five = wait_for(&sandbox, 5);
     sandbox.raptor(["plan"]).success().stdout_contains("rule default: 5 running, 5 wanted: ok");
 
-    cut_off(&sandbox, "local-1");
+    sandbox.kill_machine("local-1");
     let started = Instant::now();
     let again = wait_until(MENDED, "five alive without the founder", || {
         let alive = alive(&sandbox);
@@ -145,7 +138,7 @@ fn last_surviving_member_recreates_the_fleet() {
     sandbox.raptor(["scale", "4"]).success();
     wait_for_rule(&sandbox, "local-3", 4);
     for name in ["local-1", "local-2", "local-4"] {
-        cut_off(&sandbox, name);
+        sandbox.kill_machine(name);
     }
     let started = Instant::now();
     let alive = wait_until(MENDED, "four alive again", || {

@@ -64,7 +64,7 @@ fn installed_module_reaches_every_member_including_one_that_was_offline() {
         let words = ["config", "get", "server_types.greeter.description"];
         sandbox.raptor_at(member, words).success().stdout_json()
     };
-    crate::e2e::fleet::cut_off(&sandbox, "local-3");
+    sandbox.kill_machine("local-3");
     // The pinned version is that of the tag, not the newer one of the branch.
     sandbox.raptor(["install", &format!("{url}@one")]).success().stderr_contains(&commit);
     assert_eq!(installed(None)[0]["revision"], json!(commit));

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+
+use rustix::process::Signal;
 
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
-use crate::support::sandbox::Sandbox;
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
 fn names(sandbox: &Sandbox) -> BTreeSet<String> {
@@ -98,8 +99,7 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
 fn prune_destroys_failed_members() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
-    sandbox.agent("local-2", "supervise").unwrap().kill();
-    sandbox.agent("local-2", "run").unwrap().kill();
+    sandbox.kill_machine("local-2");
     // A member that has just died is not reported as failed yet.
     let early = sandbox.raptor(["prune", "--yes"]).success();
     assert_eq!(early.stderr, "nothing to do\n");
@@ -210,43 +210,45 @@ pub(super) fn times_of(sandbox: &Sandbox, name: &str) -> Result<Vec<String>, Str
     if times.is_empty() { Err(text) } else { Ok(times) }
 }
 
+/// Kills a `spawn` after it has created `local-2`, and before it starts the agent. The command takes only a
+/// moment, so it is held: first by the driver's lock, then by a stopped `local-1`, which must admit it.
+fn kill_spawn_before_it_joins(sandbox: &Sandbox) {
+    let lock = fs::File::open(sandbox.home().join("machines/.lock")).unwrap();
+    lock.lock().unwrap();
+    let with_progress = ["-c", "exec \"$0\" spawn 2>&1", env!("CARGO_BIN_EXE_raptor")];
+    let mut spawn = sandbox.program("sh").args(with_progress).start();
+    let mut wait_for_step = |step: &str| {
+        wait_until(CONVERGENCE_LIMIT, step, || spawn.printed(step).then_some(()).ok_or("not yet"));
+    };
+    wait_for_step("local-2: creating machine");
+    let agent = sandbox.agent("local-1", "run").unwrap();
+    agent.signal(Signal::STOP);
+    lock.unlock().unwrap();
+    wait_for_step("local-2: joining the cluster");
+    spawn.signal(Signal::KILL);
+    spawn.finish(CONVERGENCE_LIMIT).status(-9);
+    agent.signal(Signal::CONT);
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn prune_destroys_the_machine_of_a_killed_spawn() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
-    let homes = || {
-        let clusters = std::fs::read_dir(sandbox.home().join("machines")).unwrap();
-        let clusters = clusters.map(|cluster| cluster.unwrap().path()).filter(|path| path.is_dir());
-        let homes = clusters.flat_map(|cluster| std::fs::read_dir(cluster).unwrap());
-        // An incomplete home has a hidden name, and the next change removes it.
-        let is_home = |path: &PathBuf| {
-            let is_hidden = path.file_name().is_some_and(|name| name.as_bytes().starts_with(b"."));
-            path.is_dir() && !is_hidden
-        };
-        homes.map(|home| home.unwrap().path()).filter(is_home).count()
-    };
-    let running = sandbox.raptor(["spawn"]).start();
-    wait_until(std::time::Duration::from_secs(60), "a second machine", || {
-        if homes() == 2 { Ok(()) } else { Err("none yet") }
-    });
-    running.signal(rustix::process::Signal::KILL);
-    running.finish(std::time::Duration::from_secs(20)).status(-9);
-    let agents = sandbox.processes_with(&["local-2", "agent"]);
-    agents.iter().for_each(crate::support::process::Process::kill);
-
-    wait_until(std::time::Duration::from_secs(20), "the machine request", || {
-        times_of(&sandbox, "local-2")
-    });
+    kill_spawn_before_it_joins(&sandbox);
     // A machine that is still being created is left alone.
     sandbox.raptor(["prune", "--yes"]).success();
-    assert_eq!(homes(), 2);
+    assert!(sandbox.folders().contains("local-2"));
     // The agent may still complete the dead command's last request. What is too young to prune now is old
     // enough in the next round.
-    wait_until(std::time::Duration::from_secs(20), "nothing left of it", || {
-        make_old(&sandbox, "local-1", &times_of(&sandbox, "local-2")?);
-        sandbox.raptor(["prune", "--yes"]).success();
-        if homes() == 1 { Ok(()) } else { Err("its folder is there") }.map_err(str::to_owned)
+    wait_until(CONVERGENCE_LIMIT, "nothing left of it", || {
+        if let Ok(times) = times_of(&sandbox, "local-2") {
+            make_old(&sandbox, "local-1", &times);
+        }
+        let run = sandbox.raptor(["prune", "--yes"]).success();
+        let (folders, members) = (sandbox.folders(), names(&sandbox));
+        let is_gone = !folders.contains("local-2") && !members.contains("local-2");
+        if is_gone { Ok(()) } else { Err(format!("{folders:?}, {members:?} after {run:?}")) }
     });
     sandbox.wait_for_alive(1);
     sandbox.raptor(["members", "--rejoin"]).success().stdout_contains("local-1 ");

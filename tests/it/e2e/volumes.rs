@@ -69,8 +69,7 @@ fn volume_of_a_dead_member_is_restored_on_another() {
     let busy = sandbox.raptor(restore).run().status(1);
     busy.stderr_contains("shop/db uses the volume").stderr_contains("raptor service stop shop/db");
 
-    sandbox.agent(old, "supervise").unwrap().kill();
-    sandbox.agent(old, "run").unwrap().kill();
+    sandbox.kill_machine(old);
     sandbox.wait_for_status(new, old, "failed");
     let away = sandbox.raptor(restore).run().status(1);
     away.stderr_contains("its member does not answer").stderr_contains("--node NAME");

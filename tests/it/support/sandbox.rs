@@ -188,6 +188,16 @@ impl Sandbox {
         found.min_by_key(|process| process.start_ticks)
     }
 
+    /// Kills the supervisor and the agent of the local machine `name`, as a power cut does.
+    pub fn kill_machine(&self, name: &str) {
+        self.agent(name, "supervise").unwrap().kill();
+        // The supervisor may have started another agent just before it died.
+        let home = self.machine(name).display().to_string();
+        let lines = ["supervise", "run"].map(|verb| format!("--home {home} agent {verb}"));
+        let running = || lines.iter().flat_map(|line| self.processes_with(&[line])).collect();
+        process::reap(running).unwrap();
+    }
+
     /// Waits until the agent of the local machine `name` reports this status of `other`.
     pub fn wait_for_status(&self, name: &str, other: &str, status: &str) {
         wait_until(CONVERGENCE_LIMIT, &format!("{other} {status} on {name}"), || {
