@@ -52,7 +52,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time until this machine's own change of the document arrives here.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After a member was lost, no deploy is called failed for this long: what it needs may be away.
+/// After a member was lost, and while a new one has not reported, no deploy is called failed for this long:
+/// what it needs may be away.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
 const NEWS_QUEUE: usize = 256;
@@ -172,13 +173,11 @@ impl Coordinator {
         let now = self.apps.clock.now();
         term.watch_members(now, seen, &self.link);
         // A member's tasks would be started a second time if it were taken for empty.
-        if term
-            .members
-            .values()
-            .any(|member| member.report.is_none() && now.since(member.since) < FIRST_REPORT_TIMEOUT)
-        {
+        if term.awaits_report(now, FIRST_REPORT_TIMEOUT) {
             return BUSY_INTERVAL;
         }
+        // A slow member may be the only one that can run a service.
+        let is_report_due = term.awaits_report(now, LOSS_GRACE);
         let reports = term.known_reports(now, seen);
         term.read_apps(records, &self.vault, &reports);
         let mut members = MemberViews::new();
@@ -187,7 +186,8 @@ impl Coordinator {
         }
         let mut views = BTreeMap::new();
         for (name, app) in &term.known {
-            views.insert(name.clone(), app.view(name, &reports, is_member_missing(app, seen)));
+            let is_missing = is_report_due || is_member_missing(app, seen);
+            views.insert(name.clone(), app.view(name, &reports, is_missing));
         }
         let mut plans = plan_all(&views, &members);
         let mut decisions = Decisions::default();
@@ -333,6 +333,12 @@ impl Term {
             news,
             news_queue,
         }
+    }
+
+    /// True if a member that has answered the others for less than `limit` has not reported yet.
+    fn awaits_report(&self, now: Moment, limit: Duration) -> bool {
+        let mut members = self.members.values();
+        members.any(|member| member.report.is_none() && now.since(member.since) < limit)
     }
 
     fn has_tasks(&self) -> bool {

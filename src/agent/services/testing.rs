@@ -318,6 +318,8 @@ pub(super) struct Member {
     pub(super) gateway: Arc<FakeGateway>,
     /// While it is set, the member takes no orders.
     pub(super) ignores_orders: AtomicBool,
+    /// While it is set, the coordinator gets no report of the member.
+    pub(super) withholds_reports: AtomicBool,
     folder: TempDir,
     agent: Mutex<Option<(AppsHandle, JoinSet<()>)>>,
 }
@@ -356,6 +358,7 @@ impl Cluster {
             process: FakeRuntime::default(),
             gateway: Arc::default(),
             ignores_orders: AtomicBool::new(false),
+            withholds_reports: AtomicBool::new(false),
             folder: tempfile::tempdir().unwrap(),
             agent: Mutex::default(),
         };
@@ -495,7 +498,11 @@ impl MemberLink for Cluster {
     }
 
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError> {
-        Ok(self.member(node).link()?.own_report(after).await)
+        let member = self.member(node);
+        while member.withholds_reports.load(Ordering::Relaxed) {
+            pass(1).await;
+        }
+        Ok(member.link()?.own_report(after).await)
     }
 
     async fn order(

@@ -393,6 +393,23 @@ async fn coordinator_does_not_wait_for_the_log_of_a_failed_task() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deploy_waits_for_the_first_report_of_a_slow_member_but_not_for_ever() {
+    for (delay, fails) in [(20, false), (70, true)] {
+        let cluster = Cluster::start(2).await;
+        let slow = &cluster.members[1];
+        slow.withholds_reports.store(true, Ordering::Relaxed);
+        let mut service = web("one");
+        service.placement.members.insert("m1".to_owned());
+        cluster.deploy("shop", service);
+        pass(delay).await;
+        assert_eq!(!cluster.record("shop").failed.is_empty(), fails, "after {delay} s");
+        slow.withholds_reports.store(false, Ordering::Relaxed);
+        pass(3).await;
+        assert_eq!(slow.states(), ["shop.main.1.1 ready"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn next_coordinator_moves_what_has_no_data_and_the_last_one_leaves_no_work_behind() {
     let cluster = Cluster::start(2).await;
     let [first, second] = &cluster.members[..] else { panic!() };
