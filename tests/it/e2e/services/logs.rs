@@ -58,7 +58,8 @@ fn each_line_is_followed_once_over_an_update_and_a_move() {
     wait_until(LIMIT, "the third task", || {
         if follower.printed(&format!("\"{moved}\"")) { Ok(()) } else { Err("nothing") }
     });
-    let previous = by_task(&log(&["--previous"]).success().stdout_json_lines());
+    let stored = log(&["--previous"]).success().stdout_json_lines();
+    let previous = by_task(&stored);
     for lines in previous.values() {
         let last = format!("{}\"", lines.last().unwrap());
         wait_until(LIMIT, &last, || if follower.printed(&last) { Ok(()) } else { Err("not yet") });
@@ -73,7 +74,8 @@ fn each_line_is_followed_once_over_an_update_and_a_move() {
         let expected: Vec<String> = (1..=lines.len()).map(|it| format!("{word} {it}")).collect();
         assert_eq!(*lines, expected, "{task}");
     }
-    let times: Vec<String> = printed.iter().map(|line| text(&line["at"])).collect();
+    // New lines of different members are in order only if none is late, so this reads the stored ones.
+    let times: Vec<String> = stored.iter().map(|line| text(&line["at"])).collect();
     assert!(times.is_sorted(), "{times:?}");
 
     // The tasks that are gone left the same lines.
