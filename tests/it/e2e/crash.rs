@@ -313,7 +313,7 @@ fn hung_member_is_shown_as_failed_until_it_answers_again() {
     sandbox.raptor_at("local-3", ["config", "set", goes, "[]"]).success();
     sandbox.wait_for_value("local-1", goes, &json!([]));
     let hung = sandbox.agent("local-3", "run").unwrap();
-    hung.signal(Signal::STOP);
+    hung.stop();
     for name in ["local-1", "local-2"] {
         sandbox.wait_for_status(name, "local-3", "failed");
     }

@@ -222,7 +222,7 @@ fn kill_spawn_before_it_joins(sandbox: &Sandbox) {
     };
     wait_for_step("local-2: creating machine");
     let agent = sandbox.agent("local-1", "run").unwrap();
-    agent.signal(Signal::STOP);
+    agent.stop();
     lock.unlock().unwrap();
     wait_for_step("local-2: joining the cluster");
     spawn.signal(Signal::KILL);

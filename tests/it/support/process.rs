@@ -6,7 +6,7 @@ use std::{fmt, fs};
 
 use rustix::process::{Pid, Signal};
 
-use crate::support::wait::try_wait_until;
+use crate::support::wait::{try_wait_until, wait_until};
 
 /// The environment variable that marks every process of a sandbox. Children inherit it, even if they detach.
 pub const MARK: &str = "RAPTOR_TEST_SANDBOX";
@@ -63,6 +63,15 @@ impl Process {
             if self.is_running() { Err(()) } else { Ok(()) }
         });
         assert!(gone.is_ok(), "{self} outlives SIGKILL");
+    }
+
+    /// Stops it with `SIGSTOP` and waits until it has stopped. `SIGCONT` lets it go on.
+    pub fn stop(&self) {
+        self.signal(Signal::STOP);
+        wait_until(Duration::from_secs(10), &format!("{self} stopped"), || {
+            let state = Stat::read(self.pid).map(|stat| stat.state);
+            if state == Some('T') { Ok(()) } else { Err(format!("{state:?}")) }
+        });
     }
 
     /// Resident memory in bytes.
