@@ -118,7 +118,7 @@ fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
     let has_no_apps = agent.apps().records.borrow().as_ref().is_some_and(|apps| apps.is_empty());
     match reports {
         Some(reports) => Ok(Arc::unwrap_or_clone(reports)),
-        None if has_no_apps => Ok(Reports::new()),
+        None if has_no_apps && !agent.apps().has_had_apps() => Ok(Reports::new()),
         None => Err(AgentError::Unavailable("this member does not plan the apps".to_owned())),
     }
 }

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -41,6 +42,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the first report of a member that answers others.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a deploy waits for that report if no other member can run a service.
+const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longest time until a member answers with a new report, or with the same.
@@ -52,8 +56,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time until this machine's own change of the document arrives here.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After a member was lost, and while a new one has not reported, no deploy is called failed for this long:
-/// what it needs may be away.
+/// After a member was lost, no deploy is called failed for this long: what it needs may be away.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
 const NEWS_QUEUE: usize = 256;
@@ -134,16 +137,20 @@ impl Coordinator {
         let mut term: Option<Term> = None;
         loop {
             let wanted = records.borrow_and_update().clone().unwrap_or_default();
-            if term.is_none() && wanted.is_empty() {
+            if wanted.is_empty() && !self.apps.has_had_apps() {
                 // Most clusters have no apps.
                 if records.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
+            self.apps.has_had_apps.store(true, Ordering::Relaxed);
             let seen = self.link.membership().await.unwrap_or_default();
             let is_chosen = seen.coordinator == Some(self.me);
-            let has_work = !wanted.is_empty() || term.as_ref().is_some_and(Term::has_tasks);
+            // A new coordinator must ask even without apps: the tasks of the last one may still run.
+            let is_new = self.apps.reports.borrow().is_none();
+            let has_work =
+                is_new || !wanted.is_empty() || term.as_ref().is_some_and(Term::has_tasks);
             let wait = if is_chosen && has_work {
                 self.round(term.get_or_insert_with(Term::new), &seen, &wanted).await
             } else {
@@ -176,8 +183,6 @@ impl Coordinator {
         if term.awaits_report(now, FIRST_REPORT_TIMEOUT) {
             return BUSY_INTERVAL;
         }
-        // A slow member may be the only one that can run a service.
-        let is_report_due = term.awaits_report(now, LOSS_GRACE);
         let reports = term.known_reports(now, seen);
         term.read_apps(records, &self.vault, &reports);
         let mut members = MemberViews::new();
@@ -186,10 +191,15 @@ impl Coordinator {
         }
         let mut views = BTreeMap::new();
         for (name, app) in &term.known {
-            let is_missing = is_report_due || is_member_missing(app, seen);
-            views.insert(name.clone(), app.view(name, &reports, is_missing));
+            views.insert(name.clone(), app.view(name, &reports, is_member_missing(app, seen)));
         }
         let mut plans = plan_all(&views, &members);
+        if term.awaits_report(now, SLOW_REPORT_TIMEOUT) {
+            for plan in plans.values_mut() {
+                // Without a task, the attempt fails because no member can run a service.
+                plan.steps.retain(|step| !matches!(step, Step::Fail { task: None, .. }));
+            }
+        }
         let mut decisions = Decisions::default();
         let mut wait = IDLE_INTERVAL;
         for (name, plan) in &mut plans {

@@ -1,6 +1,7 @@
 //! What the rest of the agent knows of apps and tasks, and may ask about them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -53,6 +54,7 @@ pub struct AppsHandle {
     /// Set by the event loop.
     pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
     pub reports: Arc<watch::Sender<AppReports>>,
+    pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,
     pub(super) own: Arc<watch::Sender<OwnTasks>>,
     /// Empty until the cluster has its first app. Most never do, and their members open no runtime.
@@ -90,6 +92,11 @@ impl TimerClock {
 }
 
 impl AppsHandle {
+    /// True if the document has had an app since this agent started. Until then its coordinator sleeps.
+    pub fn has_had_apps(&self) -> bool {
+        self.has_had_apps.load(Ordering::Relaxed)
+    }
+
     /// The steps that would follow if the revision of `request` were deployed now. Only the coordinator knows
     /// all tasks. `seen` are the members if it has not planned yet.
     pub fn dry_run(

@@ -410,6 +410,26 @@ async fn deploy_waits_for_the_first_report_of_a_slow_member_but_not_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
+    let cluster = Cluster::start(2).await;
+    let second = &cluster.members[1];
+    let mut service = web("one");
+    service.placement.members.insert("m1".to_owned());
+    cluster.deploy("shop", service);
+    pass(1).await;
+    second.docker.hang(&[Call::Stop]);
+    cluster.remove("shop");
+    pass(1).await;
+    cluster.kill_agent(0);
+    let reported = || second.apps().reports.borrow().as_ref().map(|apps| apps.len());
+    pass(1).await;
+    assert_eq!(reported(), Some(1));
+    second.docker.hang(&[]);
+    pass(10).await;
+    assert_eq!(reported(), Some(0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn next_coordinator_moves_what_has_no_data_and_the_last_one_leaves_no_work_behind() {
     let cluster = Cluster::start(2).await;
     let [first, second] = &cluster.members[..] else { panic!() };

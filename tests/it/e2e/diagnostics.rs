@@ -105,10 +105,9 @@ fn ping_prints_a_summary_and_fails_without_answers() {
         "invalid value '33' for '--max-hops <N>': 33 is not in 1..=32",
     );
 
-    let agent = sandbox.agent("local-2", "supervise").unwrap();
-    agent.signal(Signal::STOP);
+    sandbox.agent("local-2", "supervise").unwrap().stop();
     let agent = sandbox.agent("local-2", "run").unwrap();
-    agent.signal(Signal::STOP);
+    agent.stop();
     let words = ["ping", "local-2", "-n", "2", "-i", "20ms", "-t", "100ms", "-o", "json"];
     let lines = sandbox.raptor(words).run().status(1).stdout_json_lines();
     assert_eq!(lines[0]["rtt_ms"], Value::Null, "{lines:?}");

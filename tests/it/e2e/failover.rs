@@ -208,6 +208,8 @@ fn logs_and_programs_reach_the_tasks_of_all_members() {
     shop.deploy(&[]).success();
     let log = shop.sandbox.raptor(["logs", "shop/web"]).success().stdout;
     assert_eq!(log.lines().filter(|line| line.ends_with("one listens")).count(), 3, "{log}");
+    let lines = shop.sandbox.raptor(["logs", "shop/web", "-o", "json"]).success();
+    assert!(lines.stdout_json_lines().is_sorted_by_key(|line| text(&line["at"])), "{lines:?}");
     for task in shop.service("web")["tasks"].as_array().unwrap() {
         assert!(nodes(&shop, "web").contains(&text(&task["node"])), "{task}");
     }

@@ -23,8 +23,8 @@ pub struct AppView {
     pub volumes: BTreeMap<String, NodeId>,
     /// The members to which services move.
     pub moves: BTreeMap<String, NodeId>,
-    /// True if members were lost a moment ago, or have not reported yet. What does not become ready may miss
-    /// them, so that no attempt is called failed.
+    /// True if members were lost a moment ago. What does not become ready may miss them, so that no attempt
+    /// is called failed.
     pub is_member_missing: bool,
     pub desired: Attempt,
     pub last_good: Option<Revision>,
