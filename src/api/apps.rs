@@ -217,7 +217,7 @@ impl ReportedState {
         match (state, traffic) {
             (TaskState::Stopping, _) => Self::Stopping,
             (TaskState::Ended { .. }, _) => Self::Ended,
-            (_, Traffic::Draining | Traffic::Drained) => Self::Draining,
+            (_, Traffic::DrainPending | Traffic::Draining | Traffic::Drained) => Self::Draining,
             (TaskState::Ready { .. }, _) => Self::Ready,
             (TaskState::Unready { was_ready: true, .. }, _) => Self::Unhealthy,
             (TaskState::Starting | TaskState::Unready { .. }, _) => Self::Starting,

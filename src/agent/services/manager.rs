@@ -459,7 +459,7 @@ impl TaskManager {
             for (id, task) in &self.tasks {
                 // A task counts as ready only when the gateway leads to it: its predecessor is drained then.
                 let is_unpublished = task.ready_table.is_some_and(|table| table > published.table);
-                let known = match own.tasks.get(id) {
+                let mut known = match own.tasks.get(id) {
                     Some(last)
                         if is_unpublished
                             && !matches!(last.state(now), TaskState::Ready { .. }) =>
@@ -468,6 +468,12 @@ impl TaskManager {
                     }
                     _ => task.known.borrow().clone(),
                 };
+                // A deploy ends when its old tasks get no new requests.
+                if known.traffic == Traffic::Draining
+                    && known.drain_table.is_none_or(|table| table > published.table)
+                {
+                    known.traffic = Traffic::DrainPending;
+                }
                 tasks.insert(id.clone(), known);
             }
             own.replace(OwnTasks {

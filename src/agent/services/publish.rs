@@ -222,7 +222,7 @@ fn backend(now: Moment, task: &KnownTask, port: u16) -> Option<Backend> {
     let state = match task.traffic {
         Traffic::Open if matches!(task.state(now), TaskState::Ready { .. }) => BackendState::Ready,
         Traffic::Open => return None,
-        Traffic::Draining | Traffic::Drained => BackendState::Draining,
+        Traffic::DrainPending | Traffic::Draining | Traffic::Drained => BackendState::Draining,
     };
     let address = BackendAddress::Task(*task.status.as_ref()?.addresses.get(&port)?);
     Some(Backend { task: task.id.to_string(), address, state })

@@ -369,6 +369,22 @@ async fn task_is_ready_only_when_the_gateway_leads_to_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deploy_ends_only_when_the_gateway_knows_that_the_old_task_drains() {
+    let cluster = running(process("one")).await;
+    let member = &cluster.members[0];
+    member.gateway.open.store(1, Ordering::Relaxed);
+    cluster.deploy("shop", process("two"));
+    pass(1).await;
+    member.gateway.hangs.send_replace(true);
+    pass(4).await;
+    assert_eq!(member.states(), ["shop.main.1.1 draining", "shop.main.1.2 ready"]);
+    assert!(!cluster.is_deployed("shop"));
+    member.gateway.hangs.send_replace(false);
+    pass(1).await;
+    assert!(cluster.is_deployed("shop"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_update_is_rolled_back_with_its_last_lines() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];

@@ -80,7 +80,7 @@ fn pass_time(view: &mut AppView) -> bool {
         .map(|need| &need.service)
         .collect();
     for task in &mut view.tasks {
-        if task.traffic == Traffic::Draining {
+        if matches!(task.traffic, Traffic::DrainPending | Traffic::Draining) {
             task.traffic = Traffic::Drained;
             has_changed = true;
         }

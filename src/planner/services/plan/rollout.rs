@@ -61,7 +61,8 @@ struct Inventory<'a> {
 pub(super) fn retire(task: &TaskView) -> Option<Step> {
     let (id, node) = (task.id.clone(), task.node);
     match (task.state, task.traffic) {
-        (TaskState::Stopping, _) | (TaskState::Ready { .. }, Traffic::Draining) => None,
+        (TaskState::Stopping, _)
+        | (TaskState::Ready { .. }, Traffic::DrainPending | Traffic::Draining) => None,
         (TaskState::Ready { .. }, Traffic::Open) => Some(Step::Drain { task: id, node }),
         _ => Some(Step::Stop { task: id, node }),
     }
@@ -96,7 +97,10 @@ impl<'a> Rollout<'a> {
         is_placed
             && tasks.missing.is_empty()
             && tasks.working == tasks.current.len()
-            && !tasks.outdated.iter().any(|task| is_open(task))
+            && !tasks
+                .outdated
+                .iter()
+                .any(|task| is_open(task) || task.traffic == Traffic::DrainPending)
     }
 
     /// True if the service cannot become ready now, and the deploy does not wait for it.

@@ -235,6 +235,8 @@ pub enum TaskState {
 pub enum Traffic {
     /// It gets requests as soon as it is ready.
     Open,
+    /// It was ordered to drain, and gets requests until the gateway knows.
+    DrainPending,
     /// It gets no new requests.
     Draining,
     /// Its last request has ended, or had enough time.

@@ -8,7 +8,7 @@ use crate::support::wait::wait_until;
 fn flapping(name: &str) -> String {
     format!(
         "  {name}:
-    provider: {{type: process, options: {{command: 'sh -c \"sleep 0.5; exit 3\"'}}}}
+    provider: {{type: process, options: {{command: 'sh -c \"sleep 0.2; exit 3\"'}}}}
     environment: [RAPTOR_TEST_SANDBOX]
 "
     )
