@@ -15,6 +15,7 @@ pub mod request;
 pub mod terminal_frame;
 pub mod transport;
 pub mod types;
+pub mod watch;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -40,6 +41,7 @@ pub use types::{
     ExecStream, IssuedTicket, LinkStatus, MemberCount, SshInfo, TICKET_USES_MAX, TerminalRequest,
     TicketRequest, TicketRow, WriteRequest,
 };
+pub use watch::{GraphLink, MeshGraph, Presence, Update, WatchRequest};
 
 /// A two-way byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
-use raptor_model::{Member, NodeId};
+use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_store::document::HistoryEntry;
@@ -23,8 +23,8 @@ use crate::{
     ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport, IssuedTicket,
     JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport, MeshView,
     MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, SshInfo, TaskAction,
-    TaskCommand, TerminalRequest, TicketRequest, TicketRow, UpgradedStream, VolumeReport,
-    VolumeRequest, WriteRequest,
+    TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream, VolumeReport,
+    VolumeRequest, WatchRequest, WriteRequest,
 };
 
 /// A request to an agent.
@@ -83,6 +83,10 @@ routes! {
     POST   "/v1/tickets"                      TicketRequest => IssuedTicket, SLOW;
     DELETE "/v1/tickets/{id}"                 RevokeTicket => (), SLOW;
     GET    "/v1/plan"                         GetFleetPlan => FleetPlan, QUICK;
+
+    GET    "/v1/watch"                        WatchRequest => JsonLines<Update>, UNLIMITED;
+    GET    "/v1/events"                       ListEvents => Vec<Event>, QUICK;
+    POST   "/v1/events"                       NewEvent => Event, SLOW;
 
     GET    "/v1/document"                     GetDocument => Value, QUICK;
     POST   "/v1/document"                     WriteRequest => (), SLOW;
@@ -174,6 +178,15 @@ pub struct RevokeTicket {
 /// Which machines the members are about to create or destroy.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetFleetPlan;
+
+/// Events of the journal, oldest first.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ListEvents {
+    pub kind: Option<EventKind>,
+    pub since: Option<Timestamp>,
+    /// Only the latest so many of those that match.
+    pub limit: Option<usize>,
+}
 
 /// The whole document. It is answered when all of it is on disk.
 #[derive(Debug, Serialize, Deserialize)]

@@ -27,10 +27,14 @@ pub enum HookEvent {
     DeployFailed,
     /// A task has ended many times without becoming ready. Runs on its member.
     TaskFailing,
+    /// Somebody ran `raptor events send`. Runs once on each machine that was a member then.
+    UserEvent,
+    /// The ring's token has arrived. Runs on that member.
+    Tick,
 }
 
 impl HookEvent {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::AfterStartInstance,
         Self::AfterSlave,
         Self::AfterMesh,
@@ -39,6 +43,8 @@ impl HookEvent {
         Self::Deployed,
         Self::DeployFailed,
         Self::TaskFailing,
+        Self::UserEvent,
+        Self::Tick,
     ];
 
     /// Its name in the configuration.
@@ -52,6 +58,8 @@ impl HookEvent {
             Self::Deployed => "deployed",
             Self::DeployFailed => "deploy_failed",
             Self::TaskFailing => "task_failing",
+            Self::UserEvent => "user_event",
+            Self::Tick => "tick",
         }
     }
 }

@@ -209,6 +209,10 @@ pub enum SigningDomain {
     Ticket,
     /// The proof of a machine that is taken over that it has the key it names.
     Possession,
+    /// An event of the journal.
+    Journal,
+    /// The token that goes round the ring.
+    RingToken,
 }
 
 impl SigningDomain {
@@ -221,6 +225,8 @@ impl SigningDomain {
             Self::Rendezvous => b"raptor/1 rendezvous\0",
             Self::Ticket => b"raptor/1 ticket\0",
             Self::Possession => b"raptor/1 possession\0",
+            Self::Journal => b"raptor/1 journal\0",
+            Self::RingToken => b"raptor/1 ring token\0",
         };
         [prefix, message].concat()
     }
