@@ -1,0 +1,35 @@
+// The page's own addresses: #/PAGE/NAME?OPTIONS. All that somebody may want to send or bookmark is in them.
+
+import { signal } from "./vendor/preact.js";
+
+function decode(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
+function parse(hash) {
+  const [path, query] = (hash.startsWith("#/") ? hash.slice(2) : "").split("?");
+  const [page, name] = path.split("/");
+  const options = Object.fromEntries(new URLSearchParams(query));
+  return { page: page || "overview", name: name ? decode(name) : null, options };
+}
+
+export const address = signal(parse(location.hash));
+
+export function readAddress() {
+  address.value = parse(location.hash);
+}
+
+/** The address of a page. Options without a value are left out. */
+export function href(page, name = null, options = {}) {
+  const given = Object.entries(options).filter(([, value]) => value != null && value !== "");
+  const query = given.length > 0 ? `?${new URLSearchParams(given)}` : "";
+  return `#/${page}${name ? `/${encodeURIComponent(name)}` : ""}${query}`;
+}
+
+export function go(target) {
+  location.hash = target;
+}

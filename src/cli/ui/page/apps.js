@@ -1,0 +1,105 @@
+// Apps with their services, and one app with its tasks and its log.
+
+import { ActionButton, restart, rollback, scale } from "./actions.js";
+import { address, href } from "./address.js";
+import { Logs } from "./logs.js";
+import { apps, canAct } from "./store.js";
+import { html } from "./vendor/preact.js";
+import { Age, Card, Command, Empty, MemberLink, PageHead, Shape, State, Table, toneOf } from "./widgets.js";
+
+/** More tasks than this are only counted. */
+const SHAPES_MAX = 12;
+
+function Published({ endpoint }) {
+  const isLink = /^https?:\/\/(?!0\.0\.0\.0|\*)/.test(endpoint);
+  const link = html`<a href=${endpoint} target="_blank" rel="noreferrer">${endpoint}</a>`;
+  return html`<div>${isLink ? link : endpoint}</div>`;
+}
+
+function serviceRow(app, report) {
+  const { service, ready, replicas, published, unpublished, engine_problems, note, tasks } = report;
+  const notes = [note, ...unpublished, ...(engine_problems ?? [])].filter(Boolean);
+  const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);
+  return html`
+    <tr key=${service}>
+      <th scope="row">${service}</th>
+      <td class="wrap">
+        <span class="ready">${ready} of ${replicas} ${shapes.length <= SHAPES_MAX && shapes}</span>
+        ${notes.map((text) => html`<div class="muted small">${text}</div>`)}
+      </td>
+      <td class="wrap">${published.map((endpoint) => html`<${Published} endpoint=${endpoint} />`)}</td>
+      ${canAct.value && html`
+        <td>
+          <div class="buttons end">
+            <${ActionButton} action=${restart(app, service)} />
+            <${ActionButton} action=${scale(app, service, replicas)} />
+          </div>
+        </td>`}
+    </tr>`;
+}
+
+function AppCard({ status, title }) {
+  const { app, state, revision, by, error, log, services } = status;
+  const columns = [["Service", "fifth"], ["Ready", "third"], "Published"];
+  if (canAct.value) columns.push([html`<span class="unseen">Actions</span>`]);
+  const aside = html`
+    <${State} state=${state} />
+    <span class="muted small grow">revision <code>${revision}</code>${by && html` by <bdi>${by}</bdi>`}</span>
+    <${ActionButton} action=${rollback(app)} />`;
+  return html`
+    <${Card} kind="flush app" title=${title} aside=${aside}>
+      ${error && html`<p class="failure">${error}</p>`}
+      ${log.length > 0 && html`<pre>${log.join("\n")}</pre>`}
+      <${Table} label="Services of ${app}" columns=${columns}>${services.map((it) => serviceRow(app, it))}<//>
+    <//>`;
+}
+
+function Tasks({ status }) {
+  const columns = ["Task", "State", "Member", ["Up", "number"], ["Restarts", "number"], "Revision"];
+  const row = (task) => html`
+    <tr key=${task.id}>
+      <th scope="row"><code>${task.id}</code></th>
+      <td class="wrap"><${State} state=${task.state} /><div class="muted small">${task.problem}</div></td>
+      <td><${MemberLink} name=${task.node} /></td>
+      <td class="number"><${Age} time=${task.started_at} /></td>
+      <td class="number">${task.restarts}</td>
+      <td><code>${task.revision}</code></td>
+    </tr>`;
+  const tasks = status.services.flatMap((service) => service.tasks);
+  return html`
+    <${Card} kind="flush" title="Tasks">
+      ${tasks.length > 0
+        ? html`<${Table} label="Tasks" columns=${columns}>${tasks.map(row)}<//>`
+        : html`<${Empty} text="No task runs." />`}
+    <//>`;
+}
+
+function App({ name }) {
+  const status = apps.value.find((status) => status.app === name);
+  return html`
+    <${PageHead} title=${name}><a class="close" href=${href("apps")}>All apps</a><//>
+    ${status
+      ? html`
+        <div class="stack">
+          <${AppCard} status=${status} title="Services" />
+          <${Tasks} status=${status} />
+          <${Logs} key=${name} app=${name} services=${status.services.map(({ service }) => service)} />
+        </div>`
+      : html`<div class="card"><${Empty} text="This cluster has no such app." /></div>`}`;
+}
+
+export function Apps() {
+  if (address.value.name) return html`<${App} name=${address.value.name} />`;
+  const card = (status) => {
+    const title = html`<a href=${href("apps", status.app)} data-name=${status.app}>${status.app}</a>`;
+    return html`<${AppCard} key=${status.app} status=${status} title=${title} />`;
+  };
+  return html`
+    <${PageHead} title="Apps" />
+    ${apps.value.length > 0
+      ? html`<div class="stack">${apps.value.map(card)}<${Command} words="services" /></div>`
+      : html`
+        <div class="card">
+          <${Empty} text="No app runs yet. In a folder with a compose.yaml, type:" words="deploy" />
+        </div>`}`;
+}

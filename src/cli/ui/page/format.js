@@ -1,0 +1,38 @@
+// Numbers, times and commands as people read them.
+
+export function count(number, noun, plural = `${noun}s`) {
+  return `${number.toLocaleString("en")} ${number === 1 ? noun : plural}`;
+}
+
+export function milliseconds(value) {
+  if (value == null) return "–";
+  return `${value.toFixed(value < 10 ? 1 : 0)} ms`;
+}
+
+/** The time from the RFC 3339 `time` until `nowMs`, in its largest unit. */
+export function age(time, nowMs) {
+  const seconds = Math.max(0, Math.floor((nowMs - Date.parse(time)) / 1000));
+  const units = [["d", 86400], ["h", 3600], ["min", 60]];
+  const [unit, size] = units.find(([, size]) => seconds >= size) ?? ["s", 1];
+  return `${Math.floor(seconds / size)} ${unit}`;
+}
+
+const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
+const DAY = new Intl.DateTimeFormat("en", { weekday: "long", month: "long", day: "numeric" });
+
+export function clock(time) {
+  return CLOCK.format(new Date(time));
+}
+
+export function day(time) {
+  return DAY.format(new Date(time));
+}
+
+export function sentence(text) {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+/** One word for a POSIX shell. */
+export function quote(word) {
+  return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+}

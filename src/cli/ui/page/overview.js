@@ -1,0 +1,81 @@
+// Is all well, and if not, what helps and who is on it?
+
+import { ActionButton, pause, resume } from "./actions.js";
+import { eventRow } from "./activity.js";
+import { href } from "./address.js";
+import { count, milliseconds } from "./format.js";
+import { Ring } from "./map.js";
+import { apps, events, graph, isLive, members, overview, tasks } from "./store.js";
+import { html } from "./vendor/preact.js";
+import { Card, Command, Shape } from "./widgets.js";
+
+const EVENTS_SHOWN = 6;
+
+function Tiles() {
+  const share = (all, isGood) => html`${all.filter(isGood).length}<small> of ${all.length}</small>`;
+  const roundTrips = members.value.map((member) => member.rtt_ms).filter((time) => time !== null);
+  const slowest = roundTrips.length > 0 ? Math.max(...roundTrips) : null;
+  const tiles = [
+    ["Members alive", "members", share(members.value, (member) => member.status === "alive")],
+    ["Apps ready", "apps", share(apps.value, (app) => app.state === "ready")],
+    ["Tasks ready", "apps", share(tasks.value, (task) => task.state === "ready")],
+    ["Links", "map", graph.value.links.length],
+    ["Slowest route", "map", milliseconds(slowest)],
+  ];
+  const tile = ([name, page, value]) =>
+    html`<a class="card tile" href=${href(page)}><span>${name}</span> <strong>${value}</strong></a>`;
+  return html`<div class="tiles">${tiles.map(tile)}</div>`;
+}
+
+function Problems({ problems }) {
+  const row = ({ message, remedy, command }) => html`
+    <li>
+      <${Shape} tone="bad" />
+      <div>
+        <p class="message">${message}</p>
+        <p class="muted">${remedy}</p>
+        ${command && html`<${Command} words=${command} />`}
+      </div>
+    </li>`;
+  return html`<${Card} title="What is wrong"><ul class="problems">${problems.map(row)}</ul><//>`;
+}
+
+function Healing({ plan, paused }) {
+  return html`
+    <${Card} title="Healing" aside=${html`<${ActionButton} action=${paused ? resume : pause} />`}>
+      ${paused && html`<p class="state warning"><${Shape} tone="warning" />Healing is paused.</p>`}
+      <ul class="plan">${plan.map((line) => html`<li>${line}</li>`)}</ul>
+      <${Command} words="plan" />
+    <//>`;
+}
+
+function verdictOf(problems, summary) {
+  if (!isLive.value) return ["idle", "Unknown", "The cluster does not answer. This is its last known state."];
+  if (problems.length === 0) return ["good", "No problems", summary];
+  return ["bad", count(problems.length, "problem"), summary];
+}
+
+export function Overview() {
+  const { summary, problems, plan, paused } = overview.value;
+  const latest = events.value.slice(-EVENTS_SHOWN).reverse();
+  const [tone, verdict, headline] = verdictOf(problems, summary);
+  return html`
+    <div class="verdict ${tone}">
+      <p class="state ${tone}"><${Shape} tone=${tone} />${verdict}</p>
+      <h1 tabindex="-1">${headline}</h1>
+    </div>
+    <${Tiles} />
+    <div class="split wide">
+      <div class="stack">
+        ${problems.length > 0 && html`<${Problems} problems=${problems} />`}
+        <${Healing} plan=${plan} paused=${paused} />
+        <${Card} title="Latest activity" aside=${html`<a href=${href("activity")}>All activity</a>`}>
+          <ul class="events">${latest.map(eventRow)}</ul>
+          ${latest.length === 0 && html`<p class="muted">Nothing was done yet.</p>`}
+        <//>
+      </div>
+      <${Card} title="Ring" kind="small-map" aside=${html`<a href=${href("map")}>Open the map</a>`}>
+        <${Ring} addressOf=${(name) => href("map", name)} />
+      <//>
+    </div>`;
+}

@@ -1,0 +1,97 @@
+// What the page knows about the cluster, and the one stream that keeps it current.
+
+import { loginProblem, readLines } from "./api.js";
+import { batch, computed, effect, signal } from "./vendor/preact.js";
+
+const EVENTS_MAX = 2000;
+const RETRY_MS = 1000;
+// Three heartbeats of the server.
+const SILENCE_MAX_MS = 15000;
+// A browser opens six connections to one server, and a seventh tab would hang. So a hidden tab holds no
+// stream. It looks now and then, to keep the number of problems in its title true.
+const HIDDEN_READ_MS = 500;
+const HIDDEN_POLL_MS = 20000;
+
+export const session = signal(null);
+export const connection = signal({ state: "connecting" });
+export const overview = signal(null);
+export const members = signal([]);
+export const apps = signal([]);
+export const graph = signal({ ring: [], links: [] });
+export const presence = signal([]);
+/** Oldest first. */
+export const events = signal([]);
+export const lap = signal(null);
+
+/** True while a map shows the token. It goes round only then. */
+export const wantsLaps = signal(false);
+export const isVisible = signal(!document.hidden);
+/** Milliseconds since 1970, for ages that count by themselves. */
+export const now = signal(Date.now());
+
+/** False while what the page shows may be out of date. */
+export const isLive = computed(() => connection.value.state === "connected");
+export const canAct = computed(() => session.value?.read_only === false);
+export const membersByName = computed(() => new Map(members.value.map((member) => [member.name, member])));
+
+/** All tasks, each with the names of its app and service. */
+export const tasks = computed(() =>
+  apps.value.flatMap(({ app, services }) =>
+    services.flatMap(({ service, tasks }) => tasks.map((task) => ({ ...task, app, service }))),
+  ),
+);
+
+const TOPICS = { session, connection, overview, members, apps, graph, presence, lap };
+
+function addEvents(arrived) {
+  const known = new Set(events.value.map((event) => event.id));
+  const fresh = arrived.filter((event) => !known.has(event.id));
+  if (fresh.length === 0) return;
+  const byTime = (one, other) => Date.parse(one.time) - Date.parse(other.time);
+  events.value = [...events.value, ...fresh].sort(byTime).slice(-EVENTS_MAX);
+}
+
+function apply(updates) {
+  batch(() => {
+    for (const { type, data } of updates) {
+      if (type === "events") addEvents(data);
+      else if (Object.hasOwn(TOPICS, type)) TOPICS[type].value = data;
+    }
+  });
+}
+
+/** Reads the stream until it ends, falls silent or is aborted. */
+async function readStream(path, abort) {
+  const silence = new AbortController();
+  let timer = setTimeout(() => silence.abort(), SILENCE_MAX_MS);
+  await readLines(path, AbortSignal.any([abort, silence.signal]), (updates) => {
+    clearTimeout(timer);
+    timer = setTimeout(() => silence.abort(), SILENCE_MAX_MS);
+    apply(updates);
+  }).catch(() => {});
+  clearTimeout(timer);
+}
+
+async function follow(isHidden, withLaps, stop) {
+  const path = withLaps && !isHidden ? "/api/watch?laps=true" : "/api/watch";
+  while (!stop.aborted) {
+    const abort = isHidden ? AbortSignal.any([stop, AbortSignal.timeout(HIDDEN_READ_MS)]) : stop;
+    await readStream(path, abort);
+    if (!abort.aborted) {
+      const message = "raptor ui does not answer. If it has ended, start it again and open its new link.";
+      connection.value = { ...connection.peek(), state: "reconnecting", message };
+    }
+    await new Promise((resolve) => setTimeout(resolve, isHidden ? HIDDEN_POLL_MS : RETRY_MS));
+  }
+}
+
+export function followCluster() {
+  document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
+  setInterval(() => (now.value = Date.now()), 1000);
+  effect(() => {
+    if (loginProblem.value) return undefined;
+    const stop = new AbortController();
+    follow(!isVisible.value, wantsLaps.value, stop.signal);
+    return () => stop.abort();
+  });
+}
