@@ -13,7 +13,7 @@ export const DETAILS_MAX = 150;
 
 /** The radius that leaves room for the names, in a drawing that is 720 wide. */
 export function radiusFor(size) {
-  return size > LABELS_MAX ? 290 : 250;
+  return size > LABELS_MAX ? 275 : 250;
 }
 
 function Label({ name, point, gap, isRadial }) {

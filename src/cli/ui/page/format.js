@@ -1,7 +1,7 @@
 // Numbers, times and commands as people read them.
 
-export function count(number, noun, plural = `${noun}s`) {
-  return `${number.toLocaleString("en")} ${number === 1 ? noun : plural}`;
+export function count(number, noun) {
+  return `${number} ${noun}${number === 1 ? "" : "s"}`;
 }
 
 export function milliseconds(value) {
@@ -27,6 +27,9 @@ export function clock(time) {
 export function day(time) {
   return DAY.format(new Date(time));
 }
+
+/** Orders names as people do: web-2 before web-10. */
+export const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 export function sentence(text) {
   return text.charAt(0).toUpperCase() + text.slice(1);

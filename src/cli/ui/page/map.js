@@ -2,11 +2,11 @@
 
 import { address, go, href } from "./address.js";
 import { DETAILS_MAX, Drawing, Legend, radiusFor } from "./drawing.js";
-import { count, milliseconds, quote, sentence } from "./format.js";
+import { byName, count, milliseconds, quote, sentence } from "./format.js";
 import { chords, hopsLayout, lines, pathTo, ringLayout } from "./layout.js";
 import { MemberPanel } from "./member-panel.js";
 import { useRoutes } from "./mesh-view.js";
-import { canAct, connection, graph, isLive, lap, members, membersByName, wantsLaps } from "./store.js";
+import { canAct, connection, graph, isLive, lap, membersByName, wantsLaps } from "./store.js";
 import { html, useEffect, useMemo, useRef } from "./vendor/preact.js";
 import { Card, Choices, Command, Failure, PageHead, State, Table, toneOf } from "./widgets.js";
 
@@ -142,6 +142,13 @@ function Explanation({ view, from, hasToken, onToken }) {
     <//>`;
 }
 
+function Origin({ from, onChange }) {
+  const { ring } = graph.value;
+  const option = (name) => html`<option key=${name} value=${name}>${name}</option>`;
+  const options = useMemo(() => ring.toSorted(byName).map(option), [ring.join()]);
+  return html`<label>Routes from <select value=${from} onChange=${onChange}>${options}</select></label>`;
+}
+
 const VIEWS = new Map([["ring", Ring], ["hops", Hops], ["table", RouteTable]]);
 
 export function MapPage() {
@@ -165,12 +172,7 @@ export function MapPage() {
   return html`
     <${PageHead} title="Map">
       <${Choices} label="View" choices=${choices} />
-      <label>
-        Routes from
-        <select value=${from} onChange=${(event) => go(withOption({ from: event.target.value }))}>
-          ${members.value.map(({ name }) => html`<option key=${name} value=${name}>${name}</option>`)}
-        </select>
-      </label>
+      <${Origin} from=${from} onChange=${(event) => go(withOption({ from: event.target.value }))} />
     <//>
     <div class="split">
       <div class="card flush">

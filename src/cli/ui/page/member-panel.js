@@ -2,7 +2,7 @@
 
 import { ActionButton, evict, ping, trace } from "./actions.js";
 import { href } from "./address.js";
-import { count, milliseconds, quote, sentence } from "./format.js";
+import { byName, count, milliseconds, quote, sentence } from "./format.js";
 import { pathTo } from "./layout.js";
 import { graph, membersByName, tasks } from "./store.js";
 import { html, useLayoutEffect, useRef } from "./vendor/preact.js";
@@ -14,7 +14,7 @@ function linksOf(name) {
   const index = ring.indexOf(name);
   const own = links.filter(({ a, b }) => a === index || b === index);
   const named = own.map((link) => ({ ...link, name: ring[link.a === index ? link.b : link.a] }));
-  return named.sort((one, other) => one.name.localeCompare(other.name, "en", { numeric: true }));
+  return named.sort((one, other) => byName(one.name, other.name));
 }
 
 export function Labels({ labels }) {
