@@ -91,6 +91,11 @@ impl AgentContext {
         &self.controller.apps
     }
 
+    /// Signals changes of the document, the members and the routes.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.controller.watchers.subscribe()
+    }
+
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raptor_api::{
     AdmitRequest, AgentError, AgentStatus, BootstrapInfo, DocumentLogLine, EchoReport, EchoRequest,
-    IssuedTicket, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow, WriteRequest,
+    IssuedTicket, MeshGraph, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow,
+    WriteRequest,
 };
 use raptor_model::{AppRecords, Json, Member, NodeId};
 use raptor_store::document::{Batch, HistoryEntry, SyncRequest, SyncResponse};
@@ -49,6 +50,7 @@ pub enum Command {
     SshInfo(String, ReplySender<SshInfo>),
     Find(String, ReplySender<Member>),
     Mesh(ReplySender<MeshView>),
+    Graph(ReplySender<MeshGraph>),
     Metrics(ReplySender<Vec<MetricFamily>>),
     /// Pings a member. Only answered if the member answers.
     Echo(EchoRequest, ReplySender<EchoReport>),
@@ -117,6 +119,11 @@ impl AgentHandle {
     pub fn new() -> (Self, mpsc::Receiver<Command>) {
         let (commands, queue) = mpsc::channel(COMMAND_QUEUE);
         (Self { commands }, queue)
+    }
+
+    /// Waits until the event loop has ended.
+    pub async fn stopped(&self) {
+        self.commands.closed().await;
     }
 
     /// Sends a request and waits for the answer.

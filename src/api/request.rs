@@ -339,10 +339,13 @@ pub struct PutImageFile {
 }
 
 /// What the coordinator knows about the apps. Other members refuse it as unavailable.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GetAppReports {
     /// While the reports have this version, the answer is held back for a second.
     pub after: Option<String>,
+    /// If they still have it then, they are left out of the answer.
+    #[serde(default)]
+    pub omits_known: bool,
 }
 
 /// What a member runs.

@@ -18,6 +18,7 @@ use raptor_sys::files::SocketPath;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::{AgentError, BODY_SIZE_MAX, ClientError, Request};
 
@@ -244,12 +245,21 @@ pub struct JsonLines<T> {
     body: Body,
     request: &'static str,
     lines: LineSplitter,
+    line_length_max: usize,
+    silence_max: Option<Duration>,
     value: PhantomData<T>,
 }
 
 impl<T: DeserializeOwned> JsonLines<T> {
     pub(crate) fn new(body: Body, request: &'static str) -> Self {
-        Self { body, request, lines: LineSplitter::default(), value: PhantomData }
+        let (lines, line_length_max) = (LineSplitter::default(), LINE_LENGTH_MAX);
+        Self { body, request, lines, line_length_max, silence_max: None, value: PhantomData }
+    }
+
+    /// For a stream with long lines and heartbeats. It is silent while no byte arrives, so a line may take
+    /// longer than `silence_max` on a slow link.
+    pub fn with_limits(self, line_length_max: usize, silence_max: Duration) -> Self {
+        Self { line_length_max, silence_max: Some(silence_max), ..self }
     }
 
     /// The next value, or `None` at the end.
@@ -261,10 +271,18 @@ impl<T: DeserializeOwned> JsonLines<T> {
                 }
                 return read_line(line, self.request).map(Some);
             }
-            if self.lines.pending() > LINE_LENGTH_MAX {
-                return Err(malformed(self.request, "a line is longer than 1 MiB".to_owned()));
+            if self.lines.pending() > self.line_length_max {
+                let why = format!("a line is longer than {} MiB", self.line_length_max >> 20);
+                return Err(malformed(self.request, why));
             }
-            match self.body.frame().await {
+            let frame = match self.silence_max {
+                None => self.body.frame().await,
+                Some(limit) => timeout(limit, self.body.frame()).await.map_err(|_| {
+                    let why = format!("it has sent nothing for {} s", limit.as_secs());
+                    ClientError::BrokenOff { request: self.request.to_owned(), why }
+                })?,
+            };
+            match frame {
                 Some(Ok(frame)) => self.lines.push(&frame.into_data().unwrap_or_default()),
                 None if self.lines.pending() > 0 => {
                     return Err(malformed(self.request, "the last line is incomplete".to_owned()));

@@ -1,10 +1,15 @@
 //! The stream with which a client follows the cluster.
 
+use std::time::Duration;
+
 use raptor_model::{Event, Member, Name};
 use raptor_planner::machines::FleetPlan;
 use serde::{Deserialize, Serialize};
 
 use crate::{AgentStatus, AppStatus};
+
+/// Longest time without a line.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// `GET /v1/watch`: the topics to follow. Each is sent at once, and again when it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

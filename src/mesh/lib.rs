@@ -15,6 +15,7 @@ pub mod data_plane;
 mod dial;
 mod echo;
 pub mod gossip;
+mod graph;
 mod handshake;
 mod hole_punch;
 pub mod interfaces;
@@ -46,6 +47,7 @@ pub use data_plane::forwarding_table::{DataPlane, OutboundLink, PacketAction, Pa
 pub use data_plane::header::PayloadType;
 pub use data_plane::hop_mac::{HopSigner, HopVerifier};
 pub use echo::{ECHO_TTL_MAX, EchoToken};
+pub use graph::GraphReport;
 pub use interfaces::{AddressWatch, LocalEndpoints};
 pub use link_state::{Advertisement, LinkStateDb};
 pub use metric::Metric;

@@ -245,6 +245,8 @@ const ASKS: usize = 8;
 pub struct ControllerHandle {
     /// Notified by the event loop when the document or the members change.
     pub changed: Arc<Notify>,
+    /// Changed by the event loop when the document, the members or the routes change.
+    pub watchers: watch::Sender<()>,
     /// The secrets that this machine may read.
     pub vault: Arc<Vault>,
     pub backups: Arc<watch::Sender<BackupState>>,
@@ -265,6 +267,7 @@ impl ControllerHandle {
         (
             Self {
                 changed: Arc::default(),
+                watchers: watch::Sender::default(),
                 vault: Arc::new(vault),
                 backups: Arc::default(),
                 artefacts: Arc::default(),

@@ -89,6 +89,7 @@ impl Core {
             Command::SshInfo(name, reply) => answer(reply, self.ssh_info(&name)),
             Command::Find(name, reply) => answer(reply, self.find(&name)),
             Command::Mesh(reply) => answer(reply, Ok(self.mesh_view())),
+            Command::Graph(reply) => answer(reply, Ok(self.mesh_graph())),
             Command::Metrics(reply) => answer(reply, Ok(self.metrics())),
             Command::Echo(request, reply) => self.echo(&request, reply),
             Command::Stop { leave, reply } => {

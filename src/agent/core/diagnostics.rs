@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raptor_api::metrics::count;
 use raptor_api::{
-    AgentError, EchoAnswer, EchoReport, EchoRequest, MemberDetails, MeshView, MeshViewInput,
-    MetricFamily, MetricKind, ViewTime,
+    AgentError, EchoAnswer, EchoReport, EchoRequest, GraphLink, MemberDetails, MeshGraph, MeshView,
+    MeshViewInput, MetricFamily, MetricKind, ViewTime,
 };
 use raptor_machines::machine_facts;
 use raptor_mesh::{AdvertisementReport, ECHO_TTL_MAX, EchoToken, SendError};
@@ -32,6 +32,23 @@ impl Core {
             parent: self.parent(),
             clocks: ViewTime { now: self.now(), wall: wall_clock() },
         })
+    }
+
+    pub(super) fn mesh_graph(&self) -> MeshGraph {
+        let members = &self.document_members().members;
+        let graph = self.parts.mesh.graph(members.keys().copied().collect());
+        let ring = graph.members.iter().filter_map(|node| Some(members.get(node)?.name.clone()));
+        let links = graph.links.iter().map(|&(a, b, metric)| {
+            let rtt_ms = Some(f64::from(metric.rtt_us()) / 1_000.0);
+            GraphLink { a, b, rtt_ms, suspect: metric.is_suspect() }
+        });
+        MeshGraph { ring: ring.collect(), links: links.collect() }
+    }
+
+    /// Tells the clients that watch the cluster to look again.
+    pub(super) fn wake_watchers(&self) {
+        // Does nothing without a receiver.
+        let _ = self.parts.controller.watchers.send(());
     }
 
     fn known_members(&self) -> BTreeMap<NodeId, MemberDetails> {

@@ -280,6 +280,7 @@ impl Core {
             self.publish_dead_members();
             self.parts.controller.changed.notify_one();
             self.parts.controller.apps.changed.notify_one();
+            self.wake_watchers();
             let took = self.now().since(now);
             self.refresh_delay = (took * REFRESH_SHARE).max(REFRESH_DELAY);
         }

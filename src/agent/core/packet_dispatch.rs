@@ -127,7 +127,10 @@ impl Core {
                 MeshOutput::Echoed { token, by, is_end, hops, rtt } => {
                     self.echo_finished(token, by, is_end, hops, rtt);
                 }
-                MeshOutput::RoutesChanged | MeshOutput::MtuChanged => self.refresh_interface(),
+                MeshOutput::RoutesChanged | MeshOutput::MtuChanged => {
+                    self.refresh_interface();
+                    self.wake_watchers();
+                }
                 MeshOutput::JoinAnswered { .. } => {}
             }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
+use futures_util::stream::unfold;
 use raptor_api::request::{
     GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListApps,
     ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
@@ -59,7 +60,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
     let records = agent.handle().ask(Command::Apps).await?;
-    let reports = all_reports(&agent, None).await.ok();
+    let reports = all_reports(&agent, GetAppReports::default()).await.ok();
     Ok(statuses(&agent, &records, reports.as_ref().map(|reports| &reports.apps)))
 }
 
@@ -78,9 +79,10 @@ async fn watch(
         changes.mark_unchanged();
         let records = agent.handle().ask(Command::Apps).await?;
         let is_held = reports_version.is_some();
+        let asked = GetAppReports { after: reports_version.take(), omits_known: false };
         // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
         let reports = tokio::select! {
-            reports = all_reports(&agent, reports_version.take()) => reports?,
+            reports = all_reports(&agent, asked) => reports?,
             Ok(()) = changes.changed(), if is_held => continue,
         };
         let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
@@ -91,6 +93,42 @@ async fn watch(
         }
         reports_version = Some(reports.version);
     }
+}
+
+/// The state of all apps: at once, and after each change. While no coordinator answers, they are unreachable.
+pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
+    unfold((agent, None, None), |(agent, mut reports, sent)| async move {
+        let mut changes = agent.apps().records.subscribe();
+        loop {
+            let is_idle = changes.borrow_and_update().as_ref().is_none_or(|apps| apps.is_empty())
+                && !agent.apps().has_had_apps();
+            if !is_idle {
+                reports = next_reports(&agent, reports).await;
+            }
+            let records = agent.handle().ask(Command::Apps).await.ok()?;
+            let apps = statuses(&agent, &records, reports.as_ref().map(|known| &known.apps));
+            // The first app may have arrived a moment ago, and nobody was asked about it yet.
+            if sent.as_ref() != Some(&apps) && (!is_idle || apps.is_empty()) {
+                return Some((apps.clone(), (agent, reports, Some(apps))));
+            }
+            if is_idle {
+                changes.changed().await.ok()?;
+            } else {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    })
+}
+
+/// The coordinator's reports when they differ from `known`, or after [`HOLD_TIME`]; none if it does not answer.
+async fn next_reports(
+    agent: &AgentContext,
+    known: Option<Versioned<Reports>>,
+) -> Option<Versioned<Reports>> {
+    let after = known.as_ref().map(|known| known.version.clone());
+    let asking = all_reports(agent, GetAppReports { after, omits_known: true });
+    let answer = timeout(HOLD_TIME + ANSWER_TIMEOUT, asking).await.ok()?.ok()?;
+    Some(known.filter(|known| known.version == answer.version).unwrap_or(answer))
 }
 
 /// A failure is in the document one round before the coordinator reports its log. `deploy` ends at the
@@ -109,7 +147,11 @@ async fn reports(
         return Ok(reports);
     }
     let _ = timeout(HOLD_TIME, changes.changed()).await;
-    Ok(Versioned::new(own_reports(&agent)?))
+    let mut reports = Versioned::new(own_reports(&agent)?);
+    if request.omits_known && request.after.as_ref() == Some(&reports.version) {
+        reports.apps.clear();
+    }
+    Ok(reports)
 }
 
 /// What this member knows as the coordinator.
@@ -123,17 +165,16 @@ fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
     }
 }
 
-/// The coordinator's reports, wherever it is. See [`GetAppReports`] for `after`.
+/// The coordinator's reports, wherever it is.
 async fn all_reports(
     agent: &AgentContext,
-    after: Option<String>,
+    request: GetAppReports,
 ) -> Result<Versioned<Reports>, AgentError> {
-    let limit = if after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
+    let limit = if request.after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
     retry_while_unavailable(|| async {
-        let request = GetAppReports { after: after.clone() };
         match other_coordinator(agent).await? {
             Some(node) => within(limit, node, agent.call(node, &request)).await,
-            None => reports(agent.clone(), request).await,
+            None => reports(agent.clone(), request.clone()).await,
         }
     })
     .await
@@ -279,7 +320,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
         Err(error @ AgentError::NotFound(_)) => error,
         command => return command,
     };
-    let reports = all_reports(&agent, None).await?.apps;
+    let reports = all_reports(&agent, GetAppReports::default()).await?.apps;
     let tasks = reports.get(&request.app).into_iter().flat_map(|report| &report.services);
     let tasks = tasks.flat_map(|service| &service.tasks);
     let is_meant = |task: &&TaskReport| {
@@ -295,7 +336,7 @@ async fn logs(
     agent: AgentContext,
     query: LogsRequest,
 ) -> Result<impl Stream<Item = LogRecord>, AgentError> {
-    let (app, reports) = (&query.app, all_reports(&agent, None).await?.apps);
+    let (app, reports) = (&query.app, all_reports(&agent, GetAppReports::default()).await?.apps);
     let unknown = || AgentError::NotFound(format!("there is no app {app:?}"));
     let report = reports.get(app).ok_or_else(unknown)?;
     let is_known = |name: &&String| report.services.iter().any(|known| known.service == **name);

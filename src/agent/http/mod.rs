@@ -5,3 +5,4 @@ mod apps;
 mod files;
 pub mod server;
 mod volumes;
+mod watch;

@@ -38,7 +38,7 @@ use tokio::sync::mpsc;
 
 use crate::AgentContext;
 use crate::handle::{Command, ReplySender};
-use crate::http::{apps, files, volumes};
+use crate::http::{apps, files, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
 
@@ -48,7 +48,8 @@ pub const STOP_GRACE: Duration = Duration::from_secs(1);
 const LOG_LIMIT: u32 = 100;
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
-    let parts = [event_loop_routes, routes, apps::routes, volumes::routes, files::routes];
+    let parts =
+        [event_loop_routes, routes, apps::routes, volumes::routes, files::routes, watch::routes];
     parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()
 });
 

@@ -118,10 +118,11 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
     let is_meant =
         |connection: &Connection| matches(&connection.status, checked.as_ref(), context.as_ref());
     let mut attempts = Vec::new();
-    let mut found = first_of(globals, &candidates, members, &is_meant, &mut attempts).await;
+    let mut found =
+        first_of(globals, in_batches(&candidates), members, &is_meant, &mut attempts).await;
     if found.is_none() {
         let listed = endpoints_from_drivers(globals, context.as_ref(), &candidates).await;
-        found = first_of(globals, &listed, members, &is_meant, &mut attempts).await;
+        found = first_of(globals, in_batches(&listed), members, &is_meant, &mut attempts).await;
     }
     let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
     let connection = best_connected(globals, connection, &candidates, members).await;
@@ -129,19 +130,63 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
     Ok(Some(connection))
 }
 
-/// The first of the `known` endpoints that answers for the right cluster. The one that answered last is
-/// tried alone. The others are tried in parallel, because many of them may be gone. A member without the
-/// cluster's document can answer few commands, so it is only used if no other one answers.
+/// A connection in place of `lost`: to the same agent, or to any member of its cluster that this home knows,
+/// also if the user named one with `--connect`.
+pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CliError> {
+    let AgentStatus { cluster, cluster_id, genesis, .. } = &lost.status;
+    let everywhere = GlobalOptions { connect: None, ..globals.clone() };
+    let mut contexts = read_contexts(globals)?;
+    let context = contexts.contexts.get(cluster);
+    let context =
+        context.filter(|known| known.genesis.as_ref().is_none_or(|known| known == genesis));
+    let mut known: Vec<Endpoint> = globals.connect.iter().cloned().collect();
+    for endpoint in candidates(&everywhere, context).into_iter().chain([lost.endpoint.clone()]) {
+        if !known.contains(&endpoint) {
+            known.push(endpoint);
+        }
+    }
+    let is_meant = |found: &Connection| match &found.status {
+        status if status.cluster_id == *cluster_id => Ok(()),
+        status => Err(format!("it belongs to another cluster, named {}", status.cluster)),
+    };
+    let mut attempts = Vec::new();
+    // None is tried alone: the one that answered last may hang.
+    let batches = known.chunks(TRIED_AT_ONCE).collect();
+    let mut found = first_of(globals, batches, context, &is_meant, &mut attempts).await;
+    if found.is_none() {
+        let listed = endpoints_from_drivers(globals, context, &known).await;
+        found = first_of(globals, in_batches(&listed), context, &is_meant, &mut attempts).await;
+    }
+    // The same failures make the same error, whichever came first.
+    attempts.sort_by_cached_key(|attempt| attempt.endpoint.to_string());
+    let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
+    let connection = best_connected(globals, connection, &known, context).await;
+    // Other commands may have changed the file during the search.
+    contexts = read_contexts(globals)?;
+    if globals.connect.is_none() && contexts.contexts.contains_key(cluster) {
+        remember(globals, &mut contexts, &connection).await;
+    }
+    Ok(connection)
+}
+
+/// The endpoint that answered last is tried alone. The others are tried in parallel, because many of them may
+/// be gone.
+fn in_batches(known: &[Endpoint]) -> Vec<&[Endpoint]> {
+    let (first, others) = known.split_at(known.len().min(1));
+    std::iter::once(first).chain(others.chunks(TRIED_AT_ONCE)).collect()
+}
+
+/// The first endpoint that answers for the right cluster. A member without the cluster's document can answer
+/// few commands, so it is only used if no other one answers.
 async fn first_of(
     globals: &GlobalOptions,
-    known: &[Endpoint],
+    batches: Vec<&[Endpoint]>,
     members: Option<&Context>,
     is_meant: impl Fn(&Connection) -> Result<(), String>,
     attempts: &mut Vec<FailedAttempt>,
 ) -> Option<Connection> {
     let mut without_document = None;
-    let (first, others) = known.split_at(known.len().min(1));
-    for batch in std::iter::once(first).chain(others.chunks(TRIED_AT_ONCE)) {
+    for batch in batches {
         let tries = batch.iter().map(|endpoint| async move {
             (endpoint.clone(), reach(globals, endpoint, members).await)
         });

@@ -2,9 +2,10 @@
 //!
 //! [`agent`] tries this home's own agent, then the endpoints that [`contexts`] stores, then those that the
 //! drivers list (`endpoint_cache`). `reconnect_members` steps in if the member that answers is cut off, and
-//! [`reconnecting_client`] if it goes away during a long command.
+//! [`reconnecting_client`] or [`cluster_watch`] if it goes away during a long command.
 
 pub mod agent;
+pub mod cluster_watch;
 pub mod contexts;
 pub mod endpoint;
 pub(crate) mod endpoint_cache;
@@ -12,6 +13,7 @@ pub(crate) mod reconnect_members;
 pub mod reconnecting_client;
 
 pub use agent::Connection;
+pub use cluster_watch::{ClusterWatch, WatchItem};
 pub use contexts::{Context, Contexts};
 pub use endpoint::{Endpoint, SshEndpoint};
 pub use reconnecting_client::ReconnectingClient;

@@ -19,6 +19,26 @@ fn chain_of_five_members_delivers_end_to_end_and_recovers_from_a_cut() {
 }
 
 #[test]
+fn graph_has_the_links_of_others_but_none_between_dead_members() {
+    let mut sim = NetworkSimulation::joined(5, 134, &CHAIN);
+    let ids: Vec<_> = sim.machines.iter().map(|machine| machine.id).collect();
+    let pairs = |sim: &NetworkSimulation| {
+        let graph = sim.mesh(0).graph(ids.clone());
+        let place = |node: &raptor_model::NodeId| crate::ring_topology::position(0, node.address());
+        assert!(graph.members.is_sorted_by_key(place) && graph.members.len() == 5);
+        let index = |at: usize| ids.iter().position(|id| *id == graph.members[at]).unwrap();
+        let ends = graph.links.iter().map(|(one, other, _)| (index(*one), index(*other)));
+        let mut pairs: Vec<_> = ends.map(|(one, other)| (one.min(other), one.max(other))).collect();
+        pairs.sort_unstable();
+        pairs
+    };
+    assert_eq!(pairs(&sim), CHAIN);
+    (sim.machines[3].mesh, sim.machines[4].mesh) = (None, None);
+    sim.run(seconds(6));
+    assert_eq!(pairs(&sim), CHAIN[..2]);
+}
+
+#[test]
 fn tree_of_members_loses_only_the_branch_of_a_failed_member() {
     let pairs = [(0, 1), (0, 2), (1, 3), (1, 4), (2, 5), (2, 6)];
     let mut sim = NetworkSimulation::joined(7, 131, &pairs);

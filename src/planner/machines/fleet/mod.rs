@@ -25,7 +25,8 @@ use crate::machines::fleet::view::FleetView;
 /// Plans what the members do about the fleet as `view` shows it. The same view gives the same plan.
 pub fn reconcile(view: &FleetView) -> FleetPlan {
     let mut builder = PlanBuilder::new(view);
-    if view.has_nothing_to_tend() {
+    // A pause shows also without rules, because it holds for those that are added later.
+    if view.has_nothing_to_tend() && !view.limits.paused {
         return builder.finish();
     }
     if let Some(why) = &view.not_synced {
