@@ -41,6 +41,7 @@ PROGRAMS=(
     "miniupnpd miniupnpd-nftables e2e::namespaces::port_mapping::"
     "tcpdump tcpdump e2e::namespaces::no_plaintext::"
     "pebble pebble e2e::namespaces::certificates::"
+    "nginx nginx-light e2e::namespaces::caches::"
     "ping iputils-ping e2e::namespaces::external:: e2e::namespaces::interface::"
     "nft nftables e2e::namespaces::interface:: e2e::namespaces::topologies:: e2e::namespaces::chaos::
         e2e::namespaces::path_mtu:: e2e::namespaces::privacy:: e2e::namespaces::nat::
@@ -117,7 +118,8 @@ check_toolchain() {
 
 # Installs the missing programs; each one that cannot be had takes its tests out.
 prepare_programs() {
-    local entry words missing=()
+    local entry words missing=() had_nginx=yes
+    have nginx || had_nginx=no
     for entry in "${PROGRAMS[@]}"; do
         read -ra words <<<"${entry//$'\n'/ }"
         have "${words[0]}" || missing+=("${words[1]}")
@@ -129,6 +131,11 @@ prepare_programs() {
         need "${words[0]}" "${words[1]}" ||
             leave_out "no ${words[0]}, and ${words[1]} could not be installed" "${words[@]:2}"
     done
+    # Its package starts a web server, now and at each boot. The tests need only the program.
+    if [ "$had_nginx" = no ] && have nginx; then
+        as_root update-rc.d nginx disable >&2 || say "nginx is installed, and may start at the next boot"
+        as_root service nginx stop >&2 || say "nginx is installed, and may be running"
+    fi
 }
 
 # An EC2 that others wrote. Where Python has no venv its package is installed.

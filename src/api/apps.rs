@@ -125,6 +125,9 @@ pub struct ServiceReport {
     pub kind: ServiceKind,
     /// Where the gateways publish it: a URL or `ADDRESS:PORT/PROTOCOL`.
     pub published: Vec<String>,
+    /// With `balance: hash`: what chooses the task of a request, such as `path`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hash_key: Option<String>,
     /// Why ports are not published, with the members if it is not all.
     #[serde(default)]
     pub unpublished: Vec<String>,

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::ServiceSpec;
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
     PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder, VolumeSpec,
 };
+use raptor_model::{HashKey, ServiceSpec};
 
 use crate::fields::{self, Notes};
 use crate::load::join;
@@ -442,13 +442,14 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             notes.warn(node.place, format!("`{key}` is ignored"), advice);
         }
     }
-    let known = ["exclusive", "health", "overlap", "schedule"];
+    let known = ["balance", "exclusive", "hash_key", "health", "overlap", "schedule"];
     let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
         return;
     };
     let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
     let overlap = flag("overlap");
     spec.exclusive = flag("exclusive");
+    spec.hash_key = hash_key(map, spec, notes);
     if let Some(node) = map.get("schedule") {
         let cron = notes.text(node).unwrap_or_default();
         if cron.split_whitespace().count() != 5 {
@@ -465,6 +466,32 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             _ => notes.refuse(node.place, "expected `health: \"http:/PATH\"`", ""),
         }
     }
+}
+
+/// `balance: hash`, and perhaps `hash_key: header:X-User`.
+fn hash_key(map: &Map, spec: &ServiceSpec, notes: &mut Notes) -> Option<HashKey> {
+    let key = map.get("hash_key");
+    let Some(balance) = map.get("balance") else {
+        notes.refuse(key?.place, "`hash_key` has no effect by itself", "Add `balance: hash`");
+        return None;
+    };
+    let method = notes.text(balance)?;
+    if method != "hash" {
+        let advice = "Write `balance: hash`; without `balance`, the least busy task gets a request";
+        notes.refuse(balance.place, format!("unknown `balance: {method}`"), advice);
+    } else if spec.ports.iter().all(|port| port.http.is_none()) {
+        let reason =
+            "`balance: hash` works only on the HTTP routes of `x-ports`, and there is none";
+        notes.refuse(
+            balance.place,
+            reason,
+            "Add one, such as x-ports: [\"example.org:8000/http\"]",
+        );
+    }
+    let Some(key) = key else { return Some(HashKey::default()) };
+    let parsed = notes.text(key)?.parse::<HashKey>();
+    let advice = "Use `path`, `uri`, `client`, `header:NAME` or `cookie:NAME`";
+    parsed.inspect_err(|error| notes.refuse(key.place, error.to_string(), advice)).ok()
 }
 
 /// `x-raptor: {copies: 1, every: 5m}` at a volume.

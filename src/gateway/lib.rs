@@ -9,8 +9,10 @@
 pub mod client;
 mod container_network;
 mod control;
+mod hashing;
 mod http;
 mod listener;
+mod picker;
 mod route;
 mod running;
 mod stream;

@@ -4,8 +4,8 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::http::uri::Scheme;
@@ -241,12 +241,11 @@ async fn serve(
     }
     let protocol = routes.protocol();
     let is_tcp = protocol == Protocol::Tcp;
-    let stream = if is_tcp {
+    let (stream, reserved) = if is_tcp {
         let Some(stream) = tcp::serve(stream, &routes, first).await else { return };
-        stream
+        (stream, Mutex::default())
     } else {
-        drop(first);
-        stream
+        (stream, Mutex::new(first.map(|(lease, _)| lease)))
     };
     let address = client.ip().to_canonical();
     // A web server or a tunnel of this machine may be in front of the gateway. Behind a TCP port, the task
@@ -255,12 +254,12 @@ async fn serve(
     let is_direct = clients != Clients::Anybody;
     if protocol != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };
-        return http::serve(stream, HttpConnection { routes, visitor, guard }).await;
+        return http::serve(stream, HttpConnection { routes, visitor, guard, reserved }).await;
     }
     let Some(acceptor) = guard.0.connections.tls.clone() else { return };
     let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
-        http::serve_tls(stream, HttpConnection { routes, visitor, guard }).await;
+        http::serve_tls(stream, HttpConnection { routes, visitor, guard, reserved }).await;
     }
 }
 

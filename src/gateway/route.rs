@@ -14,6 +14,7 @@ use raptor_sys::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use crate::picker::ActiveHashing;
 use crate::table::RouteKey;
 use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
 
@@ -143,6 +144,7 @@ pub(crate) struct NoneReady;
 #[derive(Debug)]
 pub(crate) struct Upstream {
     targets: Mutex<Vec<Arc<Target>>>,
+    hashing: Mutex<Option<Arc<ActiveHashing>>>,
     has_members: AtomicBool,
     /// The latency of this machine's tasks. They share one, so that they take turns.
     latency: Latency,
@@ -155,6 +157,7 @@ impl Default for Upstream {
     fn default() -> Self {
         Self {
             targets: Mutex::default(),
+            hashing: Mutex::default(),
             has_members: AtomicBool::new(false),
             latency: Latency::unknown(),
             turn: AtomicUsize::new(0),
@@ -171,6 +174,14 @@ impl Upstream {
         *lock(&self.targets) = targets;
         self.has_members.store(has_members, Ordering::Relaxed);
         self.changed.notify_waiters();
+    }
+
+    pub(crate) fn set_hashing(&self, hashing: Option<ActiveHashing>) {
+        *lock(&self.hashing) = hashing.map(Arc::new);
+    }
+
+    pub(crate) fn hashing(&self) -> Option<Arc<ActiveHashing>> {
+        lock(&self.hashing).clone()
     }
 
     pub(crate) fn has_members(&self) -> bool {

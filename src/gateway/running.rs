@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raptor_model::BUILD;
 use raptor_model::gateway::{
     Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, GATEWAY_VERSION,
-    GatewayPart, GatewayStatus, GatewayTls, HandedSocket, Listener, ListenerError, ListenerReport,
-    Protocol, RouteTotals,
+    GatewayPart, GatewayStatus, GatewayTls, HandedSocket, Hashing, Listener, ListenerError,
+    ListenerReport, Protocol, Replica, RouteTotals,
 };
 use raptor_model::identity::NodeId;
 use raptor_sys::files::{self, FileError};
@@ -23,9 +23,11 @@ use tokio::task::spawn_blocking;
 
 use crate::container_network;
 use crate::control::Predecessor;
+use crate::hashing::hash;
 use crate::listener::{Connections, Listening, bind, name_port_owners};
+use crate::picker::{ActiveHashing, ActiveReplica};
 use crate::route::{ActiveRoute, Routes, Totals, Upstream};
-use crate::table::{self, Merged, PortKey, SocketKey};
+use crate::table::{self, Merged, MergedSocket, PortKey, SocketKey};
 use crate::target::Target;
 use crate::tls::{self, TlsParts, WebPorts};
 
@@ -212,6 +214,7 @@ impl State {
             let listeners = self.parts.values_mut().flat_map(|part| &mut part.listeners);
             for route in listeners.flat_map(|listener| &mut listener.routes) {
                 route.backends.clear();
+                route.hashing = None;
             }
         }
     }
@@ -307,8 +310,7 @@ impl State {
     /// Every backend of the table, and whether it gets requests. Adds those that are new.
     fn ready_targets(&mut self) -> BTreeMap<TargetKey, bool> {
         let mut is_ready: BTreeMap<TargetKey, bool> = BTreeMap::new();
-        let routes = self.merged.sockets.values().flat_map(|socket| socket.routes.values());
-        for backend in routes.flatten() {
+        for backend in self.merged.sockets.values().flat_map(MergedSocket::backends) {
             let key = (backend.task.clone(), backend.address.clone());
             *is_ready.entry(key).or_default() |= backend.state == BackendState::Ready;
         }
@@ -340,6 +342,8 @@ impl State {
                     let (upstream, totals) = (Upstream::default(), Totals::default());
                     Arc::new(ActiveRoute { key: key.clone(), upstream, totals })
                 });
+                let hashing = socket.hashings.get(key);
+                route.upstream.set_hashing(hashing.map(|it| activate(&self.targets, it)));
                 route.upstream.set(targets_of(&self.targets, backends));
                 route
             };
@@ -431,6 +435,15 @@ fn targets_of(
     let target =
         |backend: &Backend| targets.get(&(backend.task.clone(), backend.address.clone())).cloned();
     backends.iter().filter_map(target).collect()
+}
+
+fn activate(targets: &BTreeMap<TargetKey, Arc<Target>>, hashing: &Hashing) -> ActiveHashing {
+    let replica = |Replica { name, node, backend }: &Replica| {
+        let target = Arc::clone(targets.get(&(backend.task.clone(), backend.address.clone()))?);
+        Some(ActiveReplica { name: hash(name.as_bytes()), node: *node, target })
+    };
+    let replicas = hashing.replicas.iter().filter_map(replica).collect();
+    ActiveHashing { key: hashing.key.clone(), replicas }
 }
 
 fn totals(route: &ActiveRoute, listener: SocketAddr) -> RouteTotals {

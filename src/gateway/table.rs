@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use raptor_model::gateway::{
-    Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, GatewayPart, Listener,
+    Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, GatewayPart, Hashing, Listener,
     ListenerError, Protocol, Route,
 };
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,19 @@ pub(crate) struct RouteKey {
 pub(crate) struct MergedSocket {
     pub(crate) protocol: Protocol,
     pub(crate) routes: BTreeMap<RouteKey, BTreeSet<Backend>>,
+    /// Of those routes that have `balance: hash`.
+    pub(crate) hashings: BTreeMap<RouteKey, Hashing>,
+}
+
+impl MergedSocket {
+    pub(crate) fn new(protocol: Protocol) -> Self {
+        Self { protocol, routes: BTreeMap::new(), hashings: BTreeMap::new() }
+    }
+
+    pub(crate) fn backends(&self) -> impl Iterator<Item = &Backend> {
+        let replicas = self.hashings.values().flat_map(|hashing| &hashing.replicas);
+        self.routes.values().flatten().chain(replicas.map(|replica| &replica.backend))
+    }
 }
 
 pub(crate) type ListenerId = (String, String);
@@ -130,7 +143,8 @@ pub(crate) fn check(part: &GatewayPart) -> Result<(), String> {
             if route.host.as_deref().is_some_and(|host| !is_host(host)) {
                 return Err(format!("{name}: {:?} is not a host name", route.host));
             }
-            if route.backends.len() > GATEWAY_ENTRIES_MAX {
+            let replicas = route.hashing.as_ref().map_or(0, |hashing| hashing.replicas.len());
+            if route.backends.len().max(replicas) > GATEWAY_ENTRIES_MAX {
                 return Err(format!("{name}: more than {GATEWAY_ENTRIES_MAX} backends"));
             }
         }
@@ -196,10 +210,8 @@ impl Claim<'_> {
 
     fn add_to(self, merged: &mut Merged, is_here: &dyn Fn(&Backend) -> bool) {
         let protocol = self.listener.protocol;
-        let socket = merged
-            .sockets
-            .entry(self.socket)
-            .or_insert_with(|| MergedSocket { protocol, routes: BTreeMap::new() });
+        let socket =
+            merged.sockets.entry(self.socket).or_insert_with(|| MergedSocket::new(protocol));
         let Some((key, route)) = self.route else { return };
         let rival = socket.routes.keys().find(|other| {
             socket.protocol != protocol || (key.is_same_place(other) && !key.is_same_service(other))
@@ -210,6 +222,12 @@ impl Claim<'_> {
             let error = ListenerError::Conflict { address, service, cluster };
             merged.errors.insert((self.owner.to_owned(), self.listener.name.clone()), error);
             return;
+        }
+        if let Some(hashing) = &route.hashing {
+            let new = || Hashing { key: hashing.key.clone(), replicas: Vec::new() };
+            let replicas = hashing.replicas.iter().filter(|replica| !is_here(&replica.backend));
+            let merged = socket.hashings.entry(key.clone()).or_insert_with(new);
+            merged.replicas.extend(replicas.cloned());
         }
         let backends = route.backends.iter().filter(|backend| !is_here(backend));
         socket.routes.entry(key).or_default().extend(backends.cloned());

@@ -105,7 +105,7 @@ impl WebPorts {
             let is_taken =
                 merged.sockets.keys().any(|other| !other.is_udp && other.port == key.port);
             if !is_taken {
-                merged.sockets.insert(key, MergedSocket { protocol, routes: BTreeMap::new() });
+                merged.sockets.insert(key, MergedSocket::new(protocol));
             }
         }
     }

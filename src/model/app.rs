@@ -24,6 +24,9 @@ pub struct AppRecord {
     /// The members on which each service has tasks. Requests for a service go there from all members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    /// For services with `balance: hash`: the slot and the member of each task.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
     /// The TCP ports that the tasks of each service have open. Files need not name them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, BTreeSet<u16>>,

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
+use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 
 /// Version of the control messages and of the table on disk.
@@ -96,6 +97,26 @@ pub struct Route {
     /// Its tasks. While none is ready, requests wait for some seconds.
     #[serde(default)]
     pub backends: Vec<Backend>,
+    /// Requests with its key go to its replicas, and to `backends` only if none of those takes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hashing: Option<Hashing>,
+}
+
+/// `balance: hash`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hashing {
+    pub key: HashKey,
+    pub replicas: Vec<Replica>,
+}
+
+/// What owns keys: a task, and those that take its place later.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// It alone decides which keys these are, and is the same on all members.
+    pub name: String,
+    pub node: NodeId,
+    /// It leads to no other replica.
+    pub backend: Backend,
 }
 
 fn root_path() -> String {

@@ -12,6 +12,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::app::Revision;
+use crate::hash_key::HashKey;
 use crate::json::Json;
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
@@ -54,6 +55,9 @@ pub struct ServiceSpec {
     /// Ports that the gateways open.
     #[serde(skip_serializing_if = "is_default")]
     pub ports: Vec<PublishedPort>,
+    /// `balance: hash`: requests on its HTTP routes with the same key go to the same task.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hash_key: Option<HashKey>,
     /// TCP ports that only other services use.
     #[serde(skip_serializing_if = "is_default")]
     pub expose: BTreeSet<u16>,

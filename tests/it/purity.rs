@@ -7,8 +7,14 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 5] =
-    ["src/model", "src/compose", "src/planner", "src/mesh", "src/store/secrets"];
+const PURE: [&str; 6] = [
+    "src/model",
+    "src/compose",
+    "src/planner",
+    "src/mesh",
+    "src/store/secrets",
+    "src/gateway/hashing",
+];
 
 /// The modules among them that do I/O.
 const IO_MODULES: [&str; 4] =

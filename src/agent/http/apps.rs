@@ -274,6 +274,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
         replicas: 0,
         kind: ServiceKind::of(&spec),
         published: Vec::new(),
+        hash_key: spec.hash_key.as_ref().map(ToString::to_string),
         unpublished: Vec::new(),
         engine_problems: BTreeSet::new(),
         note: "unknown".to_owned(),

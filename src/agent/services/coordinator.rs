@@ -233,13 +233,10 @@ impl Coordinator {
             plan.volumes.clear();
             (plan.is_complete, plan.is_settled) = (false, false);
         }
-        let placed = placed(
-            app,
-            &term.known[app].record,
-            &plan.volumes,
-            &nodes(view),
-            &open_ports(app, reports),
-        );
+        let known = &term.known[app];
+        let mut placed =
+            placed(app, &known.record, &plan.volumes, &nodes(view), &open_ports(app, reports));
+        placed.extend(changed_slots(known, view));
         decisions.add(format!("place {app}"), placed);
         for step in &plan.steps {
             tracing::info!(app = app.as_str(), ?step, "app: step");
@@ -581,6 +578,29 @@ pub(super) fn placed(
         ports.iter().filter(|(name, ports)| record.ports.get(*name) != Some(*ports))
     {
         changes.push(set(&["ports", service], json!(ports)));
+    }
+    changes
+}
+
+/// The changes for the slots of services with `balance: hash`. Other services cost no such writes.
+fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChange> {
+    let Some(spec) = app.target_spec() else { return Vec::new() };
+    let is_hashed = |name: &str| spec.services.get(name).is_some_and(|it| it.hash_key.is_some());
+    let mut slots: BTreeMap<&str, BTreeSet<(u32, NodeId)>> = BTreeMap::new();
+    for task in &view.tasks {
+        if task.is_alive() && task.traffic == Traffic::Open && is_hashed(&task.service) {
+            slots.entry(&task.service).or_default().insert((task.slot, task.node));
+        }
+    }
+    let mut changes = Vec::new();
+    for service in app.record.slots.keys().filter(|service| !is_hashed(service)) {
+        changes.push(DocumentChange::Unset { path: path(&view.name, &["slots", service]) });
+    }
+    for (service, slots) in slots {
+        if app.record.slots.get(service) != Some(&slots) {
+            let path = path(&view.name, &["slots", service]);
+            changes.push(DocumentChange::Set { path, value: json!(slots) });
+        }
     }
     changes
 }

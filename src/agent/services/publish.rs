@@ -1,16 +1,16 @@
 //! What this member asks of the gateway: a listener for each published port, and the tasks behind it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Listener, ListenerReport,
-    MemberPort, Protocol, Route, service_port,
+    Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
+    ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
 };
-use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort};
+use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec};
 use raptor_planner::services::{TaskState, Traffic};
 
@@ -30,6 +30,8 @@ pub(super) enum ListenerKey<'a> {
     Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
     /// Takes streams from other members.
     Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    /// The same for one replica of a service with `balance: hash`.
+    Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
     /// Answers containers under the service's name.
     Named { app: &'a str, service: &'a str, network: &'a str, port: u16 },
 }
@@ -55,6 +57,9 @@ impl fmt::Display for ListenerKey<'_> {
             Self::Internal { app, service, port, protocol } => {
                 formatter.write_str(&service_port(app, service, port, protocol))
             }
+            Self::Slot { app, service, port, slot } => {
+                write!(formatter, "{}/{slot}", service_port(app, service, port, Protocol::Http))
+            }
             Self::Named { app, service, network, port } => {
                 write!(formatter, "{app}/{service} in {network}:{port}")
             }
@@ -65,7 +70,7 @@ impl fmt::Display for ListenerKey<'_> {
 /// Everything that decides where the ports of an app lead.
 pub(super) struct Publisher<'a> {
     pub(super) app: &'a AppSpec,
-    /// Those of this member.
+    /// Those of this member, in the order of their ids.
     pub(super) tasks: &'a [KnownTask],
     pub(super) now: Moment,
     /// Says which members have tasks of each service, and which ports those have open.
@@ -79,7 +84,7 @@ pub(super) struct Publisher<'a> {
 /// other members that have some, and one for each port that the others ask for, which leads to this member's
 /// tasks.
 pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
-    let mut listeners = Vec::new();
+    let (app, mut listeners) = (publisher.app.name.as_str(), Vec::new());
     for (name, service) in &publisher.app.services {
         listeners.extend(service.ports.iter().map(|port| publisher.published(name, port)));
         let nodes = publisher.record.nodes.get(name);
@@ -90,7 +95,18 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
                 publisher.name_ports(name, service).into_iter().map(|port| (port, Protocol::Tcp)),
             );
             for (port, protocol) in asked_for {
-                listeners.push(publisher.internal(name, port, protocol));
+                let key = ListenerKey::Internal { app, service: name, port, protocol };
+                listeners.push(internal(key, protocol, publisher.own_route(name, port)));
+            }
+        }
+        if service.hash_key.is_some() {
+            let routes = service.ports.iter().filter(|port| port.http.is_some());
+            for port in routes.map(|route| route.target).collect::<BTreeSet<_>>() {
+                for (slot, backend) in publisher.own_slots(name, port) {
+                    let key = ListenerKey::Slot { app, service: name, port, slot };
+                    let route = publisher.route_to(name, backend.into_iter().collect());
+                    listeners.push(internal(key, Protocol::Http, route));
+                }
             }
         }
     }
@@ -135,20 +151,58 @@ impl Publisher<'_> {
     fn own_route(&self, service: &str, port: u16) -> Route {
         let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
-        Route {
-            host: None,
-            path: "/".to_owned(),
-            service: format!("{}/{service}", self.app.name),
-            backends: tasks
-                .filter_map(|task| backend(self.now, task, own_port(task, ports, port)))
-                .collect(),
+        let backends =
+            tasks.filter_map(|task| backend(self.now, task, own_port(task, ports, port)));
+        self.route_to(service, backends.collect())
+    }
+
+    fn route_to(&self, service: &str, backends: Vec<Backend>) -> Route {
+        let service = format!("{}/{service}", self.app.name);
+        Route { host: None, path: "/".to_owned(), service, backends, hashing: None }
+    }
+
+    /// The slots that this member has tasks in, each with the oldest that is ready. So an update hands the
+    /// keys over once, when the old task drains.
+    fn own_slots(&self, service: &str, port: u16) -> BTreeMap<u32, Option<Backend>> {
+        let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
+        let mut slots: BTreeMap<u32, Option<Backend>> = BTreeMap::new();
+        for task in self.tasks.iter().filter(|task| task.id.service() == service) {
+            let first = slots.entry(task.id.slot()).or_default();
+            if first.is_none() {
+                *first = backend(self.now, task, own_port(task, ports, port))
+                    .filter(|backend| backend.state == BackendState::Ready);
+            }
         }
+        slots
+    }
+
+    /// Keys belong to a slot, which outlives its tasks and moves with them. Those of a global service belong
+    /// to a member: two that could not reach each other may keep the same slot.
+    fn hashing(&self, service: &str, port: u16) -> Option<Hashing> {
+        let spec = self.app.services.get(service)?;
+        let key = spec.hash_key.clone()?;
+        let replica = |slot: u32, node: NodeId, backend| {
+            let is_global = spec.replicas == Replicas::Global;
+            let name = if is_global { node.to_string() } else { slot.to_string() };
+            Replica { name, node, backend }
+        };
+        let mut replicas = Vec::new();
+        for (slot, backend) in self.own_slots(service, port) {
+            replicas.extend(backend.map(|backend| replica(slot, self.me, backend)));
+        }
+        let slots = self.record.slots.get(service).into_iter().flatten();
+        for &(slot, node) in slots.filter(|(_, node)| *node != self.me) {
+            let name = ListenerKey::Slot { app: &self.app.name, service, port, slot }.to_string();
+            replicas.push(replica(slot, node, member(node, &name, self.socket)));
+        }
+        Some(Hashing { key, replicas })
     }
 
     fn published(&self, service: &str, port: &PublishedPort) -> Listener {
         let protocol = protocol(port);
         let mut route = self.route(service, port.target, protocol);
         if let Some(http) = &port.http {
+            route.hashing = self.hashing(service, port.target);
             route.host = Some(http.host.clone()).filter(|host| !host.is_empty());
             if !http.path.is_empty() {
                 route.path.clone_from(&http.path);
@@ -168,18 +222,17 @@ impl Publisher<'_> {
             network: None,
         }
     }
+}
 
-    fn internal(&self, service: &str, port: u16, protocol: Protocol) -> Listener {
-        Listener {
-            name: ListenerKey::Internal { app: &self.app.name, service, port, protocol }
-                .to_string(),
-            address: Ipv4Addr::LOCALHOST.into(),
-            port: None,
-            protocol,
-            routes: vec![self.own_route(service, port)],
-            is_internal: true,
-            network: None,
-        }
+fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener {
+    Listener {
+        name: key.to_string(),
+        address: Ipv4Addr::LOCALHOST.into(),
+        port: None,
+        protocol,
+        routes: vec![route],
+        is_internal: true,
+        network: None,
     }
 }
 
@@ -267,8 +320,6 @@ pub(super) fn published(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use raptor_model::identity::testing::key;
     use raptor_model::{Health, TaskPhase, TaskStatus};
     use raptor_runtime::RuntimeKind;

@@ -1,14 +1,16 @@
 //! The coordinator, the manager and the runners together, in paused time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raptor_api::{LogsRequest, TaskAction};
-use raptor_model::ServiceSpec;
+use raptor_model::gateway::BackendAddress;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{
-    Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort, Runtime,
+    HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort, Replicas, Runtime,
 };
+use raptor_model::{HashKey, ServiceSpec};
 use tokio::sync::oneshot;
 
 use crate::services::LogEvent;
@@ -466,4 +468,56 @@ async fn next_coordinator_moves_what_has_no_data_and_the_last_one_leaves_no_work
     assert_eq!(second.states(), ["blog.main.1.1 ready"]);
     assert_eq!(cluster.prefetches.receiver_count(), 0);
     assert_eq!(first.docker.tasks().len(), 2, "tasks outlive their agent");
+}
+
+fn cache(word: &str, replicas: Replicas, hash_key: Option<HashKey>) -> ServiceSpec {
+    let mut service = ServiceSpec { replicas, hash_key, ..web(word) };
+    service.ports[0].http = Some(HttpRoute::default());
+    service
+}
+
+/// The name of each replica in the table of a member, and the task that it leads to in the end.
+fn replicas(cluster: &Cluster, index: usize) -> BTreeSet<(String, String)> {
+    let table = cluster.members[index].gateway.table.borrow();
+    let mut found = BTreeSet::new();
+    for replica in table.listeners[0].routes[0].hashing.iter().flat_map(|it| &it.replicas) {
+        let mut backends = vec![replica.backend.clone()];
+        if let BackendAddress::Member(far) = &replica.backend.address {
+            let member = cluster.members.iter().find(|member| member.id == far.node).unwrap();
+            let table = member.gateway.table.borrow();
+            let listener = table.listeners.iter().find(|listener| listener.name == far.port);
+            backends.clone_from(&listener.unwrap().routes[0].backends);
+        }
+        found.extend(backends.into_iter().map(|backend| (replica.name.clone(), backend.task)));
+    }
+    found
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_members_lead_each_slot_to_the_same_task_and_balance_restarts_none() {
+    let cluster = Cluster::start(2).await;
+    let slots = |serial: u32| -> BTreeSet<_> {
+        (1..=3).map(|slot| (format!("{slot}"), format!("shop.main.{slot}.{serial}"))).collect()
+    };
+    for (word, key, expected) in [
+        ("one", None, BTreeSet::new()),
+        ("one", Some(HashKey::Path), slots(1)),
+        ("two", Some(HashKey::Client), slots(2)),
+        ("two", None, BTreeSet::new()),
+    ] {
+        cluster.deploy("shop", cache(word, Replicas::Count(3), key.clone()));
+        pass(20).await;
+        assert_eq!((replicas(&cluster, 0), replicas(&cluster, 1)), (expected.clone(), expected));
+        assert_eq!(cluster.record("shop").slots.is_empty(), key.is_none());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_global_service_belong_to_its_members() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", cache("one", Replicas::Global, Some(HashKey::Path)));
+    pass(20).await;
+    assert_eq!(replicas(&cluster, 0), replicas(&cluster, 1));
+    let names: BTreeSet<_> = replicas(&cluster, 0).into_iter().map(|(name, _)| name).collect();
+    assert_eq!(names, cluster.members.iter().map(|member| member.id.to_string()).collect());
 }

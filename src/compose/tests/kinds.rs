@@ -123,6 +123,24 @@ services:
 }
 
 #[test]
+fn hash_key_is_read_and_survives_the_revision() {
+    for (settings, key) in [
+        ("", None),
+        ("balance: hash", Some("path")),
+        ("balance: hash, hash_key: uri", Some("uri")),
+        ("balance: hash, hash_key: client", Some("client")),
+        ("balance: hash, hash_key: header:X-User", Some("header:x-user")),
+        ("balance: hash, hash_key: cookie:SID", Some("cookie:SID")),
+    ] {
+        let web =
+            service(&format!("{{image: x, x-ports: ['a.org:80'], x-raptor: {{{settings}}}}}"));
+        let json = serde_json::to_value(&web).unwrap();
+        assert_eq!(json.get("hash_key").map(|key| key.as_str().unwrap()), key);
+        assert_eq!(serde_json::from_value::<ServiceSpec>(json).unwrap(), web);
+    }
+}
+
+#[test]
 fn placement_restart_routes_and_schedules_are_read() {
     let web = service(
         "{image: x, restart: 'on-failure:3', x-machines: a, x-ports: ['a.org:80/https', '53:53/udp@host'],

@@ -69,6 +69,23 @@ fn files_that_are_no_compose_files_are_refused() {
 }
 
 #[test]
+fn balance_that_would_have_no_effect_is_refused() {
+    for (ports, settings, reason) in [
+        ("ports: ['80:80']", "balance: hash", "only on the HTTP routes of `x-ports`"),
+        ("x-ports: ['53:53/tcp']", "balance: hash", "only on the HTTP routes of `x-ports`"),
+        ("x-ports: ['a.org:80']", "balance: random", "unknown `balance: random`"),
+        ("x-ports: ['a.org:80']", "hash_key: client", "Add `balance: hash`"),
+        ("x-ports: ['a.org:80']", "balance: hash, hash_key: query", "\"query\" is not a hash key"),
+        ("x-ports: ['a.org:80']", "balance: hash, hash_key: 'header:'", "`header:NAME`"),
+        ("x-ports: ['a.org:80']", "balance: hash, hash_key: 'cookie:a b'", "`cookie:NAME`"),
+    ] {
+        let found =
+            refusals(&format!("services: {{a: {{image: x, {ports}, x-raptor: {{{settings}}}}}}}"));
+        assert!(found.len() == 1 && found[0].contains(reason), "{settings}: {found:?}");
+    }
+}
+
+#[test]
 fn deep_nesting_and_repeated_aliases_are_refused() {
     assert!(refusals(&"[".repeat(100))[0].contains("deeper"));
     assert!(refusals(&"[".repeat(100_000))[0].contains("limit"));

@@ -21,12 +21,14 @@ use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use crate::hashing::hash_request;
 use crate::http::headers::{self, Refused};
 use crate::http::{HttpConnection, own_answer};
 use crate::listener::ConnectionGuard;
-use crate::route::{ActiveRoute, Clients, Upstream, WAITING_TIME};
+use crate::picker::Picker;
+use crate::route::{ActiveRoute, Clients, WAITING_TIME};
 use crate::stream::Stream;
-use crate::target::{Lease, LeaseKind, Target};
+use crate::target::{Lease, Target};
 use crate::tcp;
 
 /// How often a request is sent again after a backend got it and closed the connection without an answer. A
@@ -97,7 +99,9 @@ fn find(connection: &HttpConnection, parts: &Parts) -> Result<Found, Refused> {
     headers::check(parts)?;
     let host = headers::host(parts)?;
     let route = connection.routes.find(&headers::host_name(&host), parts.uri.path());
-    Ok((route.ok_or(NO_ROUTE)?, host))
+    // The listener for other members goes with the last task, and their connections stay.
+    let is_internal = connection.routes.clients() == Clients::Gateways;
+    Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host))
 }
 
 async fn pass_on(
@@ -113,13 +117,17 @@ async fn pass_on(
     let is_http2 = headers::is_grpc(&parts);
     let is_repeatable = parts.method.is_idempotent();
     headers::to_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
+    let hashing = route.upstream.hashing();
+    let hash = hashing.and_then(|it| hash_request(&it.key, &parts, connection.visitor.address));
     let may_repeat = is_repeatable || route.upstream.has_members();
     let body = RequestBody::new(body, may_repeat).await.map_err(|_| BODY_ENDED)?;
     let request = Request::from_parts(parts, body);
     let is_internal = connection.routes.clients() == Clients::Gateways;
     let waiting_time = if is_internal { Duration::ZERO } else { WAITING_TIME };
     let deadline = Instant::now() + waiting_time;
-    let sent = send(&route.upstream, request, is_http2, is_repeatable, deadline).await;
+    let reserved = if is_internal { lock(&connection.reserved).take() } else { None };
+    let picker = Picker::new(&route.upstream, hash, deadline, reserved);
+    let sent = send(picker, request, is_http2, is_repeatable).await;
     let (answer, sender, lease) =
         sent.map_err(|why| if is_internal && why == NONE_READY { NOT_HERE } else { why })?;
 
@@ -140,25 +148,27 @@ async fn pass_on(
 /// Sends the request to one backend after another until one answers. A request of which a backend got a part
 /// is only sent again if that does no harm.
 async fn send(
-    upstream: &Upstream,
+    mut picker: Picker<'_>,
     mut request: Request<RequestBody>,
     is_http2: bool,
     is_repeatable: bool,
-    deadline: Instant,
 ) -> Result<(Response<Incoming>, Sender, Lease), Refused> {
-    let mut avoid = None;
+    let upstream = picker.upstream;
     let mut repeats = 0;
     loop {
-        let lease = upstream.wait(LeaseKind::Request, avoid.as_ref(), deadline).await;
-        let lease = lease.map_err(|_| NONE_READY)?;
+        let lease = picker.next().await.map_err(|_| NONE_READY)?;
         let target = lease.target();
         let copy = if is_repeatable || target.is_member() { copy(&request) } else { None };
         // A member may have no ready task any more. A new connection shows that before the request is sent.
-        let may_reuse = copy.is_some() || !target.is_member();
+        // gRPC pays for that only if it asks for one replica, which is missing more often than all.
+        let may_reuse = copy.is_some() || !target.is_member() || (is_http2 && !picker.is_hashed());
         let connected = lease.connect_http(is_http2, is_repeatable, may_reuse).await;
-        let Ok((mut sender, is_new)) = connected else {
-            target.mark_failed();
-            continue;
+        let (mut sender, is_new) = match connected {
+            Ok(connected) => connected,
+            Err(error) => {
+                picker.failed(target, error.kind() == io::ErrorKind::TimedOut);
+                continue;
+            }
         };
         let started = upstream.has_members().then(Instant::now);
         let mut failure = match send_watched(&mut sender, request, &lease, is_repeatable).await {
@@ -171,13 +181,13 @@ async fn send(
             }
             Some(Err(failure)) => failure,
             Some(Ok(_)) => {
-                target.mark_failed();
+                picker.failed(target, false);
                 request = copy.ok_or(NONE_READY)?;
                 continue;
             }
             // Its task may have begun with the request.
             None => {
-                target.mark_failed();
+                picker.failed(target, true);
                 request = copy.filter(|_| is_repeatable).ok_or(MEMBER_DIED)?;
                 continue;
             }
@@ -196,7 +206,7 @@ async fn send(
             }
             _ => return Err(BROKEN_OFF),
         };
-        avoid = Some(Arc::clone(target));
+        picker.broke_off(target, is_new);
     }
 }
 
@@ -502,7 +512,7 @@ impl Lease {
         may_reuse: bool,
     ) -> io::Result<(Sender, bool)> {
         if is_http2 {
-            return self.connect_http2().await;
+            return self.connect_http2(may_reuse).await;
         }
         let idle_timeout = if is_repeatable { IDLE_TIMEOUT } else { IDLE_TIMEOUT_ONCE };
         while may_reuse && let Some(mut sender) = self.target().http.take(idle_timeout) {
@@ -523,10 +533,10 @@ impl Lease {
         Ok((Sender::Http1(sender), true))
     }
 
-    async fn connect_http2(&self) -> io::Result<(Sender, bool)> {
+    async fn connect_http2(&self, may_reuse: bool) -> io::Result<(Sender, bool)> {
         let target = self.target();
         let shared = lock(&target.http.http2).clone().filter(|sender| !sender.is_closed());
-        if let Some(sender) = shared {
+        if let Some(sender) = shared.filter(|_| may_reuse) {
             return Ok((Sender::Http2(sender), false));
         }
         let stream = self.connect().await?;

@@ -6,7 +6,7 @@ mod headers;
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::body::{Bytes, Incoming};
@@ -26,7 +26,8 @@ use tokio_rustls::server::TlsStream;
 
 use crate::http::forward::AnswerBody;
 use crate::listener::ConnectionGuard;
-use crate::route::Routes;
+use crate::route::{Clients, Routes};
+use crate::target::Lease;
 use crate::tls;
 
 pub(crate) use forward::BackendConnections;
@@ -69,6 +70,9 @@ pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
     pub(crate) visitor: Visitor,
     pub(crate) guard: ConnectionGuard,
+    /// The task because of which another member's gateway was told that one is ready. It takes the first
+    /// request even if it drains by then: the other gateway may have no copy to send elsewhere.
+    pub(crate) reserved: Mutex<Option<Lease>>,
 }
 
 pub(crate) async fn serve(stream: TcpStream, connection: HttpConnection) {
@@ -184,7 +188,10 @@ async fn serve_http2(
 /// The gateway's own answer; none if the request is for a service.
 fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<AnswerBody>> {
     let certificates = connection.guard.certificates();
-    if connection.visitor.scheme != Scheme::HTTP || certificates.is_empty() {
+    if connection.visitor.scheme != Scheme::HTTP
+        || certificates.is_empty()
+        || connection.routes.clients() == Clients::Gateways
+    {
         return None;
     }
     let host = headers::host_name(&headers::host(parts).ok()?);

@@ -86,6 +86,7 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
         path: "/".to_owned(),
         service: "shop/web".to_owned(),
         backends: backends.to_vec(),
+        hashing: None,
     };
     let listener = Listener {
         name: "shop/web:80".to_owned(),
@@ -182,6 +183,10 @@ pub(super) struct Browser {
 impl Browser {
     pub(super) fn new(address: SocketAddr) -> Self {
         Self { address, connection: None }
+    }
+
+    pub(super) fn on(stream: TcpStream) -> Self {
+        Self { address: stream.peer_addr().unwrap(), connection: Some(BufReader::new(stream)) }
     }
 
     /// Sends a request and reads the whole answer: the status, and the body.

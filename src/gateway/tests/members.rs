@@ -75,7 +75,11 @@ async fn publish(gateway: &Fixture, protocol: Protocol, tasks: &[Backend]) -> So
 }
 
 /// Does what the agents do with a stream. A member that has died keeps its streams open and says nothing.
-async fn pass_on(near: UnixStream, address: SocketAddr, mut dies: watch::Receiver<bool>) {
+pub(super) async fn pass_on(
+    near: UnixStream,
+    address: SocketAddr,
+    mut dies: watch::Receiver<bool>,
+) {
     let passing = async {
         let mut near = BufReader::new(near);
         let mut line = String::new();
@@ -147,13 +151,13 @@ async fn tcp_server_of_another_member_may_speak_first() {
 }
 
 /// Sends requests on many connections until it is told to stop. Returns the failures, and the longest time.
-struct Load {
+pub(super) struct Load {
     clients: JoinSet<(Vec<String>, Duration)>,
     stop: watch::Sender<bool>,
 }
 
 impl Load {
-    fn start(address: SocketAddr, requests: &'static [&'static str]) -> Self {
+    pub(super) fn start(address: SocketAddr, requests: &'static [&'static str]) -> Self {
         let (mut clients, stop) = (JoinSet::new(), watch::Sender::new(false));
         for _ in 0..30 {
             let stop = stop.subscribe();
@@ -177,7 +181,7 @@ impl Load {
         Self { clients, stop }
     }
 
-    async fn finish(self) -> (Vec<String>, Duration) {
+    pub(super) async fn finish(self) -> (Vec<String>, Duration) {
         self.stop.send_replace(true);
         let (mut failures, mut longest) = (Vec::new(), Duration::ZERO);
         for (failed, time) in self.clients.join_all().await {
@@ -188,7 +192,7 @@ impl Load {
     }
 }
 
-async fn requests(gateway: &Fixture) -> u64 {
+pub(super) async fn requests(gateway: &Fixture) -> u64 {
     gateway.client.status().await.unwrap().routes.iter().map(|route| route.requests).sum()
 }
 

@@ -1,6 +1,7 @@
 //! The gateway with real sockets on the loopback interface.
 
 mod fixture;
+mod hashing;
 mod http;
 mod member_ways;
 mod members;

@@ -106,6 +106,10 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
                 format!("environment {}", changed.join(" "))
             }
             "replicas" => format!("replicas {} -> {}", count(old.replicas), count(new.replicas)),
+            "hash_key" => match &new.hash_key {
+                Some(key) => format!("balance by the hash of {key}"),
+                None => "balance by load".to_owned(),
+            },
             name => name.replace('_', " "),
         });
     }

@@ -68,6 +68,7 @@ fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     job.environment.extend(command.environment.clone());
     job.engine_options.extend(command.engine_options.clone());
     job.ports.clear();
+    job.hash_key = None;
     job.expose.clear();
     job.aliases.clear();
     job.post_start.clear();
@@ -152,6 +153,7 @@ fn content(
     task.update = UpdatePolicy::default();
     task.depends_on.clear();
     task.schedule = None;
+    task.hash_key = None;
     (task.reserved_memory_bytes, task.reserved_cpu_millis) = (0, 0);
     for port in &mut task.ports {
         (port.host_ip, port.published, port.http) = (None, None, None);
