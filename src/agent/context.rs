@@ -15,7 +15,7 @@ use raptor_api::{
     ExecRequest, MeshView, MetricFamily, PlanRequest, Request, TerminalRequest, member_overview,
 };
 use raptor_machines::config::{ArtefactStore, Home};
-use raptor_model::{AppRecord, Member, NodeId, Selector, Status};
+use raptor_model::{AppRecord, Member, NodeId, SecretKey, Selector, Status};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use serde::de::DeserializeOwned;
@@ -31,6 +31,7 @@ use crate::http::server::InProcess;
 use crate::images::Images;
 use crate::net::tcp_forward::dial;
 use crate::net::{ConnectResult, DialError, PeerClient};
+use crate::ring::RingState;
 use crate::services::AppsHandle;
 
 /// Limit of members on which one `exec` runs in parallel.
@@ -60,11 +61,12 @@ pub struct AgentContext {
     artefacts: ArtefactStore,
     images: Images,
     volumes: PathBuf,
+    ring: Arc<RingState>,
 }
 
 impl AgentContext {
     pub fn new(
-        me: NodeId,
+        key: &SecretKey,
         handle: AgentHandle,
         client: PeerClient,
         controller: ControllerHandle,
@@ -72,7 +74,8 @@ impl AgentContext {
         home: &Home,
     ) -> Self {
         let (artefacts, volumes) = (ArtefactStore::new(home), home.volumes_folder());
-        Self { me, handle, client, controller, artefacts, images, volumes }
+        let (me, ring) = (key.node_id(), Arc::new(RingState::new(key, home)));
+        Self { me, handle, client, controller, artefacts, images, volumes, ring }
     }
 
     pub fn artefacts(&self) -> &ArtefactStore {
@@ -96,6 +99,10 @@ impl AgentContext {
         self.controller.watchers.subscribe()
     }
 
+    pub(crate) fn ring(&self) -> &RingState {
+        &self.ring
+    }
+
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
     }
@@ -104,6 +111,7 @@ impl AgentContext {
         let mut families = self.handle.ask(Command::Metrics).await?;
         families.extend(self.controller.apps.metrics().await);
         families.extend(certificates::metrics(&self.controller));
+        families.extend(self.ring.metrics());
         Ok(families)
     }
 

@@ -17,6 +17,7 @@ pub mod http;
 pub(crate) mod images;
 pub mod join;
 pub mod net;
+pub(crate) mod ring;
 pub mod secrets;
 pub mod services;
 pub mod start;

@@ -237,7 +237,7 @@ fn serve(
         &home.socket_file(),
         controller.apps.service_ports.clone(),
     );
-    let context = AgentContext::new(me, handle.clone(), client, controller.clone(), images, home);
+    let context = AgentContext::new(key, handle.clone(), client, controller.clone(), images, home);
     (context, peers, fetcher)
 }
 

@@ -12,6 +12,7 @@ pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
 pub mod request;
+pub mod ring;
 pub mod terminal_frame;
 pub mod transport;
 pub mod types;
@@ -33,6 +34,7 @@ pub use images::{
 pub use mesh_view::{LinkView, MemberDetails, MeshView, MeshViewInput, RouteView, ViewTime};
 pub use metrics::{MetricFamily, MetricKind};
 pub use request::Request;
+pub use ring::{Hop, Lap, WatchRing};
 pub use terminal_frame::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame};
 pub use transport::{JsonLines, Transport};
 pub use types::{

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::ring::{Challenge, Lap, NextLap, NextLapAnswer, OfferToken, PassToken, WatchRing};
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
     CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
@@ -97,6 +98,7 @@ routes! {
 
     GET    "/v1/mesh"                         GetMesh => MeshView, SLOW;
     POST   "/v1/echo"                         EchoRequest => EchoReport, SLOW;
+    GET    "/v1/ring"                         WatchRing => JsonLines<Lap>, UNLIMITED;
     GET    "/v1/ssh/{node}"                   GetSshInfo => SshInfo, QUICK;
     POST   "/v1/exec"                         ExecRequest => JsonLines<ExecEvent>, UNLIMITED;
     GET    "/v1/terminal/{node}"              OpenTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
@@ -129,6 +131,9 @@ routes! {
     POST   "/v1/apps/{app}/task-command"      GetOwnCommand => TaskCommand, QUICK;
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
+    POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
+    GET    "/v1/ring/token"                   OfferToken => Challenge, QUICK;
+    POST   "/v1/ring/token"                   PassToken => (), QUICK;
     POST   "/v1/images/prefetch"              PrefetchImage => (), UNLIMITED;
     POST   "/v1/images/export"                ExportImage => ImageContent, UNLIMITED;
     POST   "/v1/images/bring"                 BringImage => LoadReport, UNLIMITED;

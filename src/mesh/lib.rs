@@ -35,9 +35,11 @@ mod ring_topology;
 pub mod route;
 mod session;
 mod settings;
+pub mod simulator;
 mod socket;
 pub mod stream;
 mod timers;
+pub mod token_ring;
 pub mod tun;
 mod wire;
 

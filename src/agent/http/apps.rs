@@ -413,7 +413,7 @@ mod tests {
         let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()));
         let vault = Arc::clone(&controller.vault);
         let images = Images::new(&home, me, handle.clone(), client.clone(), vault);
-        let agent = AgentContext::new(me, handle, client, controller, images, &home);
+        let agent = AgentContext::new(&key(1), handle, client, controller, images, &home);
         // The document has no app, as after `service rm`. Only the reports could show its last tasks.
         let event_loop = async move {
             let Some(Command::Apps(reply)) = commands.recv().await else { panic!() };

@@ -24,6 +24,7 @@ use raptor_api::request::{
     GetSshInfo, GetStatus, ListMembers, ListTickets, OpenPort, OpenRelay, OpenServicePort,
     OpenTerminal, Rejoin, RevokeTicket, StopAgent,
 };
+use raptor_api::ring::OfferToken;
 use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
 use raptor_api::{
     AgentError, BODY_SIZE_MAX, ClientError, JsonLines, Request, Transport, UpgradedStream, metrics,
@@ -36,11 +37,11 @@ use serde_json::{Map, Value};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 
-use crate::AgentContext;
 use crate::handle::{Command, ReplySender};
 use crate::http::{apps, files, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
+use crate::{AgentContext, ring};
 
 /// How long open answers may take when the agent stops.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -123,6 +124,10 @@ fn routes(routes: Routes) -> Routes {
         .json(|agent, GetMesh { node }| async move { agent.mesh(node).await })
         .json(|agent, echo| async move { agent.echo(echo).await })
         .json(|agent, GetMetrics| async move { agent.metrics().await })
+        .lines(ring::watch)
+        .json(ring::next_lap)
+        .json(|agent, OfferToken| async move { Ok(agent.ring().challenge()) })
+        .json(ring::receive)
         .plain("/metrics", get(prometheus))
         .lines(|agent, exec| async move { agent.exec(exec).await.map(stream_of) })
         .upgrade(|agent, request: OpenTerminal| async move {

@@ -39,10 +39,12 @@ pub mod net;
 pub mod ports;
 pub mod remove;
 pub mod restore;
+pub mod ring;
 pub mod rule;
 pub mod secret;
 pub mod service;
 pub mod services;
+pub mod simulate;
 pub mod slave;
 pub mod spawn;
 pub mod ssh;
@@ -84,16 +86,13 @@ fn entry(command: Command) -> Entry {
         Command::Backup(arguments) => Entry::new(arguments, backup::run),
         Command::Restore(arguments) => Entry::interruptible(arguments, restore::run),
 
-        Command::Net(NetCommand::Links(it)) | Command::Mesh(it) => Entry::new(it, net::links),
-        Command::Net(NetCommand::Ping(it)) | Command::Ping(it) => {
-            Entry::interruptible(it, net::ping)
-        }
-        Command::Net(NetCommand::Trace(it)) | Command::Trace(it) => Entry::new(it, net::trace),
-        Command::Net(NetCommand::Forward(it)) | Command::Forward(it) => {
-            Entry::new(it, ports::forward)
-        }
-        Command::Net(NetCommand::Proxy(it)) | Command::Proxy(it) => Entry::new(it, ports::proxy),
-        Command::Net(NetCommand::Relay(it)) | Command::Relay(it) => Entry::blocking(it, net::relay),
+        Command::Net(command) => net_entry(command),
+        Command::Mesh(it) => net_entry(NetCommand::Links(it)),
+        Command::Ping(it) => net_entry(NetCommand::Ping(it)),
+        Command::Trace(it) => net_entry(NetCommand::Trace(it)),
+        Command::Forward(it) => net_entry(NetCommand::Forward(it)),
+        Command::Proxy(it) => net_entry(NetCommand::Proxy(it)),
+        Command::Relay(it) => net_entry(NetCommand::Relay(it)),
 
         Command::Rule(command) => Entry::new(command, rule::run),
         Command::Ticket(command) => Entry::new(command, ticket::run),
@@ -124,6 +123,19 @@ fn entry(command: Command) -> Entry {
             Entry::stateless(|style| print_report(&about::Version::own(), style))
         }
         Command::ConnectStream(it) => Entry::new(it, ssh::connect_stream).unchecked(),
+    }
+}
+
+fn net_entry(command: NetCommand) -> Entry {
+    match command {
+        NetCommand::Links(it) => Entry::new(it, net::links),
+        NetCommand::Ping(it) => Entry::interruptible(it, net::ping),
+        NetCommand::Trace(it) => Entry::new(it, net::trace),
+        NetCommand::Ring(it) => Entry::blocking(it, ring::run),
+        NetCommand::Simulate(it) => Entry::stateless(|style| simulate::run(it, style)),
+        NetCommand::Forward(it) => Entry::new(it, ports::forward),
+        NetCommand::Proxy(it) => Entry::new(it, ports::proxy),
+        NetCommand::Relay(it) => Entry::blocking(it, net::relay),
     }
 }
 

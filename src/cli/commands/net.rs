@@ -14,6 +14,8 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
+use crate::cli::commands::ring::RingArguments;
+use crate::cli::commands::simulate::SimulateArguments;
 use crate::cli::connect::{Connection, Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -21,7 +23,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, bytes, print_line, printable, unless_closed};
 
-/// Inspect and use the network between members: links, ping, trace, forward, proxy, relay
+/// Inspect and use the network between members: links, ping, trace, ring, simulate, forward, proxy, relay
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor net links
@@ -31,6 +33,8 @@ pub enum NetCommand {
     Links(LinksArguments),
     Ping(PingArguments),
     Trace(TraceArguments),
+    Ring(RingArguments),
+    Simulate(SimulateArguments),
     Forward(ForwardArguments),
     Proxy(ProxyArguments),
     Relay(RelayArguments),

@@ -28,6 +28,7 @@ mod namespaces;
 pub(crate) mod port_forwarding;
 mod process_tasks;
 pub(crate) mod removal;
+mod ring;
 mod secrets;
 pub(crate) mod services;
 mod terminal;

@@ -1,0 +1,246 @@
+//! Passes the token on, serves its watchers and runs the hook `tick`. [`raptor_mesh::token_ring`] decides.
+//!
+//! Nothing runs here by itself: a lap starts only while a watcher's request waits for it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use futures_util::{Stream, StreamExt as _, stream};
+use raptor_api::metrics::count;
+use raptor_api::ring::{
+    EVERY_MS_DEFAULT, EVERY_MS_RANGE, NextLap, NextLapAnswer, OfferToken, PassToken,
+};
+use raptor_api::{AgentError, Lap, MetricFamily, MetricKind, Request, WatchRing};
+use raptor_machines::config::{Home, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_mesh::token_ring::{
+    Challenge, HOP_TIMEOUT, Handover, MonitorStep, Refusal, Ring, RingMember, Station, Tick,
+};
+use raptor_model::{HookEvent, Hooks, Moment, NodeId, Role, SecretKey, Status};
+use raptor_sys::clock::{self, Clock, wall_clock};
+use raptor_sys::sync::lock;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::AgentContext;
+use crate::exec::hooks;
+use crate::handle::Command;
+
+/// How long the monitor holds back its answer to [`NextLap`]. It is well below [`HOP_TIMEOUT`], so that a
+/// monitor that waits differs from one that hangs.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+
+/// How soon a hook in this machine's own file is noticed. One in the document counts at once.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+pub struct RingState {
+    station: Mutex<Station>,
+    /// Notified when a token has come back to this member.
+    returned: Notify,
+    clock: Clock,
+    home: Home,
+    hooks: Mutex<Option<TickHooks>>,
+}
+
+/// Loading the configuration costs many times more than a hop.
+struct TickHooks {
+    hooks: Hooks,
+    layer: Arc<Value>,
+    loaded_at: Moment,
+}
+
+impl RingState {
+    pub fn new(key: &SecretKey, home: &Home) -> Self {
+        // The number has to be new, not secret.
+        let run = clock::random().map_or_else(|_| wall_clock().as_millis(), u64::from_le_bytes);
+        Self {
+            station: Mutex::new(Station::new(key.clone(), run)),
+            returned: Notify::new(),
+            clock: Clock::start(),
+            home: home.clone(),
+            hooks: Mutex::default(),
+        }
+    }
+
+    pub fn challenge(&self) -> Challenge {
+        lock(&self.station).challenge(self.clock.now())
+    }
+
+    pub fn metrics(&self) -> [MetricFamily; 3] {
+        let counts = lock(&self.station).counts();
+        let family = |name, help| MetricFamily::new(name, MetricKind::Counter, help);
+        [
+            family("raptor_ring_ticks_total", "Laps in which the ring's token has arrived.")
+                .with(&[], count(counts.ticks)),
+            family("raptor_ring_dropped_ticks_total", "Ticks whose hook did not run.")
+                .with(&[], count(counts.ticks_dropped)),
+            family("raptor_ring_dropped_tokens_total", "Tokens that were refused.")
+                .with(&[("reason", "forged")], count(counts.forged))
+                .with(&[("reason", "replayed")], count(counts.replayed))
+                .with(&[("reason", "duplicate")], count(counts.duplicate)),
+        ]
+    }
+}
+
+/// Workers are left out: they may not call other members, nor cause programs to run there.
+async fn view(agent: &AgentContext) -> Result<Ring, AgentError> {
+    let members = agent.handle().ask(Command::Fleet).await?.members;
+    let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
+    let members = full.map(|(id, seen)| {
+        let is_alive = matches!(seen.status, Status::Alive | Status::Suspect);
+        RingMember { id, name: seen.name, is_alive }
+    });
+    Ok(Ring::new(members.collect()))
+}
+
+async fn call<R>(agent: &AgentContext, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
+where
+    R: Request<Answer: DeserializeOwned>,
+{
+    let late = |_| Err(AgentError::Unavailable("it did not answer in time".to_owned()));
+    timeout(HOP_TIMEOUT, agent.call(node, request)).await.unwrap_or_else(late)
+}
+
+fn interval(every_ms: u64) -> Result<Duration, AgentError> {
+    let (least, most) = EVERY_MS_RANGE.into_inner();
+    let every = EVERY_MS_RANGE.contains(&every_ms).then(|| Duration::from_millis(every_ms));
+    every.ok_or_else(|| AgentError::Invalid(format!("every_ms must be between {least} and {most}")))
+}
+
+pub async fn watch(
+    agent: AgentContext,
+    request: WatchRing,
+) -> Result<impl Stream<Item = Lap> + Send + 'static, AgentError> {
+    let every_ms = request.every_ms.unwrap_or(EVERY_MS_DEFAULT);
+    interval(every_ms)?;
+    if view(&agent).await?.member(agent.me()).is_none() {
+        let why = "this member is not in the ring: it is a worker, or has not finished joining";
+        return Err(AgentError::Unavailable(why.to_owned()));
+    }
+    // The first lap does not wait for its turn.
+    let first = (agent, None, *EVERY_MS_RANGE.start());
+    let laps = stream::unfold(first, move |(agent, mut last, wait_ms)| async move {
+        loop {
+            let ring = view(&agent).await.ok()?;
+            if let Some(lap) = ask_monitor(&agent, &ring, wait_ms, &mut last).await {
+                return Some((lap, (agent, last, every_ms)));
+            }
+        }
+    });
+    Ok(laps.take(request.laps.unwrap_or(usize::MAX)))
+}
+
+/// `last` is the monitor that answered last, with its [`NextLapAnswer::seen`].
+async fn ask_monitor(
+    agent: &AgentContext,
+    ring: &Ring,
+    every_ms: u64,
+    last: &mut Option<(NodeId, u64)>,
+) -> Option<Lap> {
+    for node in ring.living() {
+        let seen = last.filter(|(monitor, _)| *monitor == node).map(|(_, seen)| seen);
+        if let Ok(answer) = call(agent, node, &NextLap { seen, every_ms }).await {
+            *last = Some((node, answer.seen));
+            return answer.lap;
+        }
+    }
+    sleep(HOLD_TIME).await;
+    None
+}
+
+pub async fn next_lap(agent: AgentContext, request: NextLap) -> Result<NextLapAnswer, AgentError> {
+    let (state, every) = (agent.ring(), interval(request.every_ms)?);
+    let seen = request.seen.unwrap_or_else(|| lock(&state.station).latest_lap());
+    let (ring, end) = (view(&agent).await?, state.clock.now() + HOLD_TIME);
+    loop {
+        let (returned, now) = (state.returned.notified(), state.clock.now());
+        let step = lock(&state.station).watch((now, wall_clock()), &ring, seen, every);
+        match step {
+            MonitorStep::Answer(lap) => return Ok(NextLapAnswer { seen: lap.lap, lap: Some(lap) }),
+            MonitorStep::Start(handover) => {
+                tokio::spawn(start(agent.clone(), ring.clone(), handover));
+            }
+            MonitorStep::Wait(_) if now >= end => return Ok(NextLapAnswer { seen, lap: None }),
+            MonitorStep::Wait(until) => {
+                let _ = timeout(until.min(end).since(now), returned).await;
+            }
+        }
+    }
+}
+
+async fn start(agent: AgentContext, ring: Ring, handover: Handover) {
+    // The watcher may have missed the real monitor, which others still follow.
+    for earlier in ring.living().take_while(|node| *node != agent.me()) {
+        if call(&agent, earlier, &OfferToken).await.is_ok() {
+            return;
+        }
+    }
+    pass_on(agent, handover).await;
+}
+
+async fn pass_on(agent: AgentContext, mut handover: Handover) {
+    let state = agent.ring();
+    while let Some(node) = handover.next_member() {
+        let passing = async {
+            let challenge = call(&agent, node, &OfferToken).await?;
+            let token = lock(&state.station).sign(state.clock.now(), &handover, challenge);
+            call(&agent, node, &PassToken { token: BASE64.encode(&token) }).await
+        };
+        match passing.await {
+            Ok(()) | Err(AgentError::Conflict(_)) => return,
+            Err(error) => tracing::debug!(node = %node.short(), %error, "ring: passed over"),
+        }
+    }
+}
+
+pub async fn receive(agent: AgentContext, request: PassToken) -> Result<(), AgentError> {
+    let (state, ring) = (agent.ring(), view(&agent).await?);
+    // What is not base64 counts as forged.
+    let token = BASE64.decode(request.token.as_bytes()).unwrap_or_default();
+    let arrival = lock(&state.station).receive(state.clock.now(), &ring, &token);
+    let arrival = arrival.map_err(|refusal| match refusal {
+        Refusal::Duplicate => AgentError::Conflict(refusal.to_string()),
+        Refusal::Forged | Refusal::Replayed => AgentError::Invalid(refusal.to_string()),
+    })?;
+    match arrival.onward {
+        Some(handover) => drop(tokio::spawn(pass_on(agent.clone(), handover))),
+        None => state.returned.notify_waiters(),
+    }
+    if let Some(tick) = arrival.tick {
+        tokio::spawn(run_hooks(agent.clone(), tick));
+    }
+    Ok(())
+}
+
+/// Ticks have a queue of their own, so that they do not crowd out the hooks of rare events.
+async fn run_hooks(agent: AgentContext, first: Tick) {
+    let (state, mut next) = (agent.ring(), Some(first));
+    while let Some(Tick { lap, ticks }) = next {
+        let event = HookEvent::Tick;
+        let payload = json!({"event": event, "node": agent.me(), "lap": lap, "ticks": ticks});
+        match tick_hooks(&agent).await {
+            Ok(all) => drop(hooks::run_all(&all, event, &payload, &state.home).await),
+            Err(error) => tracing::warn!(%error, "the hooks of a tick cannot run"),
+        }
+        next = lock(&state.station).finish_tick();
+    }
+}
+
+async fn tick_hooks(agent: &AgentContext) -> anyhow::Result<Hooks> {
+    let (state, layer) = (agent.ring(), agent.handle().ask(Command::Fleet).await?.config);
+    let now = state.clock.now();
+    if let Some(known) = &*lock(&state.hooks)
+        && known.layer == layer
+        && now.since(known.loaded_at) < RELOAD_INTERVAL
+    {
+        return Ok(known.hooks.clone());
+    }
+    let (home, document) = (sibling_home(&state.home), Arc::clone(&layer));
+    let loading = tokio::task::spawn_blocking(move || load::load(&home, None, Some(&document)));
+    let hooks = loading.await??.config.hooks;
+    *lock(&state.hooks) = Some(TickHooks { hooks: hooks.clone(), layer, loaded_at: now });
+    Ok(hooks)
+}

@@ -1,0 +1,198 @@
+//! `raptor net ring`: watches the token go round ring 0.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use raptor_api::ring::EVERY_MS_RANGE;
+use raptor_api::{AgentStatus, ApiClient, ClientError, Lap, WatchRing};
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::cli::commands::net::millis;
+use crate::cli::connect::{Connection, agent};
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text, parse_duration, print_line};
+
+/// How often to ask whether the agent still answers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A lap that is this late is worth a message.
+const OVERDUE: Duration = Duration::from_secs(30);
+
+/// How long to look for an agent after one is lost, and the pause before each attempt.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Send a token round all members, and show each hop
+///
+/// While somebody watches, one signed token goes from member to member, like a particle in an accelerator.
+/// Each arrival runs the hook `tick` there. A member that does not answer is passed over and named. All
+/// watchers see the same token, at the pace of the fastest.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net ring                        until Ctrl-C
+  raptor net ring --laps 1
+  raptor net ring --every 10s -q         one line for each lap
+  raptor net ring --laps 5 -o json       one object per line")]
+pub struct RingArguments {
+    /// Number of laps; 0 for no limit
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 0)]
+    pub laps: usize,
+
+    /// Time from the start of one lap to the next, from 100ms to 1h
+    #[arg(long = "every", value_name = "TIME", default_value = "1s", value_parser = every_ms)]
+    pub every_ms: u64,
+}
+
+fn every_ms(text: &str) -> Result<u64, String> {
+    let every_ms = u64::try_from(parse_duration(text)?.as_millis()).ok();
+    let every_ms = every_ms.filter(|every_ms| EVERY_MS_RANGE.contains(every_ms));
+    every_ms.ok_or_else(|| "expected at least 100ms and at most 1h".to_owned())
+}
+
+#[derive(Debug, Serialize)]
+struct RingPlan(WatchRing);
+
+impl Report for RingPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(
+            "send the token round the ring, and run the hook tick on each member in each lap",
+        );
+    }
+}
+
+impl Report for Lap {
+    fn text(&self, text: &mut Text) {
+        text.line(summary(self));
+        if !text.is_quiet() {
+            let mut table = Table::new(["Node", "Hop", "Ticks"]);
+            for hop in &self.hops {
+                let ticks = hop.ticks.to_string();
+                table.push([hop.member.to_string(), millis(Some(hop.time_ms)), ticks]);
+            }
+            text.line(table.render());
+        }
+    }
+}
+
+fn summary(lap: &Lap) -> String {
+    let members = if lap.hops.len() == 1 { "member" } else { "members" };
+    let time = millis(Some(lap.time_ms));
+    let mut parts = vec![format!("lap {}: {} {members} in {time}", lap.lap, lap.hops.len())];
+    if !lap.passed_over.is_empty() {
+        let names: Vec<String> = lap.passed_over.iter().map(ToString::to_string).collect();
+        parts.push(format!("passed over {}", names.join(", ")));
+    }
+    for hop in lap.hops.iter().filter(|hop| hop.ticks_dropped > 0) {
+        let (member, missed) = (&hop.member, hop.ticks_dropped);
+        parts.push(format!("the hook on {member} was too slow for {missed} of its ticks"));
+    }
+    parts.join("; ")
+}
+
+#[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value)] // All commands have this signature.
+pub fn run(globals: &GlobalOptions, arguments: RingArguments) -> CommandResult<'_> {
+    let laps = Some(arguments.laps).filter(|laps| *laps > 0);
+    let request = WatchRing { every_ms: Some(arguments.every_ms), laps };
+    Ok(Outcome::change(RingPlan(request), watch(globals, request)))
+}
+
+async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult<'_> {
+    let mut connection = agent::open(globals).await?;
+    loop {
+        let due = Cell::new(Some(Instant::now()));
+        tokio::select! {
+            printed = print_laps(globals, &connection.client, &mut request, &due) => printed?,
+            () = silence(globals, &connection.client, &due) => {}
+        }
+        if request.laps == Some(0) {
+            return Ok(Outcome::ENDED);
+        }
+        connection = replace(globals, &connection.status).await?;
+    }
+}
+
+/// Ends when the stream does or its agent is gone. `request` counts the laps that are left.
+async fn print_laps(
+    globals: &GlobalOptions,
+    client: &ApiClient,
+    request: &mut WatchRing,
+    due: &Cell<Option<Instant>>,
+) -> Result<(), CliError> {
+    let unless_gone =
+        |error: ClientError| if error.is_agent_gone() { Ok(()) } else { Err(error.into()) };
+    let every = Duration::from_millis(request.every_ms.unwrap_or_default());
+    let mut laps = match client.lines(&*request).await {
+        Ok(laps) => laps,
+        Err(error) => return unless_gone(error),
+    };
+    loop {
+        match laps.next().await {
+            Ok(Some(lap)) => print_line(&lap, globals.style())?,
+            Ok(None) => return Ok(()),
+            Err(error) => return unless_gone(error),
+        }
+        request.laps = request.laps.map(|left| left.saturating_sub(1));
+        due.set(Some(Instant::now() + every));
+    }
+}
+
+/// Ends when the agent hangs.
+async fn silence(globals: &GlobalOptions, client: &ApiClient, due: &Cell<Option<Instant>>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if client.status().await.is_err_and(|error| error.is_agent_gone()) {
+            return;
+        }
+        if due.get().is_some_and(|due| due.elapsed() > OVERDUE) {
+            due.set(None);
+            globals.note("the token is overdue; `raptor status` shows the problems");
+        }
+    }
+}
+
+/// An agent of the same cluster: the lost one after its restart, or any other that this computer knows.
+async fn replace(globals: &GlobalOptions, lost: &AgentStatus) -> Result<Connection, CliError> {
+    let named = GlobalOptions { cluster: Some(lost.cluster.clone()), ..globals.clone() };
+    let any = GlobalOptions { connect: None, ..named.clone() };
+    let began = Instant::now();
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        for options in [&any, &named] {
+            match agent::open(options).await {
+                Ok(found) if found.status.cluster_id == lost.cluster_id => {
+                    let (name, through) = (&lost.name, &found.status.name);
+                    globals.note(&format!("lost the connection to {name}; using {through}"));
+                    return Ok(found);
+                }
+                _ => {}
+            }
+        }
+        if began.elapsed() >= OUTAGE_MAX {
+            let error = format!("lost the connection to {}, and no member answers", lost.name);
+            return Err(CliError::remote(error).with_hint("`raptor status` says why"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn summary_names_who_was_passed_over_and_whose_hook_is_too_slow() {
+        let lap = json!({
+            "lap": 7, "started_at": "2026-11-21T07:30:00Z", "time_ms": 2.5, "passed_over": ["b", "c"],
+            "hops": [{"member": "a", "time_ms": 2.5, "ticks": 70, "ticks_dropped": 3}],
+        });
+        assert_eq!(
+            summary(&serde_json::from_value(lap).unwrap()),
+            "lap 7: 1 member in 2.50 ms; passed over b, c; the hook on a was too slow for 3 of its ticks"
+        );
+    }
+}

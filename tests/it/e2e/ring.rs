@@ -1,0 +1,132 @@
+//! The token that goes round the ring, and the simulator.
+
+use std::fs;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::e2e::text;
+use crate::support::run::Running;
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
+use crate::support::wait::{pass, wait_until};
+
+const MEMBERS: usize = 11;
+
+const WATCH: [&str; 6] = ["net", "ring", "--every", "500ms", "-o", "json"];
+
+fn hops(lap: &Value) -> &[Value] {
+    lap["hops"].as_array().unwrap()
+}
+
+fn visited(lap: &Value) -> Vec<String> {
+    hops(lap).iter().map(|hop| text(&hop["member"])).collect()
+}
+
+/// Reads the laps of a watcher that has printed `read` of them, up to the first that `is_wanted`.
+fn wait_for_lap(
+    watcher: &mut Running,
+    read: &mut usize,
+    what: &str,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> Value {
+    wait_until(2 * CONVERGENCE_LIMIT, what, || {
+        *read += 1;
+        let lap: Value = serde_json::from_str(&watcher.lines(*read)[*read - 1]).unwrap();
+        if is_wanted(&lap) { Ok(lap) } else { Err(lap) }
+    })
+}
+
+fn passes_over(lap: &Value, name: &str) -> bool {
+    lap["passed_over"].as_array().unwrap().contains(&json!(name))
+}
+
+/// The laps for which the hook has run on a member.
+fn hook_laps(sandbox: &Sandbox, name: &str) -> Vec<u64> {
+    let lines = fs::read_to_string(sandbox.machine(name).join("ticks")).unwrap_or_default();
+    let ticks = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    ticks.map(|tick| tick["lap"].as_u64().unwrap()).collect()
+}
+
+/// Asks for one more lap, until no other follows it and the hooks have caught up. Returns that lap.
+fn last_lap(sandbox: &Sandbox, name: &str) -> Value {
+    wait_until(CONVERGENCE_LIMIT, "a token that stops", || {
+        let lap = sandbox.raptor_at(name, WATCH).args(["--laps", "1"]).success().stdout_json();
+        pass(Duration::from_millis(1_500));
+        let is_last = |hop: &Value| {
+            let laps = hook_laps(sandbox, &text(&hop["member"]));
+            hop["ticks"] == laps.len() && lap["lap"].as_u64() == laps.last().copied()
+        };
+        if hops(&lap).len() == MEMBERS && hops(&lap).iter().all(is_last) {
+            Ok(lap)
+        } else {
+            Err(lap)
+        }
+    })
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
+    let sandbox = Sandbox::new();
+    let members = sandbox.spawn(MEMBERS);
+    let hook = json!({"event": "tick", "command": "cat >>\"$RAPTOR_HOME/ticks\""});
+    sandbox.raptor(["config", "set", "hooks.count", &hook.to_string()]).success();
+    for member in &members {
+        sandbox.wait_for_value(&text(&member["name"]), "hooks.count", &hook);
+    }
+    sandbox.raptor(["net", "ring", "--dry-run"]).success();
+    let order = visited(&last_lap(&sandbox, "local-1"));
+    let (monitor, successor, bystander) = (&order[MEMBERS - 1], &order[0], &order[5]);
+
+    // The monitor dies, and with it the member that one of the watchers talks to.
+    let mut moved = sandbox.raptor_at(monitor, WATCH).start();
+    let (mut watcher, mut read) = (sandbox.raptor_at(bystander, WATCH).start(), 0);
+    moved.lines(2);
+    sandbox.kill_machine(monitor);
+    wait_for_lap(&mut moved, &mut 0, "the dead one named", |lap| passes_over(lap, monitor));
+    let is_closed = |lap: &Value| visited(lap).last() == Some(successor);
+    wait_for_lap(&mut watcher, &mut read, "the next monitor", is_closed);
+
+    let hanging = sandbox.agent(successor, "run").unwrap();
+    hanging.stop();
+    wait_for_lap(&mut watcher, &mut read, "the hanging one named", |lap| {
+        passes_over(lap, successor)
+    });
+    hanging.signal(Signal::CONT);
+    wait_for_lap(&mut watcher, &mut read, "its return", is_closed);
+
+    sandbox.raptor_at(bystander, ["scale", &MEMBERS.to_string()]).success();
+    let is_whole = |lap: &Value| hops(lap).len() == MEMBERS && !visited(lap).contains(monitor);
+    wait_for_lap(&mut watcher, &mut read, "a new member in the ring", is_whole);
+    wait_for_lap(&mut moved, &mut 0, "the same for the other watcher", is_whole);
+
+    let [moved, laps] = [moved, watcher].map(|watcher| {
+        watcher.signal(Signal::INT);
+        watcher.finish(CONVERGENCE_LIMIT).status(130).stdout_json_lines()
+    });
+    // Two tokens would never take the same time for each hop.
+    assert!(laps.iter().any(|lap| moved.contains(lap)), "{laps:?} and {moved:?}");
+    for name in visited(&last_lap(&sandbox, bystander)) {
+        let ticked = hook_laps(&sandbox, &name);
+        assert!(ticked.is_sorted_by(|a, b| a < b), "{name}: {ticked:?}");
+        for lap in laps.iter().filter(|lap| visited(lap).contains(&name)) {
+            assert!(ticked.contains(&lap["lap"].as_u64().unwrap()), "{name}: {ticked:?}, {lap}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn simulator_needs_no_cluster_and_writes_nothing() {
+    let sandbox = Sandbox::new();
+    let simulate = |words: &str| sandbox.raptor(["net", "simulate"]).args(words.split(' ')).run();
+    simulate("--hosts 20").success().stdout_contains("5.26");
+    let ring = simulate("--hosts 20 --rule ring --remove h3 -o json").success().stdout_json();
+    assert_eq!(
+        (&ring["statistics"]["edges"], &ring["last_removal"]["name"]),
+        (&json!(19), &json!("h3"))
+    );
+    simulate("--hosts 20 --rule raptor --p 0.5").status(2);
+    assert_eq!(sandbox.files().len(), 0);
+}
