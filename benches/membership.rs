@@ -1,6 +1,7 @@
 //! Ten local members. Measures how long a `config set` takes to reach all members (99th percentile under 1
-//! s), and how long all others take to report a killed member as failed (median under 6 s). With `-- --long`
-//! it also checks for ten minutes that no living member is reported as failed while every core is busy.
+//! s), the same for a note (500 ms), and how long all others take to report a killed member as failed (median
+//! under 6 s). With `-- --long` it also checks for ten minutes that no living member is reported as failed
+//! while every core is busy.
 //!
 //! The baselines are one `config get`, and one query of every other member's list.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
@@ -29,6 +30,7 @@ fn main() {
         return endurance(&machines);
     }
     propagation(&user, &machines);
+    notes(&machines);
     detection(&machines);
 }
 
@@ -53,6 +55,31 @@ fn propagation(user: &User, machines: &[LocalMachine]) {
     });
     let aim = Aim::P99(Duration::from_secs(1));
     print_beside("config set, readable on 10", &samples, ("config get", &floor), aim);
+}
+
+/// From the request to one member, a different one each time, until all ten return the note.
+fn notes(machines: &[LocalMachine]) {
+    let read_on_all = |id: &str| {
+        in_parallel(machines, |machine| {
+            until(LIMIT, "readable", || {
+                let latest = machine.api().get("/v1/events?kind=note&limit=1");
+                latest.unwrap_or_default()[0]["id"] == id
+            });
+        });
+    };
+    let mut notes = 0;
+    let samples = Samples::of(WRITES, || {
+        notes += 1;
+        let id = notes.to_string();
+        let note = json!({"id": id, "kind": "note", "subject": "", "text": "measured"});
+        time(|| {
+            machines[notes % MEMBERS].api().post("/v1/events", &note).unwrap();
+            read_on_all(&id);
+        })
+    });
+    let floor = Samples::of(WRITES, || time(|| read_on_all(&WRITES.to_string())));
+    let aim = Aim::P99(Duration::from_millis(500));
+    print_beside("note, readable on 10", &samples, ("read it on 10", &floor), aim);
 }
 
 /// A different member is killed each time.

@@ -34,10 +34,14 @@ impl Api {
             .iter()
             .map(|(path, value)| serde_json::json!({"change": "set", "path": path, "value": value}))
             .collect();
-        let body = serde_json::json!({"note": "measured", "changes": changes}).to_string();
+        self.post("/v1/document", &serde_json::json!({"note": "measured", "changes": changes}))
+    }
+
+    pub fn post(&self, path: &str, body: &Value) -> Option<Value> {
+        let body = body.to_string();
         let length = body.len();
         self.ask(&format!(
-            "POST /v1/document HTTP/1.1\r\nHost: raptor\r\nConnection: close\r\n\
+            "POST {path} HTTP/1.1\r\nHost: raptor\r\nConnection: close\r\n\
              Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
         ))
     }

@@ -29,6 +29,7 @@ use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
 use crate::http::server::InProcess;
 use crate::images::Images;
+use crate::journal::JournalHandle;
 use crate::net::tcp_forward::dial;
 use crate::net::{ConnectResult, DialError, PeerClient};
 use crate::ring::RingState;
@@ -103,6 +104,10 @@ impl AgentContext {
         &self.ring
     }
 
+    pub fn journal(&self) -> &JournalHandle {
+        &self.controller.journal
+    }
+
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
     }
@@ -112,6 +117,7 @@ impl AgentContext {
         families.extend(self.controller.apps.metrics().await);
         families.extend(certificates::metrics(&self.controller));
         families.extend(self.ring.metrics());
+        families.extend(self.journal().metrics());
         Ok(families)
     }
 

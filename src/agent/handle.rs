@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::controller::FleetObservation;
+use crate::journal::JournalView;
 
 /// Limit of queued requests. Further senders wait.
 pub const COMMAND_QUEUE: usize = 256;
@@ -36,6 +37,7 @@ pub enum Command {
     Write(WriteRequest, ReplySender<()>),
     /// What is known about the fleet, for the controller.
     Fleet(ReplySender<FleetObservation>),
+    Journal(ReplySender<JournalView>),
     Apps(ReplySender<Arc<AppRecords>>),
     /// Sets the compute types whose driver works on this machine, and the scope of each.
     Drives(BTreeMap<String, String>, ReplySender<()>),

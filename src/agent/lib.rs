@@ -16,6 +16,7 @@ pub(crate) mod handle;
 pub mod http;
 pub(crate) mod images;
 pub mod join;
+pub mod journal;
 pub mod net;
 pub(crate) mod ring;
 pub mod secrets;

@@ -15,7 +15,7 @@ use raptor_mesh::stream::packet_channel::packet_channel;
 use raptor_mesh::{
     Mesh, MeshSettings, MeshSocket, SocketError, StreamEndpoint, StreamError, interfaces,
 };
-use raptor_model::{Genesis, NodeId, SecretKey};
+use raptor_model::{ClusterId, Genesis, NodeId, SecretKey};
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{DocumentStoreError, OpenedStore};
 use raptor_store::secrets::Decryptor;
@@ -35,6 +35,7 @@ use crate::core::{Core, CoreParts, StopReason};
 use crate::event_loop::{self, EventSources};
 use crate::handle::AgentHandle;
 use crate::images::Images;
+use crate::journal::JournalHandle;
 use crate::net::{
     DnsHandle, DnsService, DnsSettings, Interface, InterfaceSettings, LinkPolicy, MappingReport,
     PeerClient, PeerServer, PeerTable, PortMapping,
@@ -137,7 +138,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone());
-    let (controller, queue) = ControllerHandle::new(Vault::new(vec![Decryptor::member(&key)]));
+    let (controller, queue) = controller(&home, &key, cluster, &handle, &client);
     let (context, peers, fetcher) = serve(&home, &key, &handle, client, &controller, &peer_table);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
@@ -214,6 +215,17 @@ fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
     Ok(genesis)
 }
 
+fn controller(
+    home: &Home,
+    key: &SecretKey,
+    cluster: ClusterId,
+    handle: &AgentHandle,
+    client: &PeerClient,
+) -> (ControllerHandle, ControllerQueue) {
+    let journal = JournalHandle::new(home, key, cluster, handle, client);
+    ControllerHandle::new(Vault::new(vec![Decryptor::member(key)]), journal)
+}
+
 /// The server for other members, the context of the API, and the artefact fetcher.
 fn serve(
     home: &Home,
@@ -236,6 +248,7 @@ fn serve(
         stores,
         &home.socket_file(),
         controller.apps.service_ports.clone(),
+        controller.journal.clone(),
     );
     let context = AgentContext::new(key, handle.clone(), client, controller.clone(), images, home);
     (context, peers, fetcher)
@@ -286,6 +299,7 @@ impl StartedAgent {
         let (mut background, mut fleet) = (JoinSet::new(), JoinSet::new());
         background.spawn(apps.run());
         background.spawn(self.context.images().clone().clean());
+        background.spawn(self.context.journal().clone().run_hooks(home.clone()));
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
         background.spawn(certificates.run());

@@ -285,6 +285,8 @@ fn unless_missing(removed: std::io::Result<()>, path: &Path) -> Result<(), HomeE
 /// Removes everything about the machine's cluster, so that nothing of it reaches the next one.
 fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeError> {
     remove_document(home)?;
+    let journal = home.journal_folder();
+    unless_missing(std::fs::remove_dir_all(&journal), &journal)?;
     for path in [home.export_file(), home.peers_file()] {
         unless_missing(std::fs::remove_file(&path), &path)?;
     }

@@ -7,18 +7,24 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 6] = [
+const PURE: [&str; 7] = [
     "src/model",
     "src/compose",
     "src/planner",
     "src/mesh",
+    "src/store/journal",
     "src/store/secrets",
     "src/gateway/hashing",
 ];
 
 /// The modules among them that do I/O.
-const IO_MODULES: [&str; 4] =
-    ["src/mesh/socket", "src/mesh/interfaces", "src/mesh/stream", "src/mesh/tun"];
+const IO_MODULES: [&str; 5] = [
+    "src/mesh/socket",
+    "src/mesh/interfaces",
+    "src/mesh/stream",
+    "src/mesh/tun",
+    "src/store/journal/store",
+];
 
 /// What a module without I/O must not use, and why.
 const IMPURE: [(&str, &str); 27] = [

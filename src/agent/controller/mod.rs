@@ -3,6 +3,7 @@
 //! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
 
 pub(crate) mod backup_scheduler;
+mod deeds;
 pub(crate) mod fingerprint;
 pub(crate) mod hooks;
 pub mod observer;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use raptor_api::ApiClient;
 use raptor_machines::config::{Home, LoadedConfig, load};
 use raptor_machines::executor::create::sibling_home;
-use raptor_model::{Genesis, Moment, NodeId};
+use raptor_model::{EventKind, Genesis, Moment, NodeId};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
 use raptor_sys::clock::{Clock, wall_clock};
@@ -24,11 +25,13 @@ use crate::artefact_fetcher::RequiredArtefacts;
 use crate::certificates::CertificatesHandle;
 use crate::configuration_problems::{is_of_absent_module, to_text};
 use crate::controller::backup_scheduler::{BackupScheduler, BackupState};
+use crate::controller::deeds::Deeds;
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::observer::FleetObserver;
 use crate::controller::step_runner::{StepResult, StepRunner};
 use crate::handle::{AgentHandle, Command};
+use crate::journal::JournalHandle;
 use crate::secrets::Vault;
 use crate::services::AppsHandle;
 
@@ -88,6 +91,8 @@ impl FleetController {
             fingerprints: DriverFingerprints::new(),
             membership: MembershipWatcher::default(),
             hook_queue: Arc::default(),
+            deeds: Deeds::default(),
+            journal: self.controller.journal,
             reports,
             interrupt,
         };
@@ -133,6 +138,8 @@ struct ControllerState {
     fingerprints: DriverFingerprints,
     membership: MembershipWatcher,
     hook_queue: Arc<HookQueue>,
+    deeds: Deeds,
+    journal: JournalHandle,
     reports: mpsc::Sender<(OperationId, StepResult)>,
     interrupt: watch::Receiver<bool>,
 }
@@ -152,6 +159,7 @@ impl ControllerState {
             self.fingerprints.poll(now, &shared.handle, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
+                self.deeds.started(order.id, &order.step, &view);
                 let (runner, reports) = (runner.clone(), self.reports.clone());
                 tokio::spawn(async move {
                     let done = runner.perform(order.step).await;
@@ -229,6 +237,10 @@ impl ControllerState {
         if let StepOutcome::Failed(why) = &done.outcome {
             tracing::warn!(%why, "fleet: step failed");
         }
+        let event = self.deeds.finished(now, id, &done.outcome, done.was_needless);
+        if let Some((machine, text, error)) = event {
+            self.journal.record(EventKind::Machine, &machine, text, error);
+        }
         if let Some((compute_type, machines)) = done.listed {
             self.observer.listed(now, compute_type, machines);
         }
@@ -255,6 +267,7 @@ pub struct ControllerHandle {
     pub faults: Arc<watch::Sender<Vec<String>>>,
     pub apps: AppsHandle,
     pub certificates: CertificatesHandle,
+    pub journal: JournalHandle,
     asks: mpsc::Sender<oneshot::Sender<FleetPlan>>,
 }
 
@@ -262,7 +275,7 @@ pub struct ControllerHandle {
 pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetPlan>>);
 
 impl ControllerHandle {
-    pub fn new(vault: Vault) -> (Self, ControllerQueue) {
+    pub fn new(vault: Vault, journal: JournalHandle) -> (Self, ControllerQueue) {
         let (asks, queue) = mpsc::channel(ASKS);
         (
             Self {
@@ -274,6 +287,7 @@ impl ControllerHandle {
                 faults: Arc::default(),
                 apps: AppsHandle::default(),
                 certificates: CertificatesHandle::default(),
+                journal,
                 asks,
             },
             ControllerQueue(queue),

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raptor_api::{ApiClient, BootstrapInfo, BootstrapPeer, DocumentChange, WriteRequest};
+use raptor_api::{
+    AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
+};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
-    self, AgentLocation, ExecutorContext, ExecutorSettings, MachineExecutor, MachineSource,
-    MachineToAdd, create, destroy_instance, evict_member, open_agent,
+    self, AgentLocation, DestroyResult, ExecutorContext, ExecutorSettings, MachineExecutor,
+    MachineSource, MachineToAdd, create, destroy_instance, open_agent,
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::{
@@ -35,6 +37,8 @@ pub(super) struct StepResult {
     pub(super) outcome: StepOutcome,
     pub(super) listed: Option<(String, Vec<Machine>)>,
     pub(super) gone: Option<RequestId>,
+    /// True if the machine to destroy or the member to evict was gone already.
+    pub(super) was_needless: bool,
 }
 
 /// Runs the steps of one agent. Cheap to clone.
@@ -94,18 +98,22 @@ impl StepRunner {
     }
 
     pub(super) async fn perform(&self, step: FleetStep) -> StepResult {
-        let (mut listed, mut gone) = (None, None);
+        let (mut listed, mut gone, mut was_needless) = (None, None, false);
         let done = match step {
             FleetStep::Write(edits) => self.write(edits).await,
             FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
             FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
-            FleetStep::Evict { node } => {
-                evict_member(&self.client, node).await.map_err(anyhow::Error::from)
-            }
+            FleetStep::Evict { node } => match self.client.evict(&node.to_string()).await {
+                Err(ClientError::Refused(AgentError::NotFound(_))) => {
+                    was_needless = true;
+                    Ok(())
+                }
+                evicted => evicted.map_err(anyhow::Error::from),
+            },
             FleetStep::Destroy { request_id, compute_type } => {
                 let destroyed = self.destroy(request_id, &compute_type).await;
                 gone = destroyed.is_ok().then_some(request_id);
-                destroyed
+                destroyed.map(|result| was_needless = !matches!(result, DestroyResult::Destroyed))
             }
             FleetStep::End { name } => self.end(&name),
             FleetStep::Visit { request_id, record, answered } => {
@@ -126,7 +134,7 @@ impl StepRunner {
             Ok(()) => StepOutcome::Done,
             Err(error) => StepOutcome::Failed(executor::error_text(&error)),
         };
-        StepResult { outcome, listed, gone }
+        StepResult { outcome, listed, gone, was_needless }
     }
 
     async fn write(&self, edits: ChangeSet) -> Result<()> {
@@ -175,11 +183,11 @@ impl StepRunner {
         Ok(())
     }
 
-    async fn destroy(&self, request_id: RequestId, compute_type: &str) -> Result<()> {
+    async fn destroy(&self, request_id: RequestId, compute_type: &str) -> Result<DestroyResult> {
         let compute = self.executor.compute(compute_type)?;
         // A machine of another cluster is not the one that the document has.
         let cluster = Some(self.genesis.cluster_id());
-        Ok(destroy_instance(compute.as_ref(), request_id, cluster).await.map(drop)?)
+        Ok(destroy_instance(compute.as_ref(), request_id, cluster).await?)
     }
 
     /// Starts a separate process that destroys this machine, because that stops the agent.

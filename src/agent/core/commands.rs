@@ -66,6 +66,7 @@ impl Core {
             Command::Document(reply) => answer(reply, Ok(self.parts.document.value())),
             Command::Write(request, reply) => self.handle_write(&request, reply),
             Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
+            Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
             Command::Apps(reply) => answer(reply, Ok(Arc::clone(&self.fleet_records().apps))),
             Command::Drives(drives, reply) => {
                 self.set_drives(drives);

@@ -97,6 +97,7 @@ impl Core {
         let mut problems: Vec<String> = controller.backups.borrow().problems().collect();
         problems.extend(controller.faults.borrow().iter().cloned());
         problems.extend(certificates::problems(controller));
+        problems.extend(controller.journal.problems());
         problems
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod document;
 pub(crate) mod endpoints;
 pub(crate) mod fleet;
+mod journal;
 pub mod membership;
 mod packet_dispatch;
 pub(crate) mod secret_recipients;
@@ -299,6 +300,7 @@ impl Core {
             self.sync_at = now + SYNC_INTERVAL;
             self.sync_with_random_member();
             self.retry_storage();
+            self.parts.controller.journal.maintain(self.journal_cutoff());
             self.redate();
             self.refresh_interface();
             self.parts.interface.check();
@@ -357,7 +359,7 @@ impl Core {
     }
 }
 
-fn not_synced() -> AgentError {
+pub(crate) fn not_synced() -> AgentError {
     AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
 }
 

@@ -228,8 +228,9 @@ impl Core {
         }
         self.syncing.insert(node, false);
         let (client, inbox) = (self.client.clone(), self.inbox.clone());
+        let journal = self.parts.controller.journal.digest();
         tokio::spawn(async move {
-            let synced = client.sync(node).await;
+            let synced = client.sync(node, journal).await;
             if let Err(error) = &synced {
                 tracing::debug!(node = %node.short(), %error, "a sync failed");
             }
@@ -240,6 +241,9 @@ impl Core {
     pub(super) fn synced(&mut self, node: NodeId, synced: Option<SyncResult>) {
         if let Some(synced) = synced {
             self.report_ahead(node, synced.ahead);
+            if let Some(digest) = synced.journal {
+                self.parts.controller.journal.compare(node, digest);
+            }
             if synced.is_equal && !self.parts.repairs.is_empty() {
                 self.parts.repairs.clear();
                 self.parts.storage.forget_damage();

@@ -410,7 +410,9 @@ mod tests {
             StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
         let (handle, mut commands) = AgentHandle::new();
         let client = PeerClient::new(streams, handle.clone());
-        let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()));
+        let cluster = raptor_model::ClusterId::derive(1, &"test".parse().unwrap());
+        let journal = crate::journal::JournalHandle::new(&home, &key(1), cluster, &handle, &client);
+        let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()), journal);
         let vault = Arc::clone(&controller.vault);
         let images = Images::new(&home, me, handle.clone(), client.clone(), vault);
         let agent = AgentContext::new(&key(1), handle, client, controller, images, &home);

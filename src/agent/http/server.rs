@@ -128,6 +128,8 @@ fn routes(routes: Routes) -> Routes {
         .json(ring::next_lap)
         .json(|agent, OfferToken| async move { Ok(agent.ring().challenge()) })
         .json(ring::receive)
+        .json(|agent, events| async move { agent.journal().list(events).await })
+        .json(|agent, event| async move { agent.journal().append(event).await })
         .plain("/metrics", get(prometheus))
         .lines(|agent, exec| async move { agent.exec(exec).await.map(stream_of) })
         .upgrade(|agent, request: OpenTerminal| async move {

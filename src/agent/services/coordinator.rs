@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::{AppReport, DocumentChange, MemberReport, TaskAction, WriteRequest};
-use raptor_model::service::Runtime;
+use raptor_model::service::{FailureAction, Runtime};
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, FieldPath, HookEvent, Moment, NodeId, Revision, Status,
+    AppRecord, AppRecords, Attempt, EventKind, FieldPath, HookEvent, Moment, NodeId, Revision,
+    Status,
 };
 use raptor_planner::services::plan::{MemberViews, plan_all, successor, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
@@ -120,6 +121,8 @@ enum News {
 struct Decisions {
     notes: Vec<String>,
     changes: Vec<DocumentChange>,
+    /// For the journal, once the changes are written: kind, app, text and error.
+    events: Vec<(EventKind, String, String, Option<String>)>,
 }
 
 impl Decisions {
@@ -128,6 +131,23 @@ impl Decisions {
             self.notes.push(note);
             self.changes.extend(changes);
         }
+    }
+
+    fn add_failure(&mut self, view: &AppView, attempt: &Attempt, reason: &str) {
+        let app = &view.name;
+        self.add(format!("{app} {attempt} is not ready"), failed(app, attempt, reason));
+        let good = view.last_good.as_ref().filter(|good| view.revisions.contains_key(*good));
+        let mut services = view.revisions.get(attempt.revision()).into_iter().flatten();
+        let pauses = services.any(|(_, target)| target.on_failure == FailureAction::Pause);
+        // A later deploy may have replaced the attempt meanwhile.
+        let rolls_back = view.desired == *attempt && !pauses;
+        self.events.push(if let Some(good) = good.filter(|_| rolls_back) {
+            let text = format!("rolled {app} back to {good}, because {attempt} failed: {reason}");
+            (EventKind::Rollback, app.clone(), text, None)
+        } else {
+            let text = format!("gave up revision {attempt} of {app}");
+            (EventKind::Deploy, app.clone(), text, Some(reason.to_owned()))
+        });
     }
 }
 
@@ -265,7 +285,7 @@ impl Coordinator {
             && let Some(Failure { attempt, reason, lines }) = term.failures.remove(app)
         {
             term.failure_logs.insert(app.clone(), lines.unwrap_or_default());
-            decisions.add(format!("{app} {attempt} is not ready"), failed(app, &attempt, &reason));
+            decisions.add_failure(view, &attempt, &reason);
             let details = json!({"app": app, "revision": attempt, "reason": reason});
             self.hooks.notify(HookEvent::DeployFailed, details);
         }
@@ -293,13 +313,18 @@ impl Coordinator {
     }
 
     /// Writes, and waits until the change is seen here: otherwise the next plan would repeat it.
-    async fn write(&self, Decisions { notes, changes }: Decisions) {
+    async fn write(&self, Decisions { notes, changes, events }: Decisions) {
         if changes.is_empty() {
             return;
         }
         let mut records = self.apps.records.subscribe();
         match self.link.write(WriteRequest { note: notes.join("; "), changes }).await {
-            Ok(()) => drop(timeout(ARRIVAL_TIMEOUT, records.changed()).await),
+            Ok(()) => {
+                for (kind, app, text, error) in events {
+                    self.link.record(kind, &app, text, error);
+                }
+                let _ = timeout(ARRIVAL_TIMEOUT, records.changed()).await;
+            }
             Err(error) => tracing::warn!(%error, "the state of an app cannot be written"),
         }
     }

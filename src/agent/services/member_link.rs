@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
 use raptor_api::{AgentError, MemberReport, PrefetchImage, TaskAction, WriteRequest};
-use raptor_model::{Labels, Name, NodeId, Role, Status};
+use raptor_model::{EventKind, Labels, Name, NodeId, Role, Status};
 use raptor_planner::machines::fleet::assign::choose;
 use raptor_planner::services::plan::{MemberView, MemberViews};
 
@@ -95,6 +95,8 @@ pub(super) trait MemberLink: Send + Sync {
 
     async fn write(&self, request: WriteRequest) -> Result<(), AgentError>;
 
+    fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>);
+
     /// The first report that is not version `after`, or the same after some seconds.
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError>;
 
@@ -118,6 +120,10 @@ impl MemberLink for AgentContext {
 
     async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {
         self.handle().ask(|reply| Command::Write(request, reply)).await
+    }
+
+    fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>) {
+        self.journal().record(kind, app, text, error);
     }
 
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError> {

@@ -17,7 +17,7 @@ use raptor_model::gateway::{
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{
-    AppRecord, AppSpec, ClusterId, Health, Labels, LogLine, LogQuery, LogStream, NodeId,
+    AppRecord, AppSpec, ClusterId, EventKind, Health, Labels, LogLine, LogQuery, LogStream, NodeId,
     ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
@@ -346,6 +346,8 @@ impl Member {
 pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
     document: Mutex<Value>,
+    /// What coordinators wrote into the journal.
+    pub(super) events: Mutex<Vec<(EventKind, String)>>,
     /// Has a receiver for each prefetch that is under way. They never end.
     pub(super) prefetches: watch::Sender<()>,
 }
@@ -364,7 +366,8 @@ impl Cluster {
         };
         let (members, document) =
             ((1..=members).map(member).collect(), Mutex::new(json!({"apps": {}})));
-        let cluster = Arc::new(Self { members, document, prefetches: watch::Sender::default() });
+        let (events, prefetches) = (Mutex::default(), watch::Sender::default());
+        let cluster = Arc::new(Self { members, document, events, prefetches });
         for index in 0..cluster.members.len() {
             cluster.start_agent(index);
         }
@@ -473,6 +476,10 @@ impl MemberLink for Cluster {
             seen.members.insert(member.id, state);
         }
         Ok(seen)
+    }
+
+    fn record(&self, kind: EventKind, app: &str, _: String, _: Option<String>) {
+        self.events.lock().unwrap().push((kind, app.to_owned()));
     }
 
     async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {

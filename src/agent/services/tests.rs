@@ -10,7 +10,7 @@ use raptor_model::identity::testing::key;
 use raptor_model::service::{
     HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort, Replicas, Runtime,
 };
-use raptor_model::{HashKey, ServiceSpec};
+use raptor_model::{EventKind, HashKey, ServiceSpec};
 use tokio::sync::oneshot;
 
 use crate::services::LogEvent;
@@ -269,6 +269,17 @@ async fn update_fails_in_time_although_the_engine_has_died() {
     owner.docker.set_down(true);
     pass(100).await;
     assert_eq!(cluster.record("shop").failed.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn journal_says_once_that_a_deploy_failed_or_was_rolled_back() {
+    let cluster = running(db("one")).await;
+    cluster.deploy("shop", db("deaf"));
+    pass(200).await;
+    cluster.deploy("new", db("deaf"));
+    pass(200).await;
+    let expected = [(EventKind::Rollback, "shop".into()), (EventKind::Deploy, "new".into())];
+    assert_eq!(*cluster.events.lock().unwrap(), expected);
 }
 
 #[tokio::test(start_paused = true)]

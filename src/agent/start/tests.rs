@@ -364,3 +364,5 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
         assert_eq!(client.call(&request).await.unwrap().apps.len(), 1);
     }
 }
+
+mod journal;

@@ -133,6 +133,10 @@ impl Home {
         self.agent_folder().join("document")
     }
 
+    pub fn journal_folder(&self) -> PathBuf {
+        self.agent_folder().join("journal")
+    }
+
     pub fn export_file(&self) -> PathBuf {
         self.agent_folder().join("mutable_config.json")
     }

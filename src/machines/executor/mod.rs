@@ -48,7 +48,7 @@ use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoPassword};
 
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
-pub use destroy::{DestroyContext, UninstallError, destroy_instance, evict_member};
+pub use destroy::{DestroyContext, DestroyResult, UninstallError, destroy_instance, evict_member};
 pub use pending_cluster::PendingCluster;
 pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};
 pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};

@@ -35,6 +35,7 @@ use crate::document::batch_sync::{UnadmittedBatches, UnsavedBatches, VersionVect
 use crate::document::history::HistoryRecorder;
 use crate::document::merged_tree::{LwwTimestamp, MergedTree};
 
+pub(crate) use batch::Reader;
 pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
 pub use batch_sync::{
     BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, frames,

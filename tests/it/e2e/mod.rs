@@ -20,6 +20,7 @@ mod fleet;
 mod hooks;
 mod hosts;
 mod install;
+mod journal;
 mod local;
 mod loopback;
 mod modules;

@@ -34,13 +34,15 @@ use crate::net::peer::{
 };
 
 /// Time limit for a gossip exchange, a push, and each message of a sync.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncResult {
     pub is_equal: bool,
     /// Own updates that are too far ahead of the other member's clock.
     pub ahead: usize,
+    /// The digest of its journal.
+    pub journal: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -93,7 +95,7 @@ impl PeerClient {
         self.endpoint.replace(node);
     }
 
-    async fn open(
+    pub(crate) async fn open(
         &self,
         node: NodeId,
         request: &PeerRequest,
@@ -163,14 +165,15 @@ impl PeerClient {
 
     /// Compares both documents and exchanges what either lacks. After an error neither side has applied a
     /// part of the updates.
-    pub async fn sync(&self, node: NodeId) -> Result<SyncResult, AgentError> {
+    pub async fn sync(&self, node: NodeId, journal: u64) -> Result<SyncResult, AgentError> {
         let offer = self.handle.ask(Command::Offer).await?;
-        let (mut send, mut receive) =
-            within(EXCHANGE_TIMEOUT, self.open(node, &PeerRequest::Sync)).await?;
+        let request = PeerRequest::Sync { journal: Some(journal) };
+        let (mut send, mut receive) = within(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
         write(&mut send, &offer).await?;
         let summary = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         if summary.is_empty() {
-            return Ok(SyncResult { is_equal: true, ahead: 0 });
+            let journal = read_digest(&mut receive).await;
+            return Ok(SyncResult { is_equal: true, ahead: 0, journal });
         }
         let request = self.handle.ask(|reply| Command::Compare { summary, reply }).await?;
         write(&mut send, &request.message).await?;
@@ -183,7 +186,8 @@ impl PeerClient {
             self.handle.ask(apply).await?;
         }
         within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
-        Ok(SyncResult { is_equal: false, ahead: request.ahead })
+        let journal = read_digest(&mut receive).await;
+        Ok(SyncResult { is_equal: false, ahead: request.ahead, journal })
     }
 
     /// Sends new updates to `node` and waits until they are on its disk. Returns how many are too far ahead
@@ -348,7 +352,7 @@ async fn send_over(
     Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
 }
 
-async fn within<T>(
+pub(crate) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, AgentError>>,
 ) -> Result<T, AgentError> {
@@ -362,18 +366,23 @@ pub(super) fn unavailable(error: &dyn std::fmt::Display) -> AgentError {
     AgentError::Unavailable(error.to_string())
 }
 
-async fn read(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, AgentError> {
+pub(crate) async fn read(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, AgentError> {
     read_frame(receive, BODY_SIZE_MAX)
         .await
         .map_err(|error| unavailable(&error))?
         .ok_or_else(|| AgentError::Unavailable("the stream ended early".to_owned()))
 }
 
+async fn read_digest(receive: &mut RecvStream) -> Option<u64> {
+    let frame = within(EXCHANGE_TIMEOUT, read(receive)).await.ok()?;
+    frame.first_chunk().map(|digest| u64::from_le_bytes(*digest))
+}
+
 async fn read_piece(receive: &mut RecvStream) -> Result<Option<Bytes>, AgentError> {
     read_frame(receive, ARTEFACT_FRAME_SIZE).await.map_err(|error| unavailable(&error))
 }
 
-pub(super) async fn write(send: &mut SendStream, bytes: &[u8]) -> Result<(), AgentError> {
+pub(crate) async fn write(send: &mut SendStream, bytes: &[u8]) -> Result<(), AgentError> {
     write_frame(send, bytes).await.map_err(|error| unavailable(&error))
 }
 

@@ -31,7 +31,16 @@ pub enum PeerRequest {
     /// Gossip push-pull: client and server send a frame in turn, until the client ends its stream.
     Exchange,
     /// Compares the documents and exchanges what either lacks. Messages: `docs/document.md`, "Exchange".
-    Sync,
+    /// The server's last frame is the digest of its journal.
+    Sync {
+        /// The digest of the client's journal.
+        #[serde(default)]
+        journal: Option<u64>,
+    },
+    /// A frame of new events. Messages: `docs/journal.md`.
+    PushEvents,
+    /// Gets the events that the client lacks.
+    PullEvents { digest: u64 },
     /// The server's view of the mesh. The answer is a frame of JSON.
     Mesh,
     /// New updates of the document. The answer comes when they are on disk.
@@ -91,11 +100,12 @@ impl PeerRequest {
     /// True if only full members may send this request.
     pub fn needs_full_role(&self) -> bool {
         match self {
-            Self::Exchange | Self::Sync => false,
+            Self::Exchange | Self::Sync { .. } | Self::PullEvents { .. } => false,
             Self::Mesh
             | Self::Api
             | Self::Artefact { .. }
             | Self::Push
+            | Self::PushEvents
             | Self::Exec { .. }
             | Self::Terminal(_)
             | Self::Connect { .. }

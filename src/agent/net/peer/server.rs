@@ -17,6 +17,7 @@ use raptor_mesh::{StreamEndpoint, TrustPolicy};
 use raptor_model::gateway::READY_BYTE;
 use raptor_model::{NodeId, Role};
 use raptor_store::document::Batch;
+use raptor_store::journal::EventError;
 use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt, join};
@@ -26,6 +27,8 @@ use tokio::time::timeout;
 
 use crate::exec::{ProcessEvent, process, terminal};
 use crate::handle::{AgentHandle, Command};
+use crate::journal::JournalHandle;
+use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
 use crate::net::peer::client::{read_batches, send_batches, unavailable, write};
 use crate::net::peer::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, ConnectResult, HEADER_SIZE_MAX, PeerRequest, encode_event,
@@ -44,6 +47,9 @@ const CONNECTS_OF_ONE_MAX: usize = 96;
 /// Limit of open streams from one member's gateway to tasks. They do not count as requests, because a busy
 /// service has one for each request that waits for its answer.
 const SERVICE_STREAMS_OF_ONE_MAX: usize = 512;
+
+/// Limit of parallel pulls of events by one member. Each has a list of them in memory.
+const PULLS_OF_ONE_MAX: usize = 2;
 
 /// Time limit for a request's header, and for a whole exchange, sync or push.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +72,9 @@ pub struct PeerServer {
     service_streams: Arc<Mutex<BTreeMap<NodeId, usize>>>,
     /// Where the gateway accepts such streams.
     service_ports: ServicePorts,
+    journal: JournalHandle,
+    /// Number of open pulls of events, by member.
+    pulls: Arc<Mutex<BTreeMap<NodeId, usize>>>,
 }
 
 /// Counts one request of a member until it is dropped.
@@ -112,6 +121,7 @@ impl PeerServer {
         stores: [ArtefactStore; 2],
         api: &Path,
         service_ports: ServicePorts,
+        journal: JournalHandle,
     ) -> Self {
         let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
         Self {
@@ -125,6 +135,8 @@ impl PeerServer {
             connects: Arc::default(),
             service_streams: Arc::default(),
             service_ports,
+            journal,
+            pulls: Arc::default(),
         }
     }
 
@@ -162,19 +174,7 @@ impl PeerServer {
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
         let role = self.directory.role(node);
         if role.is_none() || (request.needs_full_role() && role != Some(Role::Full)) {
-            let reason = "this member's role does not allow to ".to_owned();
-            match request {
-                PeerRequest::Exec { .. } => {
-                    let failed = ProcessEvent::Failed(reason + "run programs on others");
-                    write(&mut send, &encode_event(&failed)).await?;
-                }
-                PeerRequest::Connect { .. } | PeerRequest::ServicePort { .. } => {
-                    let failed =
-                        ConnectResult::Failed { reason: reason + "use services of others" };
-                    write(&mut send, &failed.encode()).await?;
-                }
-                _ => {}
-            }
+            self.refuse(&request, &mut send).await?;
             return Err(AgentError::Forbidden(format!(
                 "{} is not allowed to do that",
                 node.short()
@@ -184,7 +184,11 @@ impl PeerServer {
             PeerRequest::Exchange => {
                 within(SHORT_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
             }
-            PeerRequest::Sync => self.sync(node, &mut send, &mut receive).await,
+            PeerRequest::Sync { journal } => self.sync(node, journal, send, receive).await,
+            PeerRequest::PushEvents => self.push_events(node, send, receive).await,
+            PeerRequest::PullEvents { digest } => {
+                self.pull_events(node, digest, send, receive).await
+            }
             PeerRequest::Mesh => {
                 let view = self.handle.ask(Command::Mesh).await?;
                 let view = serde_json::to_vec(&view).map_err(|error| invalid(&error))?;
@@ -226,6 +230,23 @@ impl PeerServer {
         }
     }
 
+    /// Answers a request that the member's role does not allow.
+    async fn refuse(&self, request: &PeerRequest, send: &mut SendStream) -> Result<(), AgentError> {
+        let reason = "this member's role does not allow to ".to_owned();
+        match request {
+            PeerRequest::Exec { .. } => {
+                let failed = ProcessEvent::Failed(reason + "run programs on others");
+                write(send, &encode_event(&failed)).await
+            }
+            PeerRequest::Connect { .. } | PeerRequest::ServicePort { .. } => {
+                let failed = ConnectResult::Failed { reason: reason + "use services of others" };
+                write(send, &failed.encode()).await
+            }
+            PeerRequest::PushEvents => Err(self.journal.refuse(EventError::Unauthorized)),
+            _ => Ok(()),
+        }
+    }
+
     /// Begins to serve a stream to a task. The request ends here, and leaves its place to others.
     async fn serve_port(
         &self,
@@ -262,7 +283,44 @@ impl PeerServer {
         Ok(())
     }
 
+    async fn push_events(
+        &self,
+        node: NodeId,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), AgentError> {
+        let events = within(SHORT_TIMEOUT, read(&mut receive, MESSAGE_SIZE_MAX)).await?;
+        write(&mut send, self.journal.pushed(node, events).await?).await
+    }
+
+    async fn pull_events(
+        &self,
+        node: NodeId,
+        digest: u64,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), AgentError> {
+        let share = RequestPermit::take(&self.pulls, node, PULLS_OF_ONE_MAX);
+        let _share = share.ok_or_else(|| unavailable(&"it pulls too often"))?;
+        within(PULL_TIMEOUT, self.journal.serve_pull(digest, &mut send, &mut receive)).await
+    }
+
+    /// The journals are compared after the documents, which name the authors.
     async fn sync(
+        &self,
+        node: NodeId,
+        journal: Option<u64>,
+        mut send: SendStream,
+        mut receive: RecvStream,
+    ) -> Result<(), AgentError> {
+        self.sync_document(node, &mut send, &mut receive).await?;
+        if let Some(digest) = journal {
+            self.journal.compare(node, digest);
+        }
+        write(&mut send, &self.journal.digest().to_le_bytes()).await
+    }
+
+    async fn sync_document(
         &self,
         node: NodeId,
         send: &mut SendStream,

@@ -5,7 +5,7 @@
 //! `docs/document.md`.
 
 mod history;
-mod record;
+pub(crate) mod record;
 
 use std::fmt;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Records of a document file. Each stands alone: damage to one costs that one.
+//! Records of the files of the document and the journal. Each stands alone: damage to one costs that one.
 //!
 //! Layout: `length u32 | the same with all bits inverted u32 | crc32 u32 | kind u8 | content`,
 //! little-endian. The checksum covers kind and content, the length only the content. The second length
@@ -8,7 +8,7 @@ use crate::document::batch::{BATCH_SIZE_MAX, Batch, Reader};
 use crate::document::batch_sync::{LatestBatchTimes, VersionVector};
 use crate::document::clock::Hlc;
 
-const FRAME_LENGTH: usize = 13;
+pub(crate) const FRAME_LENGTH: usize = 13;
 /// Largest content: a batch, or the table of 20,000 authors.
 const LENGTH_MAX: usize = BATCH_SIZE_MAX;
 
@@ -33,7 +33,7 @@ pub(super) fn put_authors(out: &mut Vec<u8>, authors: &VersionVector) {
     entries.chunks(LENGTH_MAX / 48).for_each(|part| put(out, AUTHORS, &part.concat()));
 }
 
-fn put(out: &mut Vec<u8>, kind: u8, content: &[u8]) {
+pub(crate) fn put(out: &mut Vec<u8>, kind: u8, content: &[u8]) {
     let length = u32::try_from(content.len()).unwrap_or(u32::MAX);
     let mut hash = crc32fast::Hasher::new();
     hash.update(&[kind]);
@@ -54,7 +54,7 @@ pub(super) struct FileScan {
     pub(super) damaged_at: Option<usize>,
 }
 
-enum ScannedRecord<'b> {
+pub(crate) enum ScannedRecord<'b> {
     Record {
         kind: u8,
         content: &'b [u8],
@@ -115,7 +115,7 @@ impl FileScan {
     }
 }
 
-fn record_at(bytes: &[u8], place: usize) -> ScannedRecord<'_> {
+pub(crate) fn record_at(bytes: &[u8], place: usize) -> ScannedRecord<'_> {
     let rest = bytes.get(place..).unwrap_or_default();
     let number = |start: usize| {
         let bytes = rest.get(start..).and_then(<[u8]>::first_chunk);

@@ -1,0 +1,123 @@
+//! Decides what the journal says about the steps of the fleet controller.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::{MachineRecord, Moment};
+use raptor_planner::machines::{FleetStep, FleetView, OperationId, StepOutcome};
+
+/// A step that keeps failing is written once in this time.
+const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
+
+#[derive(Debug)]
+struct Deed {
+    machine: String,
+    compute_type: String,
+    /// As in "could not create", and as in "created". None: its success is not worth an event.
+    verbs: (&'static str, Option<&'static str>),
+    /// What follows the machine's name.
+    details: String,
+}
+
+/// The subject, text and error of an event.
+pub(super) type DeedEvent = (String, String, Option<String>);
+
+#[derive(Debug, Default)]
+pub(super) struct Deeds {
+    running: BTreeMap<OperationId, Deed>,
+    /// When a failure was last written, by verb and compute type: each attempt may have another name.
+    failures: BTreeMap<(&'static str, String), Moment>,
+}
+
+impl Deeds {
+    pub(super) fn started(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
+        self.running.extend(deed(step, view).map(|deed| (id, deed)));
+    }
+
+    /// `was_needless`: somebody else had done it before.
+    pub(super) fn finished(
+        &mut self,
+        now: Moment,
+        id: OperationId,
+        outcome: &StepOutcome,
+        was_needless: bool,
+    ) -> Option<DeedEvent> {
+        let Deed { machine, compute_type, verbs: (verb, done), details } =
+            self.running.remove(&id)?;
+        let StepOutcome::Failed(why) = outcome else {
+            let text = format!("{} {machine}{details}", done.filter(|_| !was_needless)?);
+            return Some((machine, text, None));
+        };
+        self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
+        let key = (verb, compute_type);
+        if self.failures.contains_key(&key) {
+            return None;
+        }
+        self.failures.insert(key, now);
+        let text = format!("could not {verb} {machine}{details}");
+        Some((machine, text, Some(why.clone())))
+    }
+}
+
+fn deed(step: &FleetStep, view: &FleetView) -> Option<Deed> {
+    let of = |record: &MachineRecord, verbs| {
+        let (compute_type, lifecycle) = (record.compute_type.clone(), &record.lifecycle);
+        let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
+        let reason = lifecycle.ending().map(|it| format!(": {}", it.reason)).unwrap_or_default();
+        let details = format!(" ({compute_type}{rule}){reason}");
+        Deed { machine: record.name.to_string(), compute_type, verbs, details }
+    };
+    let unrecorded = |machine: String, compute_type: &str, verbs| Deed {
+        machine,
+        compute_type: compute_type.to_owned(),
+        verbs,
+        details: format!(" ({compute_type})"),
+    };
+    Some(match step {
+        FleetStep::Create { record, .. } => of(record, ("create", None)),
+        FleetStep::Enter { record, .. } => of(record, ("create", Some("created"))),
+        FleetStep::Evict { node } => {
+            let (member, verbs) = (view.members.get(node)?, ("evict", Some("evicted")));
+            match view.machines.values().find(|record| record.node == Some(*node)) {
+                Some(record) => of(record, verbs),
+                None => unrecorded(member.name.to_string(), &member.compute_type, verbs),
+            }
+        }
+        FleetStep::Destroy { request_id, compute_type } => {
+            let Some(record) = view.machines.get(request_id) else {
+                let name = view.tombstones.get(request_id).map(|it| it.name.to_string());
+                let name = name.unwrap_or_else(|| request_id.to_string());
+                return Some(unrecorded(name, compute_type, ("destroy", Some("destroyed"))));
+            };
+            // What a failed creation leaves is part of that failure.
+            let has_existed =
+                record.node.is_some() || record.lifecycle.ending().is_some_and(|it| !it.failed);
+            of(record, ("destroy", has_existed.then_some("destroyed")))
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finish(deeds: &mut Deeds, minute: u64, outcome: &StepOutcome) -> Option<DeedEvent> {
+        let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
+        let verbs = ("create", Some("created"));
+        deeds.running.insert(1, Deed { machine, compute_type, verbs, details: String::new() });
+        deeds.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
+    }
+
+    #[test]
+    fn step_that_keeps_failing_is_written_once_in_a_while_and_each_success_at_once() {
+        let (mut deeds, failed) = (Deeds::default(), StepOutcome::Failed("no quota".to_owned()));
+        let written: Vec<DeedEvent> =
+            (0..20).filter_map(|minute| finish(&mut deeds, minute, &failed)).collect();
+        let texts: Vec<&str> = written.iter().map(|(_, text, _)| text.as_str()).collect();
+        assert_eq!(texts, ["could not create web-0", "could not create web-15"]);
+        assert_eq!(written[0].2.as_deref(), Some("no quota"));
+        let done = finish(&mut deeds, 20, &StepOutcome::Done);
+        assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
+    }
+}

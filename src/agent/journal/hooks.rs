@@ -1,0 +1,69 @@
+//! Runs the hook `user_event`. The journal is its queue, so a burst or a restart drops nothing.
+
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_machines::config::{Home, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_model::{Event, HookEvent, Hooks};
+use serde_json::json;
+
+use crate::exec::hooks::run_all;
+use crate::handle::Command;
+use crate::journal::JournalHandle;
+
+/// Pause while the disk or a configuration file has a problem. The status names both.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+impl JournalHandle {
+    pub(crate) async fn run_hooks(self, home: Home) {
+        loop {
+            match self.handle_next(&home).await {
+                Ok(true) => {}
+                Ok(false) => self.0.user_events.notified().await,
+                Err(error) => {
+                    tracing::debug!(%error, "the hooks of user events wait");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Returns false if no event waits.
+    async fn handle_next(&self, home: &Home) -> Result<bool, AgentError> {
+        let now = self.view().await?.now;
+        let next = self.with_store(move |_, store| {
+            let Some(key) = store.journal().next_unhandled(now) else { return Ok(None) };
+            Ok(Some(store.read(&[key])?))
+        });
+        let Some(mut events) = next.await? else { return Ok(false) };
+        // Its record was damaged.
+        let Some(event) = events.pop() else { return Ok(true) };
+        let view = self.view().await?;
+        let was_member = self.own(&view)?.added_at <= event.header.members_until;
+        let hooks = if was_member { self.load_hooks(home).await? } else { Hooks::new() };
+        // Before it runs: a hook that reboots the machine must not run at each boot.
+        let id = event.content.id.clone();
+        self.with_store(move |_, store| Ok(store.mark_handled(&id)?)).await?;
+        let Event { time, member, content } = view.event(event);
+        let input = json!({
+            "event": HookEvent::UserEvent,
+            "node": self.me(),
+            "id": content.id,
+            "name": content.subject,
+            "payload": content.text,
+            "operator": content.operator,
+            "member": member,
+            "time": time,
+        });
+        run_all(&hooks, HookEvent::UserEvent, &input, home).await;
+        Ok(true)
+    }
+
+    async fn load_hooks(&self, home: &Home) -> Result<Hooks, AgentError> {
+        let (home, layer) = (sibling_home(home), self.0.handle.ask(Command::Fleet).await?.config);
+        let loading = tokio::task::spawn_blocking(move || load::load(&home, None, Some(&layer)));
+        let loaded = loading.await.map_err(|_| AgentError::stopping())?;
+        Ok(loaded.map_err(|error| AgentError::Invalid(error.to_string()))?.config.hooks)
+    }
+}

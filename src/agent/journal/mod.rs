@@ -1,0 +1,392 @@
+//! The journal in the agent: writes, lists and follows events. `docs/journal.md` has the design.
+//!
+//! It has no thread and no timer. The file is used on a thread of the blocking pool, by one caller at a time.
+
+pub(crate) mod hooks;
+pub(crate) mod replication;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::stream::{BoxStream, StreamExt as _, unfold};
+use raptor_api::error::chain;
+use raptor_api::metrics::count;
+use raptor_api::request::ListEvents;
+use raptor_api::{AgentError, MetricFamily, MetricKind};
+use raptor_machines::config::Home;
+use raptor_model::{
+    ClusterId, EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent, NodeId, Role, SecretKey, Timestamp,
+};
+use raptor_store::journal::{
+    AuthorKey, EventError, JournalStore, Selection, SeriesId, SignedEvent,
+};
+use raptor_sys::clock::value_id;
+use raptor_sys::files::FileError;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::time::timeout;
+
+use crate::handle::{AgentHandle, Command};
+use crate::journal::replication::Outbox;
+use crate::net::PeerClient;
+
+/// How long a writer waits for a second member to have its event. Its own member may be about to go.
+const COPY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Limit of work that waits for the disk while nobody waits for it.
+const BACKLOG_MAX: usize = 256;
+
+/// What the journal needs from the event loop.
+#[derive(Debug)]
+pub struct JournalView {
+    pub now: Timestamp,
+    pub cutoff: Timestamp,
+    /// With the evicted ones.
+    pub members: BTreeMap<AuthorKey, JournalMember>,
+    pub neighbours: BTreeSet<NodeId>,
+}
+
+#[derive(Debug)]
+pub struct JournalMember {
+    pub node: NodeId,
+    pub name: Name,
+    pub role: Role,
+    pub is_evicted: bool,
+    pub added_at: Timestamp,
+}
+
+impl JournalView {
+    /// `None` for an evicted member, too.
+    fn role(&self, node: NodeId) -> Option<Role> {
+        self.members.get(node.as_bytes()).filter(|it| !it.is_evicted).map(|it| it.role)
+    }
+
+    fn writer(&self, key: &AuthorKey) -> Option<NodeId> {
+        self.members.get(key).filter(|it| it.role == Role::Full).map(|it| it.node)
+    }
+
+    fn last_admission(&self) -> Timestamp {
+        let members = self.members.values().filter(|member| !member.is_evicted);
+        members.map(|member| member.added_at).max().unwrap_or_default()
+    }
+
+    fn event(&self, signed: SignedEvent) -> Event {
+        let author = self.members.get(&signed.header.series.author);
+        let member = author.map_or_else(|| Name::from_hostname("unknown"), |it| it.name.clone());
+        Event { time: signed.header.time, member, content: signed.content }
+    }
+}
+
+/// What is known without asking the disk.
+#[derive(Debug, Default)]
+struct JournalState {
+    digest: u64,
+    count: usize,
+    size: usize,
+    /// The cutoff at which old events were last dropped.
+    cutoff: Option<Timestamp>,
+    disk_problem: Option<String>,
+    /// True from the loss of records until another member has the same events.
+    is_damaged: bool,
+}
+
+#[derive(Clone)]
+pub struct JournalHandle(Arc<SharedJournal>);
+
+struct SharedJournal {
+    key: SecretKey,
+    cluster: ClusterId,
+    folder: PathBuf,
+    handle: AgentHandle,
+    client: PeerClient,
+    /// Opened by its first user.
+    store: Arc<tokio::sync::Mutex<Option<JournalStore>>>,
+    /// Its receivers wake only if the events have changed.
+    state: watch::Sender<JournalState>,
+    user_events: Notify,
+    backlog: Arc<Semaphore>,
+    /// By [`EventError::reason`].
+    refused: [AtomicU64; EventError::REASONS.len()],
+    /// The neighbours to which a push is on its way, and what follows it.
+    outboxes: Mutex<BTreeMap<NodeId, Outbox>>,
+    /// The members to pull from. The first one is being asked.
+    pulls: Mutex<VecDeque<NodeId>>,
+}
+
+impl JournalHandle {
+    pub fn new(
+        home: &Home,
+        key: &SecretKey,
+        cluster: ClusterId,
+        handle: &AgentHandle,
+        client: &PeerClient,
+    ) -> Self {
+        Self(Arc::new(SharedJournal {
+            key: key.clone(),
+            cluster,
+            folder: home.journal_folder(),
+            handle: handle.clone(),
+            client: client.clone(),
+            store: Arc::default(),
+            state: watch::Sender::default(),
+            user_events: Notify::new(),
+            backlog: Arc::new(Semaphore::new(BACKLOG_MAX)),
+            refused: Default::default(),
+            outboxes: Mutex::default(),
+            pulls: Mutex::default(),
+        }))
+    }
+
+    /// Answers when the event is on disk. If the journal has its id already, the answer is that event.
+    pub async fn append(&self, content: NewEvent) -> Result<Event, AgentError> {
+        let view = self.view().await?;
+        match self.own(&view)? {
+            JournalMember { is_evicted: true, .. } => return Err(AgentError::stopping()),
+            JournalMember { role: Role::Worker, .. } => {
+                return Err(self.refuse(EventError::Unauthorized));
+            }
+            JournalMember { .. } => {}
+        }
+        let (copied, mut confirmations) = mpsc::channel(1);
+        let event = self.with_store(move |this, store| this.write(store, &view, &content, &copied));
+        let event = event.await?;
+        let _ = timeout(COPY_TIMEOUT, confirmations.recv()).await;
+        Ok(event)
+    }
+
+    fn write(
+        &self,
+        store: &mut JournalStore,
+        view: &JournalView,
+        content: &NewEvent,
+        copied: &mpsc::Sender<()>,
+    ) -> Result<Event, StoreFailure> {
+        let series = SeriesId::new(self.me(), content.kind).map_err(|error| self.refuse(error))?;
+        let header = store.journal().header(series, view.now, view.last_admission());
+        let event = SignedEvent::sign(&self.0.key, self.0.cluster, &header, content);
+        let event = event.map_err(|error| self.refuse(error))?;
+        let known = store.journal().find(&content.id);
+        if let Some(known) = store.read(known.as_slice())?.pop() {
+            return Ok(view.event(known));
+        }
+        if !store.journal().has_room(&event) {
+            let reason = "this member has sent as many user events in the last day as the journal can \
+                          keep for members that are away; send fewer or smaller ones";
+            return Err(AgentError::Conflict(reason.to_owned()).into());
+        }
+        let added = self.add(store, vec![event.clone()])?;
+        self.pass_on(view, &added, None, Some(copied));
+        Ok(view.event(event))
+    }
+
+    /// Writes what the agent did by itself. Long texts are cut. A failure goes to the log.
+    pub fn record(&self, kind: EventKind, subject: &str, text: String, error: Option<String>) {
+        let cut = |mut text: String| {
+            text.truncate(text.floor_char_boundary(EVENT_SIZE_MAX / 3));
+            text
+        };
+        let (subject, text, error) = (cut(subject.to_owned()), cut(text), error.map(cut));
+        self.in_background(move |this| async move {
+            let id = value_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
+            this.append(NewEvent { id, kind, operator: None, subject, text, error }).await.map(drop)
+        });
+    }
+
+    pub async fn list(&self, request: ListEvents) -> Result<Vec<Event>, AgentError> {
+        let ListEvents { kind, since, limit } = request;
+        Ok(self.select(Selection { kind, since, limit, after_arrivals: 0 }).await?.0)
+    }
+
+    /// First the `latest` events, also if there are none; then new ones as they arrive. A slow reader misses
+    /// nothing.
+    pub fn follow(&self, latest: usize) -> BoxStream<'static, Vec<Event>> {
+        let start = (self.clone(), self.0.state.subscribe(), None);
+        let events = unfold(start, move |(this, mut changes, mut arrivals)| async move {
+            loop {
+                let is_first = arrivals.is_none();
+                if !is_first {
+                    changes.changed().await.ok()?;
+                }
+                let (limit, after_arrivals) = (is_first.then_some(latest), arrivals.unwrap_or(0));
+                let selection = Selection { limit, after_arrivals, ..Selection::default() };
+                let (events, count) = match this.select(selection).await {
+                    Ok(selected) => selected,
+                    Err(AgentError::Stopping) => return None,
+                    // The status names the problem with the disk.
+                    Err(_) => (Vec::new(), after_arrivals),
+                };
+                arrivals = Some(count);
+                if is_first || !events.is_empty() {
+                    return Some((events, (this, changes, arrivals)));
+                }
+            }
+        });
+        events.boxed()
+    }
+
+    /// Also returns the number of arrivals so far.
+    async fn select(&self, selection: Selection) -> Result<(Vec<Event>, u32), AgentError> {
+        let now = self.view().await?.now;
+        let reading = self.with_store(move |_, store| {
+            let keys = store.journal().select(&selection, now);
+            Ok((store.read(&keys)?, store.journal().arrivals()))
+        });
+        let (events, arrivals) = reading.await?;
+        // The earlier view may lack the author of an event that has just arrived.
+        let view = self.view().await?;
+        Ok((events.into_iter().map(|event| view.event(event)).collect(), arrivals))
+    }
+
+    /// Drops old events, and tries a failed disk again. On most calls there is nothing to do.
+    pub(crate) fn maintain(&self, cutoff: Timestamp) {
+        let state = self.0.state.borrow();
+        let has_failed = state.disk_problem.is_some();
+        if state.cutoff == Some(cutoff) && !has_failed {
+            return;
+        }
+        self.in_background(move |this| async move {
+            let maintaining = this.with_store(move |this, store| {
+                store.expire(cutoff)?;
+                if has_failed {
+                    store.probe()?;
+                    this.0.user_events.notify_one();
+                }
+                this.update(|state| (state.cutoff, state.disk_problem) = (Some(cutoff), None));
+                Ok(())
+            });
+            maintaining.await.or_else(|error| if has_failed { Ok(()) } else { Err(error) })
+        });
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let state = self.0.state.borrow();
+        let disk = state.disk_problem.iter().map(|why| {
+            format!("this member takes no events until its disk works or has room again: {why}")
+        });
+        let damage = "the journal's file was damaged; the lost events return from other members, if \
+                      there are any; check this machine's disk";
+        disk.chain(state.is_damaged.then(|| damage.to_owned())).collect()
+    }
+
+    pub(crate) fn metrics(&self) -> [MetricFamily; 3] {
+        let gauge = |name, help, value: usize| {
+            MetricFamily::new(name, MetricKind::Gauge, help).with(&[], count(value as u64))
+        };
+        let help = "Events of clients and of other members that were refused.";
+        let mut refused =
+            MetricFamily::new("raptor_events_refused_total", MetricKind::Counter, help);
+        for (reason, events) in EventError::REASONS.into_iter().zip(&self.0.refused) {
+            refused = refused.with(&[("reason", reason)], count(events.load(Ordering::Relaxed)));
+        }
+        let state = self.0.state.borrow();
+        [
+            gauge("raptor_journal_events", "Events in the journal.", state.count),
+            gauge("raptor_journal_bytes", "Size of the events in the journal.", state.size),
+            refused,
+        ]
+    }
+
+    fn me(&self) -> NodeId {
+        self.0.key.node_id()
+    }
+
+    fn own<'v>(&self, view: &'v JournalView) -> Result<&'v JournalMember, AgentError> {
+        view.members.get(self.me().as_bytes()).ok_or_else(crate::core::not_synced)
+    }
+
+    async fn view(&self) -> Result<JournalView, AgentError> {
+        self.0.handle.ask(Command::Journal).await
+    }
+
+    /// Counts it.
+    pub(crate) fn refuse(&self, error: EventError) -> AgentError {
+        self.0.refused[error.reason()].fetch_add(1, Ordering::Relaxed);
+        match error {
+            EventError::Unauthorized => AgentError::Forbidden(error.to_string()),
+            _ => AgentError::Invalid(error.to_string()),
+        }
+    }
+
+    fn add(
+        &self,
+        store: &mut JournalStore,
+        events: Vec<SignedEvent>,
+    ) -> Result<Vec<SignedEvent>, FileError> {
+        let added = store.add(events)?;
+        if added.iter().any(|event| event.content.kind == EventKind::User) {
+            self.0.user_events.notify_one();
+        }
+        Ok(added)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut JournalState)) {
+        self.0.state.send_if_modified(|state| {
+            let digest = state.digest;
+            change(state);
+            state.digest != digest
+        });
+    }
+
+    fn in_background<F>(&self, work: impl FnOnce(Self) -> F)
+    where
+        F: Future<Output = Result<(), AgentError>> + Send + 'static,
+    {
+        let Ok(permit) = Arc::clone(&self.0.backlog).try_acquire_owned() else {
+            return tracing::warn!("the journal is not written: the disk is too slow");
+        };
+        let work = work(self.clone());
+        tokio::spawn(async move {
+            if let Err(error) = work.await {
+                tracing::warn!(%error, "the journal is not written");
+            }
+            drop(permit);
+        });
+    }
+
+    /// Once `work` has begun, it ends also if the caller is gone.
+    async fn with_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self, &mut JournalStore) -> Result<T, StoreFailure> + Send + 'static,
+    ) -> Result<T, AgentError> {
+        let (this, mut slot) = (self.clone(), Arc::clone(&self.0.store).lock_owned().await);
+        let working = tokio::task::spawn_blocking(move || {
+            this.work_on(&mut slot, work).map_err(|failure| match failure {
+                StoreFailure::Refused(error) => error,
+                StoreFailure::Disk(error) => {
+                    this.update(|state| state.disk_problem = Some(chain(&error)));
+                    AgentError::Unavailable(format!("the member's journal: {}", chain(&error)))
+                }
+            })
+        });
+        working.await.map_err(|_| AgentError::stopping())?
+    }
+
+    fn work_on<T>(
+        &self,
+        slot: &mut Option<JournalStore>,
+        work: impl FnOnce(&Self, &mut JournalStore) -> Result<T, StoreFailure>,
+    ) -> Result<T, StoreFailure> {
+        let store = match slot {
+            Some(store) => store,
+            None => slot.insert(JournalStore::open(&self.0.folder, self.0.cluster)?),
+        };
+        let done = work(self, store);
+        let (is_damaged, journal) = (store.take_damage(), store.journal());
+        let totals = (journal.digest(), journal.count(), journal.size());
+        self.update(|state| {
+            (state.digest, state.count, state.size) = totals;
+            state.is_damaged |= is_damaged;
+        });
+        done
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum StoreFailure {
+    #[error(transparent)]
+    Disk(#[from] FileError),
+    #[error(transparent)]
+    Refused(#[from] AgentError),
+}

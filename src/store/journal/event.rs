@@ -1,0 +1,237 @@
+//! An event as members sign, store and send it. The format is in `docs/journal.md`.
+
+use raptor_model::identity::{Signature, SigningDomain};
+use raptor_model::{ClusterId, EVENT_SIZE_MAX, EventKind, NewEvent, NodeId, SecretKey, Timestamp};
+use sha2::{Digest, Sha256};
+
+use crate::document::Reader;
+
+const VERSION: u8 = 1;
+
+/// It leaves room for fields of newer versions.
+pub(super) const SIGNED_SIZE_MAX: usize = 5 * 1024;
+
+const ID_LENGTH_MAX: usize = 64;
+
+/// The length of a text that is absent.
+const ABSENT: u16 = u16::MAX;
+
+/// The place of a kind is its number in the format.
+const KINDS: [EventKind; 9] = [
+    EventKind::Note,
+    EventKind::User,
+    EventKind::Machine,
+    EventKind::Deploy,
+    EventKind::Rollback,
+    EventKind::Secret,
+    EventKind::Exec,
+    EventKind::Ssh,
+    EventKind::Ban,
+];
+
+/// How many kinds there can be, with those of newer versions.
+pub(super) const KINDS_MAX: u8 = 16;
+
+/// A member's public key, before it is known to be one.
+pub type AuthorKey = [u8; 32];
+
+/// Why an event is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EventError {
+    #[error("the event is too large: its texts may have {EVENT_SIZE_MAX} bytes together")]
+    Oversized,
+    #[error("the event is not valid: {0}")]
+    Invalid(&'static str),
+    #[error("the event's signature is wrong, or for another cluster")]
+    Forged,
+    #[error("only full members can write events")]
+    Unauthorized,
+}
+
+impl EventError {
+    pub const REASONS: [&str; 4] = ["oversized", "invalid", "forged", "unauthorized"];
+
+    /// Its place in [`Self::REASONS`].
+    pub fn reason(self) -> usize {
+        match self {
+            Self::Oversized => 0,
+            Self::Invalid(_) => 1,
+            Self::Forged => 2,
+            Self::Unauthorized => 3,
+        }
+    }
+}
+
+/// The events of one kind by one author. They push out only each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeriesId {
+    pub author: AuthorKey,
+    pub(super) kind: u8,
+}
+
+impl SeriesId {
+    pub fn new(author: NodeId, kind: EventKind) -> Result<Self, EventError> {
+        let known = (0..).zip(KINDS).find(|(_, known)| *known == kind);
+        let (kind, _) = known.ok_or(EventError::Invalid("this version does not know its kind"))?;
+        Ok(Self { author: *author.as_bytes(), kind })
+    }
+}
+
+pub(super) fn kind_of(number: u8) -> EventKind {
+    KINDS.get(usize::from(number)).copied().unwrap_or(EventKind::Unknown)
+}
+
+/// Identifies a signed event. The sequence number alone does not: a restored disk may use one again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EventKey {
+    pub(super) sequence: u64,
+    pub(super) hash: u64,
+    pub(super) series: SeriesId,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EventHeader {
+    pub series: SeriesId,
+    pub sequence: u64,
+    /// The sequence number of the event before it in its series; 0 if there is none.
+    pub previous: u64,
+    pub time: Timestamp,
+    /// Machines that were admitted until then were members when it was written.
+    pub members_until: Timestamp,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedEvent {
+    pub header: EventHeader,
+    pub content: NewEvent,
+    hash: u64,
+    bytes: Vec<u8>,
+}
+
+impl SignedEvent {
+    pub fn sign(
+        key: &SecretKey,
+        cluster: ClusterId,
+        header: &EventHeader,
+        content: &NewEvent,
+    ) -> Result<Self, EventError> {
+        check(content)?;
+        let EventHeader { series, sequence, previous, time, members_until } = *header;
+        let mut bytes = [&[VERSION][..], &series.author, &[series.kind]].concat();
+        for number in [sequence, previous, time.as_millis(), members_until.as_millis()] {
+            bytes.extend(number.to_le_bytes());
+        }
+        for text in [Some(&content.id)].into_iter().chain(texts(content)) {
+            put_field(&mut bytes, text.map(String::as_bytes));
+        }
+        let message = [cluster.as_bytes().as_slice(), &bytes].concat();
+        bytes.extend(key.sign(SigningDomain::Journal, &message).to_bytes());
+        Self::decode(&bytes)
+    }
+
+    /// The signature is not checked.
+    pub fn decode(bytes: &[u8]) -> Result<Self, EventError> {
+        if bytes.len() > SIGNED_SIZE_MAX {
+            return Err(EventError::Oversized);
+        }
+        let fields = bytes.split_last_chunk::<{ Signature::LENGTH }>();
+        let fields = fields.and_then(|(signed, _)| read_fields(&mut Reader::new(signed)));
+        let (header, content) = fields.ok_or(EventError::Invalid("its format is wrong"))?;
+        check(&content)?;
+        Ok(Self { header, content, hash: hash(bytes), bytes: bytes.to_vec() })
+    }
+
+    pub(super) fn is_signed_by(&self, author: NodeId, cluster: ClusterId) -> bool {
+        self.bytes.split_last_chunk().is_some_and(|(signed, signature)| {
+            let message = [cluster.as_bytes().as_slice(), signed].concat();
+            author.verify(SigningDomain::Journal, &message, &Signature::from_bytes(*signature))
+        })
+    }
+
+    pub fn key(&self) -> EventKey {
+        EventKey { sequence: self.header.sequence, hash: self.hash, series: self.header.series }
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+fn texts(content: &NewEvent) -> [Option<&String>; 4] {
+    [content.operator.as_ref(), Some(&content.subject), Some(&content.text), content.error.as_ref()]
+}
+
+fn check(content: &NewEvent) -> Result<(), EventError> {
+    if texts(content).into_iter().flatten().map(String::len).sum::<usize>() > EVENT_SIZE_MAX {
+        return Err(EventError::Oversized);
+    }
+    let id = &content.id;
+    if id.is_empty() || id.len() > ID_LENGTH_MAX || !id.bytes().all(|it| it.is_ascii_graphic()) {
+        return Err(EventError::Invalid("its id must be 1 to 64 visible ASCII characters"));
+    }
+    match content.kind {
+        EventKind::Note if content.text.is_empty() => {
+            Err(EventError::Invalid("a note needs a text"))
+        }
+        EventKind::User if content.subject.is_empty() => {
+            Err(EventError::Invalid("a user event needs a name"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What follows the known fields belongs to newer versions.
+fn read_fields(reader: &mut Reader<'_>) -> Option<(EventHeader, NewEvent)> {
+    reader.byte().filter(|version| *version == VERSION)?;
+    let header = EventHeader {
+        series: read_series(reader)?,
+        sequence: reader.u64()?,
+        previous: reader.u64()?,
+        time: Timestamp::from_millis(reader.u64()?),
+        members_until: Timestamp::from_millis(reader.u64()?),
+    };
+    let mut text = || match u16::from_le_bytes(*reader.array()?) {
+        ABSENT => Some(None),
+        length => String::from_utf8(reader.take(length.into())?.to_vec()).ok().map(Some),
+    };
+    let (id, operator, subject, text, error) = (text()??, text()?, text()??, text()??, text()?);
+    let kind = kind_of(header.series.kind);
+    Some((header, NewEvent { id, kind, operator, subject, text, error }))
+}
+
+pub(super) fn read_series(reader: &mut Reader<'_>) -> Option<SeriesId> {
+    let author = *reader.array()?;
+    Some(SeriesId { author, kind: reader.byte().filter(|kind| *kind < KINDS_MAX)? })
+}
+
+fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
+    let length = field.and_then(|field| u16::try_from(field.len()).ok());
+    out.extend(length.unwrap_or(ABSENT).to_le_bytes());
+    out.extend(field.unwrap_or_default());
+}
+
+/// Events as one message.
+pub fn pack(events: &[SignedEvent]) -> Vec<u8> {
+    let mut message = Vec::new();
+    for event in events {
+        put_field(&mut message, Some(&event.bytes));
+    }
+    message
+}
+
+pub(super) fn unpack(message: &[u8]) -> Vec<Result<SignedEvent, EventError>> {
+    let (mut reader, mut events) = (Reader::new(message), Vec::new());
+    while reader.left() > 0 {
+        let length = reader.array().map(|length| u16::from_le_bytes(*length));
+        let Some(bytes) = length.and_then(|length| reader.take(length.into())) else {
+            events.push(Err(EventError::Invalid("it is cut off")));
+            break;
+        };
+        events.push(SignedEvent::decode(bytes));
+    }
+    events
+}
+
+pub(super) fn hash(bytes: &[u8]) -> u64 {
+    Sha256::digest(bytes).first_chunk().map_or(0, |start| u64::from_le_bytes(*start))
+}

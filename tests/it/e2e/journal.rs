@@ -1,0 +1,109 @@
+//! The journal as agents keep it: hooks of user events, and what members write about their own deeds.
+
+use std::fs;
+use std::time::Duration;
+
+use raptor_api::request::ListEvents;
+use raptor_api::{ApiClient, Request};
+use raptor_model::{Event, EventKind, NewEvent};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::e2e::text;
+use crate::support::sandbox::Sandbox;
+use crate::support::wait::wait_until;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn call<R>(sandbox: &Sandbox, member: &str, request: &R) -> Result<R::Answer, String>
+where
+    R: Request<Answer: DeserializeOwned>,
+{
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let socket = sandbox.machine(member).join("agent/agent.sock");
+    let answer = runtime.block_on(async { ApiClient::new(&socket)?.call(request).await });
+    answer.map_err(|error| error.to_string())
+}
+
+fn events(sandbox: &Sandbox, member: &str, kind: EventKind) -> Result<Vec<Event>, String> {
+    call(sandbox, member, &ListEvents { kind: Some(kind), ..ListEvents::default() })
+}
+
+fn send(sandbox: &Sandbox, member: &str, name: &str) {
+    let (id, subject, text) = (format!("id-{name}"), name.to_owned(), "v2".to_owned());
+    let operator = Some("ann@desk".to_owned());
+    let event = NewEvent { id, kind: EventKind::User, operator, subject, text, error: None };
+    call(sandbox, member, &event).unwrap();
+}
+
+/// Waits until the hook on `member` has run for the last of `names`, and checks that it ran for just those.
+fn assert_hooks(sandbox: &Sandbox, member: &str, names: &[String]) -> Vec<Value> {
+    let inputs = wait_until(LIMIT, &format!("the hooks of {member}"), || {
+        let lines = fs::read_to_string(sandbox.machine(member).join("heard")).unwrap_or_default();
+        let inputs: Vec<Value> = lines.lines().flat_map(serde_json::from_str).collect();
+        let is_done = inputs.iter().any(|input| input["name"] == json!(names.last()));
+        if is_done { Ok(inputs) } else { Err(lines) }
+    });
+    assert_eq!(inputs.iter().map(|input| text(&input["name"])).collect::<Vec<_>>(), names);
+    inputs
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn hook_runs_once_and_in_order_on_those_that_were_members_also_if_they_were_down() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(3);
+    let hook = json!({"event": "user_event", "command": "cat >>\"$RAPTOR_HOME/heard\""});
+    sandbox.raptor(["config", "set", "hooks.hear", &hook.to_string()]).success();
+    for member in ["local-1", "local-2", "local-3"] {
+        sandbox.wait_for_value(member, "hooks.hear.event", &json!("user_event"));
+    }
+    // More than the queues of other hooks hold.
+    let mut names: Vec<String> = (0..70).map(|number| format!("burst-{number}")).collect();
+    send(&sandbox, "local-1", &names[0]);
+    assert_hooks(&sandbox, "local-3", &names[..1]);
+    sandbox.kill_machine("local-3");
+    for name in &names {
+        send(&sandbox, "local-1", name);
+    }
+    assert_hooks(&sandbox, "local-1", &names);
+    let input = &assert_hooks(&sandbox, "local-2", &names)[0];
+    let fields = ["event", "id", "payload", "operator", "member"].map(|key| text(&input[key]));
+    assert_eq!(fields, ["user_event", "id-burst-0", "v2", "ann@desk", "local-1"]);
+
+    sandbox.raptor(["agent", "start"]).success();
+    assert_hooks(&sandbox, "local-3", &names);
+    sandbox.raptor(["spawn"]).success();
+    wait_until(LIMIT, "the history on the newcomer", || {
+        let count = events(&sandbox, "local-4", EventKind::User)?.len();
+        if count == names.len() { Ok(()) } else { Err(count.to_string()) }
+    });
+    send(&sandbox, "local-4", "last");
+    names.push("last".to_owned());
+    assert_hooks(&sandbox, "local-4", &names[70..]);
+    assert_hooks(&sandbox, "local-3", &names);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn members_write_which_machines_their_rule_creates_and_removes() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(1);
+    let wait_for = |verbs: &[&str]| {
+        wait_until(LIMIT, &format!("{verbs:?}"), || {
+            let mut deeds = events(&sandbox, "local-1", EventKind::Machine)?;
+            deeds.retain(|event| event.content.operator.is_none());
+            let is_so = |(event, verb): (&Event, &&str)| {
+                let NewEvent { subject, text, error, .. } = &event.content;
+                error.is_none()
+                    && text.starts_with(&format!("{verb} {subject} (local, rule default)"))
+            };
+            let are_so = deeds.len() == verbs.len() && deeds.iter().zip(verbs).all(is_so);
+            if are_so { Ok(()) } else { Err(format!("{deeds:?}")) }
+        });
+    };
+    sandbox.raptor(["scale", "2"]).success();
+    wait_for(&["created"]);
+    sandbox.raptor(["scale", "1"]).success();
+    wait_for(&["created", "evicted", "destroyed"]);
+}
