@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use crate::images::Images;
 use crate::journal::JournalHandle;
 use crate::net::tcp_forward::dial;
 use crate::net::{ConnectResult, DialError, PeerClient};
+use crate::presence::Leases;
 use crate::ring::RingState;
 use crate::services::AppsHandle;
 
@@ -63,6 +64,7 @@ pub struct AgentContext {
     images: Images,
     volumes: PathBuf,
     ring: Arc<RingState>,
+    pub(crate) presence: Arc<Mutex<Leases>>,
 }
 
 impl AgentContext {
@@ -76,7 +78,17 @@ impl AgentContext {
     ) -> Self {
         let (artefacts, volumes) = (ArtefactStore::new(home), home.volumes_folder());
         let (me, ring) = (key.node_id(), Arc::new(RingState::new(key, home)));
-        Self { me, handle, client, controller, artefacts, images, volumes, ring }
+        Self {
+            me,
+            handle,
+            client,
+            controller,
+            artefacts,
+            images,
+            volumes,
+            ring,
+            presence: Arc::default(),
+        }
     }
 
     pub fn artefacts(&self) -> &ArtefactStore {

@@ -18,6 +18,7 @@ pub(crate) mod images;
 pub mod join;
 pub mod journal;
 pub mod net;
+pub mod presence;
 pub(crate) mod ring;
 pub mod secrets;
 pub mod services;

@@ -23,7 +23,7 @@ use crate::{
     CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
     ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport, IssuedTicket,
     JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport, MeshView,
-    MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, SshInfo, TaskAction,
+    MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo, TaskAction,
     TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream, VolumeReport,
     VolumeRequest, WatchRequest, WriteRequest,
 };
@@ -130,6 +130,7 @@ routes! {
     GET    "/v1/apps/member/log"              GetLastLines => Vec<String>, QUICK;
     POST   "/v1/apps/{app}/task-command"      GetOwnCommand => TaskCommand, QUICK;
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
+    POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
     POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
     GET    "/v1/ring/token"                   OfferToken => Challenge, QUICK;
@@ -377,6 +378,15 @@ pub struct GetOwnCommand(pub CommandRequest);
 /// The log of the member's own tasks. `null` follows the lines that were there when it was asked.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnLogs(pub LogsRequest);
+
+/// Renews a lease with the member that keeps the list of those who are present. The answer is that list.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RenewPresence {
+    /// Random.
+    pub lease: String,
+    /// None ends the lease, or only asks.
+    pub presence: Option<Presence>,
+}
 
 /// The volumes of the member that is asked.
 #[derive(Debug, Serialize, Deserialize)]

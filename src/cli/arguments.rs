@@ -124,6 +124,8 @@ pub enum Command {
 
     Status(commands::status::StatusArguments),
     Plan(commands::status::PlanArguments),
+    Events(commands::events::EventsArguments),
+    Chat(commands::chat::ChatArguments),
     #[command(subcommand)]
     Config(commands::config::ConfigCommand),
     #[command(subcommand)]

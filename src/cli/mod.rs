@@ -28,6 +28,7 @@ pub(crate) mod global_options;
 mod help;
 pub(crate) mod input_file;
 pub(crate) mod interrupt;
+mod line_editor;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod output;

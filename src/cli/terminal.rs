@@ -195,7 +195,7 @@ pub async fn run_with(
 }
 
 /// The size of this terminal, or the usual size if it is unknown.
-fn size() -> (u16, u16) {
+pub fn size() -> (u16, u16) {
     match rustix::termios::tcgetwinsize(std::io::stdout()) {
         Ok(size) if size.ws_row > 0 && size.ws_col > 0 => (size.ws_row, size.ws_col),
         _ => (24, 80),
@@ -203,7 +203,7 @@ fn size() -> (u16, u16) {
 }
 
 /// Waits for a signal to end this program, so that the terminal is reset first.
-async fn ended() -> CliError {
+pub async fn ended() -> CliError {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [Ok(mut terminate), Ok(mut hang_up), Ok(mut interrupt)] = kinds.map(signal) else {
         return std::future::pending().await;

@@ -22,7 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
     Evict, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh, GetMetrics,
     GetSshInfo, GetStatus, ListMembers, ListTickets, OpenPort, OpenRelay, OpenServicePort,
-    OpenTerminal, Rejoin, RevokeTicket, StopAgent,
+    OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
 use raptor_api::ring::OfferToken;
 use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
@@ -31,11 +31,13 @@ use raptor_api::{
 };
 use raptor_machines::config::Home;
 use raptor_sys::files::{SocketPath, give_to_owner};
+use raptor_sys::sync::lock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::handle::{Command, ReplySender};
 use crate::http::{apps, files, volumes, watch};
@@ -130,6 +132,9 @@ fn routes(routes: Routes) -> Routes {
         .json(ring::receive)
         .json(|agent, events| async move { agent.journal().list(events).await })
         .json(|agent, event| async move { agent.journal().append(event).await })
+        .json(|agent, renewal: RenewPresence| async move {
+            Ok(lock(&agent.presence).renew(renewal, Instant::now()))
+        })
         .plain("/metrics", get(prometheus))
         .lines(|agent, exec| async move { agent.exec(exec).await.map(stream_of) })
         .upgrade(|agent, request: OpenTerminal| async move {

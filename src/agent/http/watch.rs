@@ -12,10 +12,10 @@ use raptor_api::{AgentError, Update, WatchRequest};
 use raptor_planner::machines::BlockReason;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::AgentContext;
 use crate::handle::Command;
 use crate::http::apps;
 use crate::http::server::Routes;
+use crate::{AgentContext, presence};
 
 /// How often a topic is read without a signal. Some changes have none, such as a clock that drifts, or a link
 /// between two others that no route of this member uses.
@@ -43,6 +43,12 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, U
     let mut topics: Vec<_> = sampled.map(|(_, topic)| sample(agent.clone(), topic)).collect();
     if request.apps {
         topics.push(apps::follow(agent.clone()).map(Update::Apps).boxed());
+    }
+    let me = request.operator.clone().zip(request.activity.clone());
+    if request.presence || me.is_some() {
+        let is_wanted = request.presence;
+        let people = presence::follow(agent, me).filter(move |_| std::future::ready(is_wanted));
+        topics.push(people.map(Update::Presence).boxed());
     }
     let handle = agent.handle().clone();
     with_heartbeats(select_all(topics)).take_until(async move { handle.stopped().await }).boxed()

@@ -22,7 +22,7 @@ use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::{InputFile, is_standard_input};
-use crate::cli::operations::secrets;
+use crate::cli::operations::{journal, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes as readable};
 
@@ -262,7 +262,7 @@ async fn sealed(
     };
     let draw = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
     let identity = if secrets::records(document).contains_key(name) {
-        key(globals, connection, document, name.as_str())?
+        key(globals, connection, document, name.as_str()).await?
     } else {
         let identity = AgeIdentity::from_seed(&*draw()?);
         let record =
@@ -270,21 +270,22 @@ async fn sealed(
         let text = || Ok(identity.to_text());
         let change = secrets::sealed(globals, connection, document, name, record, text).await?;
         let note = format!("set secret {name}");
-        connection.client.write(&WriteRequest { note, changes: vec![change] }).await?;
+        let request = WriteRequest { note, changes: vec![change] };
+        journal::write_document(&connection.client, &request, None).await?;
         identity
     };
     age::seal(bytes, &[identity.recipient()], &*draw()?).map_err(|error| failed(&error))
 }
 
 /// The key in the secret `name`.
-fn key(
+async fn key(
     globals: &GlobalOptions,
     connection: &Connection,
     document: &serde_json::Value,
     name: &str,
 ) -> Result<AgeIdentity, CliError> {
-    let open = secrets::open(globals, document, connection.status.cluster_id)?;
-    let text = open(name).map_err(|why| CliError::user(format!("the secret {name:?}: {why}")))?;
+    let text = secrets::read(globals, connection, document, name).await?;
+    let text = text.map_err(|why| CliError::user(format!("the secret {name:?}: {why}")))?;
     AgeIdentity::from_file(&text).map_err(|_| {
         CliError::user(format!("the secret {name:?} is not a key for artefacts"))
             .with_hint("choose another name: raptor creates the secret")
@@ -313,7 +314,7 @@ async fn get(
     let open = match &artefact.sealed_with {
         None => bytes,
         Some(secret) => {
-            let key = key(globals, connection, document, secret)?;
+            let key = key(globals, connection, document, secret).await?;
             age::open(&bytes, &[key]).map_err(|error| failed(&error))?
         }
     };

@@ -22,6 +22,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images};
 use crate::cli::operations::confirm::confirm_unless_no;
+use crate::cli::operations::notes;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
 use crate::cli::output::{Report, Text};
@@ -95,6 +96,7 @@ pub(super) async fn run_reading<'a>(
     }
     check_features(&reading.app)?;
     let connection = agent::open(globals).await?;
+    notes::show_new(globals, &connection).await;
     if !only.is_empty() {
         reading.builds.retain(|service, _| only.contains(service));
     }

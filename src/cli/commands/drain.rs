@@ -15,7 +15,8 @@ use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, person, wait_until};
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, wait_until};
+use crate::cli::operations::journal::operator;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 
@@ -120,7 +121,7 @@ pub async fn run(
     let (verb, change, (mut moved, staying)) = if arguments.undo {
         ("end the drain of", DocumentChange::Unset { path }, (BTreeSet::new(), BTreeSet::new()))
     } else {
-        let value = json!({"by": person(), "at": wall_clock()});
+        let value = json!({"by": operator(), "at": wall_clock()});
         ("drain", DocumentChange::Set { path, value }, services_on(&client.apps().await?, &node))
     };
     let request = WriteRequest { note: format!("{verb} {node}"), changes: vec![change] };

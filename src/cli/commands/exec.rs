@@ -7,12 +7,13 @@ use clap::Args;
 use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecRequest, JsonLines};
 use raptor_machines::ssh::shell::quote_all;
-use raptor_model::{Selector, Status};
+use raptor_model::{EventKind, Selector, Status};
 use serde::Serialize;
 
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::journal::{Session, program_name};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, ExecPrinter, OutputText, Report, Text, unless_closed};
 
@@ -107,9 +108,12 @@ struct ExecPlan {
 
 impl Report for ExecPlan {
     fn text(&self, text: &mut Text) {
-        let place = if self.on.is_empty() { "all members".to_owned() } else { self.on.to_string() };
-        text.line(format!("run on {place}: {}", quote_all(&self.argv)));
+        text.line(format!("run on {}: {}", place(&self.on), quote_all(&self.argv)));
     }
+}
+
+fn place(on: &Selector) -> String {
+    if on.is_empty() { "all members".to_owned() } else { on.to_string() }
 }
 
 pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandResult<'_> {
@@ -117,6 +121,8 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
     let timeout_ms = u64::try_from(arguments.timeout.as_millis())
         .map_err(|_| CliError::usage("--timeout is too long"))?;
     check_order(&arguments.argv)?;
+    let program = program_name(arguments.argv.first().map_or("", String::as_str));
+    let session = Session { kind: EventKind::Exec, place: place(&on), program };
     let argv = in_shell(arguments.argv);
     let connection = agent::open(globals).await?;
     Ok(Outcome::change(ExecPlan { argv: argv.clone(), on: on.clone() }, async move {
@@ -125,7 +131,12 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
             globals.note("standard input is ignored; `raptor exec -i` passes it to the programs");
         }
         let request = ExecRequest { on, argv, timeout_ms, input };
-        stream(globals, &connection, request).await.map(Outcome::Ended)
+        let mut printer = ExecPrinter::new(globals.format.is_json());
+        let work = async {
+            let status = stream(globals, &connection, request, &mut printer).await?;
+            Ok((status, printer.failures()))
+        };
+        session.run_with_outcome(&connection.client, work).await.map(Outcome::Ended)
     }))
 }
 
@@ -133,11 +144,11 @@ async fn stream(
     globals: &GlobalOptions,
     connection: &Connection,
     request: ExecRequest,
+    printer: &mut ExecPrinter,
 ) -> Result<ExitStatus, CliError> {
     let on = request.on.clone();
     let mut events = connection.client.lines(&request).await?;
-    let mut printer = ExecPrinter::new(globals.format.is_json());
-    match print_events(&mut events, &mut printer).await {
+    match print_events(&mut events, printer).await {
         Err(error) if error.kind() == ErrorKind::ClosedPipe => {
             return Ok(printer.exit_status_so_far());
         }
@@ -148,7 +159,7 @@ async fn stream(
             .with_hint("`raptor members` lists all members"));
     }
     unless_closed(write(&printer.end()))?;
-    print_left_out(globals, connection, &on, &printer).await;
+    print_left_out(globals, connection, &on, printer).await;
     Ok(printer.exit_status())
 }
 

@@ -1,6 +1,8 @@
 //! `raptor join`
 
 use clap::Args;
+use raptor_api::ApiClient;
+use raptor_model::EventKind;
 use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
@@ -8,6 +10,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::join::{self, JoinOptions};
+use crate::cli::operations::journal::{self, Deed};
 use crate::cli::operations::machines::{self, RunReport};
 use crate::cli::outcome::CommandResult;
 use crate::cli::terminal;
@@ -45,6 +48,12 @@ pub async fn run(
         let settings = machines::settings(globals, &known);
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let report = RunReport::from(join::join(globals, &request, &executor).await?);
+        if let (Ok(client), [joined]) = (ApiClient::new(&globals.agent_socket()), &*report.outcomes)
+        {
+            let text = format!("took over {} with `raptor join`", joined.machine);
+            journal::record(&client, vec![Deed::new(EventKind::Machine, &joined.machine, &text)])
+                .await;
+        }
         Ok(report.with_members(globals, None).await.into())
     }))
 }

@@ -25,12 +25,14 @@ pub mod about;
 pub mod agent;
 pub mod artefact;
 pub mod backup;
+pub mod chat;
 pub mod clean;
 pub mod compute;
 pub mod config;
 pub mod context;
 pub mod deploy;
 pub mod drain;
+pub mod events;
 pub mod exec;
 pub mod image;
 pub mod join;
@@ -81,6 +83,8 @@ fn entry(command: Command) -> Entry {
 
         Command::Status(arguments) => Entry::new(arguments, status::status),
         Command::Plan(arguments) => Entry::new(arguments, status::plan),
+        Command::Events(arguments) => Entry::new(arguments, events::run),
+        Command::Chat(arguments) => Entry::new(arguments, chat::run),
         Command::Config(command) => Entry::new(command, config::run).unchecked(),
         Command::Secret(command) => Entry::new(command, secret::run),
         Command::Backup(arguments) => Entry::new(arguments, backup::run),
@@ -108,16 +112,8 @@ fn entry(command: Command) -> Entry {
             ..Entry::interruptible(command, compute::run)
         },
         Command::Artefact(command) => Entry::new(command, artefact::run),
-        Command::Agent(AgentCommand::Start(it)) | Command::Start(it) => {
-            Entry::blocking(it, start::run).unchecked()
-        }
-        Command::Agent(AgentCommand::Task(it)) => Entry::stateless(move |_| agent::run_task(&it)),
-        Command::Agent(command) => Entry {
-            handles_interrupt: true,
-            is_local: command.is_local(),
-            is_daemon: command.is_daemon(),
-            ..Entry::new(command, agent::run).unchecked()
-        },
+        Command::Agent(command) => agent_entry(command),
+        Command::Start(it) => agent_entry(AgentCommand::Start(it)),
         Command::Completion(it) => Entry::stateless(move |_| about::completion(&it)),
         Command::Version(_) => {
             Entry::stateless(|style| print_report(&about::Version::own(), style))
@@ -136,6 +132,19 @@ fn net_entry(command: NetCommand) -> Entry {
         NetCommand::Forward(it) => Entry::new(it, ports::forward),
         NetCommand::Proxy(it) => Entry::new(it, ports::proxy),
         NetCommand::Relay(it) => Entry::blocking(it, net::relay),
+    }
+}
+
+fn agent_entry(command: AgentCommand) -> Entry {
+    match command {
+        AgentCommand::Start(it) => Entry::blocking(it, start::run).unchecked(),
+        AgentCommand::Task(it) => Entry::stateless(move |_| agent::run_task(&it)),
+        command => Entry {
+            handles_interrupt: true,
+            is_local: command.is_local(),
+            is_daemon: command.is_daemon(),
+            ..Entry::new(command, agent::run).unchecked()
+        },
     }
 }
 

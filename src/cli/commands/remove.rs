@@ -2,7 +2,7 @@
 
 use clap::Args;
 use raptor_api::request::GetSshInfo;
-use raptor_model::Name;
+use raptor_model::{EventKind, Name};
 use raptor_planner::machines::remove::DestroyRequest;
 use serde::Serialize;
 
@@ -13,6 +13,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::compute_types::destroy_leftovers;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::journal::{self, Deed};
 use crate::cli::operations::machines;
 use crate::cli::operations::removal::{self, Removal};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -62,7 +63,7 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let node = arguments.node;
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
-    let id = connection.client.call(&GetSshInfo { node: node.clone() }).await?.node;
+    let member = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
     let members = connection.client.members().await?;
     if members.len() == 1 {
         return Err(CliError::user(format!("{node} is the last member of the cluster"))
@@ -74,7 +75,7 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
         confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
         // An agent that evicts itself stops soon: maybe before the others have the change, or in the middle
         // of the next command.
-        let other = if id == connection.status.node {
+        let other = if member.node == connection.status.node {
             agent::prefer_another(globals, &connection).await
         } else {
             None
@@ -84,7 +85,16 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
             let is_member = members.iter().any(|member| member.id == status.node);
             is_member && status.document_updates > 0 && !status.may_be_cut_off()
         });
-        other.as_ref().unwrap_or(&connection).client.evict(&node).await?;
+        let Connection { client, status, .. } = other.as_ref().unwrap_or(&connection);
+        let name = member.name.as_str();
+        let deed = |verb| vec![Deed::new(EventKind::Machine, name, &format!("{verb} {name}"))];
+        if member.node == status.node {
+            journal::record(client, deed("started to evict")).await;
+            client.evict(&node).await?;
+        } else {
+            client.evict(&node).await?;
+            journal::record(client, deed("evicted")).await;
+        }
         Ok(Evicted { evicted: node }.into())
     }))
 }

@@ -12,7 +12,7 @@ use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    FieldPath, Name, NodeId, SecretRecord, SecretRecords, Selector, Status, Timestamp,
+    EventKind, FieldPath, Name, NodeId, SecretRecord, SecretRecords, Selector, Status, Timestamp,
 };
 use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
 use raptor_store::secrets::{Decryptor, PROOF_SECRET, VALUE_SIZE_MAX};
@@ -24,6 +24,7 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::journal::{self, Deed};
 use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print};
@@ -143,6 +144,17 @@ impl Report for SetPlan {
 }
 
 #[derive(Debug, Serialize)]
+struct ReadPlan {
+    read: Name,
+}
+
+impl Report for ReadPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("read secret {}", self.read));
+    }
+}
+
+#[derive(Debug, Serialize)]
 struct SecretChanged {
     /// The note in the log.
     done: String,
@@ -174,7 +186,12 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
     match command {
         SecretCommand::Ls => Ok(rows(&records, &names(&document)).into()),
         SecretCommand::Get { name } => {
-            get(globals, &connection, &document, &name).map(|()| Outcome::ENDED)
+            if !records.contains_key(&name) {
+                return Err(unknown(&name, &records));
+            }
+            Ok(Outcome::change(ReadPlan { read: name.clone() }, async move {
+                get(globals, &connection, &document, &name).await.map(|()| Outcome::ENDED)
+            }))
         }
         SecretCommand::Set(arguments) => {
             let SecretSetArguments { name, select, note } = arguments;
@@ -258,23 +275,19 @@ fn check_settable(name: &Name) -> Result<(), CliError> {
 }
 
 /// Prints a value, if a key of this home can decrypt it.
-fn get(
+async fn get(
     globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
     name: &Name,
 ) -> Result<(), CliError> {
-    let records = secrets::records(document);
-    if !records.contains_key(name) {
-        return Err(unknown(name, &records));
-    }
-    let secrets = secrets::open(globals, document, connection.status.cluster_id)?;
-    let value = secrets(name.as_str()).map_err(|why| {
-        CliError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
+    let value =
+        secrets::read(globals, connection, document, name.as_str()).await?.map_err(|why| {
+            CliError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
             "run it as root on a member that can read the secret: `raptor secret ls -o json` lists \
              these members",
         )
-    })?;
+        })?;
     print(&value)?;
     // `$(...)` removes the line break again.
     if value.ends_with('\n') { Ok(()) } else { print("\n") }
@@ -310,7 +323,7 @@ async fn write<'a>(
     request: WriteRequest,
     set: Option<Name>,
 ) -> CommandResult<'a> {
-    connection.client.write(&request).await?;
+    journal::write_document(&connection.client, &request, None).await?;
     Ok(SecretChanged { done: request.note, set }.into())
 }
 
@@ -512,7 +525,9 @@ async fn replace_recovery_key(
         changes
             .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
         let note = "replace the recovery key".to_owned();
-        connection.client.write(&WriteRequest { note, changes }).await?;
+        let deed = Deed::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
+        journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(deed))
+            .await?;
         Ok(RecoveryKey { path: Some(path), public: Some(public) }.into())
     }))
 }

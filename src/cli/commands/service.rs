@@ -11,7 +11,8 @@ use raptor_api::{
     ApiClient, AppState, AppStatus, CertificateStatus, CommandRequest, DocumentChange, ServiceKind,
     ServiceReport, TaskReport, VolumeReport, VolumeRequest, WriteRequest,
 };
-use raptor_model::{FieldPath, Name, Revision, SecretRecord, Timestamp};
+use raptor_machines::ssh::shell::quote_all;
+use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_store::document::{CERTIFICATES, SECRETS};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -27,6 +28,7 @@ use crate::cli::operations::apps::change::{
 };
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, ServiceSelector, Waited, wait_until};
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::journal::{self, Deed, Session, program_name};
 use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{describe, own_volumes};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -189,9 +191,7 @@ pub async fn run(
                 services.iter().flat_map(|service| service.tasks.clone()).collect();
             Ok(tasks.into())
         }
-        ServiceCommand::Exec(arguments) => {
-            exec(&changer.client, &apps, arguments).await.map(Outcome::Ended)
-        }
+        ServiceCommand::Exec(arguments) => exec(changer.client, &apps, arguments),
         ServiceCommand::Restart(one) => {
             Ok(changer.change(restart(one.target.find_service(&apps)?)?))
         }
@@ -269,12 +269,20 @@ impl Report for Vec<TaskReport> {
     }
 }
 
-async fn exec(
-    client: &ApiClient,
+impl Report for CommandRequest {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("run in {}/{}: {}", self.app, self.target, quote_all(&self.argv)));
+    }
+}
+
+fn exec<'a>(
+    client: ApiClient,
     apps: &[AppStatus],
     arguments: ServiceExecArguments,
-) -> Result<ExitStatus, CliError> {
-    let (app, service) = arguments.target.find_service(apps)?;
+) -> CommandResult<'a> {
+    let target @ (app, service) = arguments.target.find_service(apps)?;
+    let program = program_name(arguments.argv.first().map_or("", String::as_str));
+    let session = Session { kind: EventKind::Exec, place: name_of(target), program };
     let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     let request = CommandRequest {
         app: app.app.clone(),
@@ -282,8 +290,11 @@ async fn exec(
         argv: arguments.argv,
         has_terminal,
     };
-    let command = client.call(&request).await?;
-    terminal::run(client, &command.node.to_string(), command.argv).await
+    Ok(Outcome::change(request.clone(), async move {
+        let command = client.call(&request).await?;
+        let node = command.node.to_string();
+        session.run(&client, terminal::run(&client, &node, command.argv)).await.map(Outcome::Ended)
+    }))
 }
 
 impl Report for ServiceChanged {
@@ -385,9 +396,10 @@ impl Changer {
                 "move its volume with `raptor volume backup` and `raptor volume restore --node MEMBER`",
             ));
         }
-        let note = format!("move {name} to {}", member.name);
+        let rest = format!(" to {}", member.name);
+        let words = (["move", "moved"], rest.as_str());
         let write =
-            ServiceWrite::new(target, note, ("moves", Some(json!(member.node))), move |now| {
+            ServiceWrite::new(target, words, ("moves", Some(json!(member.node))), move |now| {
                 now.ready >= now.replicas
                     && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
             });
@@ -440,7 +452,9 @@ impl Changer {
                 let question = format!("remove {app} and delete its data: {}", describe(&deleted));
                 confirm(globals, &question).await?;
             }
-            client.write(&request).await?;
+            let data = if deleted.is_empty() { "" } else { " with its data" };
+            let deed = Deed::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
+            journal::write_document(&client, &request, Some(deed)).await?;
             let mut warned = BTreeSet::new();
             let is_gone = |apps: &[AppStatus]| {
                 let Some(left) = apps.iter().find(|known| known.app == app) else {

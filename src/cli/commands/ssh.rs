@@ -14,7 +14,7 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_machines::ssh::{KnownHosts, SecretFile};
-use raptor_model::{Name, Status};
+use raptor_model::{EventKind, Name, Status};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -22,7 +22,8 @@ use tokio::net::TcpStream;
 use crate::cli::connect::{Connection, Endpoint, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::secrets;
+use crate::cli::operations::journal::{Session, program_name};
+use crate::cli::operations::{notes, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 use crate::cli::terminal::{self, SshResult};
@@ -108,7 +109,9 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandRes
         Some(node) => node.clone(),
         None => first_alive(globals, &connection).await?,
     };
-    let info = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
+    let request = GetSshInfo { node: node.clone() };
+    let info =
+        tokio::join!(connection.client.call(&request), notes::show_new(globals, &connection)).0?;
     let direct = match info.port {
         Some(port) => first_reachable(&info.hosts, port).await,
         None => None,
@@ -119,7 +122,13 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandRes
     }
     let planned = Rc::clone(&login);
     Ok(Outcome::change_with(async move { Ok(planned.plan(globals).await?.into()) }, async move {
-        login.open(globals, &node).await.map(Outcome::Ended)
+        let (place, program) =
+            (login.info.name.to_string(), program_name(&login.arguments.argv.join(" ")));
+        let session = Session { kind: EventKind::Ssh, place, program };
+        session
+            .run(&login.connection.client, Box::pin(login.open(globals, &node)))
+            .await
+            .map(Outcome::Ended)
     }))
 }
 

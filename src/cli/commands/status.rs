@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::cli::connect::reconnect_members::introduce;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::notes;
 use crate::cli::operations::status::{ClusterStatus, service_problems};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
@@ -40,7 +41,8 @@ impl Report for ClusterStatus {
 
 pub async fn status(globals: &GlobalOptions, _: StatusArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
-    Ok(ClusterStatus::read(&connection.client, connection.status).await.into())
+    let reading = ClusterStatus::read(&connection.client, connection.status.clone());
+    Ok(tokio::join!(reading, notes::show_new(globals, &connection)).0.into())
 }
 
 /// The status for people. `is_settled` is true if the fleet needs no changes.

@@ -279,7 +279,7 @@ async fn back_up(
     arguments: &CopyArguments,
 ) -> Result<VolumeBackup, CliError> {
     let document = connection.client.document().await?;
-    let target = open_target(globals, connection, &document, arguments)?;
+    let target = open_target(globals, connection, &document, arguments).await?;
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let recipients = recovery_key::recipients(&document).map_err(|error| failed(&error))?;
     if recipients.is_empty() {
@@ -320,7 +320,7 @@ async fn restore(
     let document = client.document().await?;
     let uses = uses(&records(&document), &arguments.name);
     let volumes = client.call(&ListVolumes).await?;
-    let target = open_target(globals, &connection, &document, &arguments)?;
+    let target = open_target(globals, &connection, &document, &arguments).await?;
     let file = target.file.as_ref().ok_or_else(|| {
         CliError::usage("the backup's file is missing: write its whole name, which ends in .raptor")
     })?;
@@ -423,7 +423,7 @@ fn move_changes(uses: &[AppVolume], new: NodeId) -> Vec<DocumentChange> {
     moved.map(change).collect()
 }
 
-fn open_target(
+async fn open_target(
     globals: &GlobalOptions,
     connection: &Connection,
     document: &serde_json::Value,
@@ -432,10 +432,10 @@ fn open_target(
     let config = configuration::loaded(globals, Some(document))?.config;
     let credentials = match &arguments.secret {
         Some(name) => {
-            let secrets = secrets::open(globals, document, connection.status.cluster_id)?;
-            let text = secrets(name).map_err(|why| {
-                CliError::user(format!("the secret {name:?} cannot be used: {why}"))
-            })?;
+            let text =
+                secrets::read(globals, connection, document, name).await?.map_err(|why| {
+                    CliError::user(format!("the secret {name:?} cannot be used: {why}"))
+                })?;
             Some(Credentials::new(&text))
         }
         None => backup::credentials(arguments.credentials_file.as_ref())?,

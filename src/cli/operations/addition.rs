@@ -171,9 +171,9 @@ impl Addition {
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let jobs = machine_jobs(plan, &known.world.machines, wall_clock());
         let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
-        let built = executor
-            .build(jobs, known.connection.as_ref().map(|connection| connection.client.clone()))
-            .await?;
+        let client = known.connection.as_ref().map(|connection| connection.client.clone());
+        machines::record_start(client.as_ref(), "add", plan).await;
+        let built = executor.build(jobs, client).await?;
         for note in &built.notes {
             globals.note(note);
         }
@@ -183,6 +183,8 @@ impl Addition {
             initial_settings::write(globals, built.client.as_ref()).await;
             print_recovery_key(globals, &built);
         }
+        machines::record_outcomes(built.client.as_ref(), ["created", "took over"], &built.outcomes)
+            .await;
         let (hooks, members) = (&known.config.hooks, built.members);
         run_hooks(globals, hooks, &records, &built.outcomes, members.as_deref()).await;
         drop(founding);

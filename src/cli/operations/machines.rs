@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use raptor_api::ApiClient;
 use raptor_machines::config::Home;
 use raptor_machines::executor::{
     self, ExecutorContext, ExecutorSettings, MachineExecutor, MachineFailure, MachineOutcome,
 };
-use raptor_model::{Member, Plan};
+use raptor_model::{EventKind, Member, Plan};
 use raptor_sys::files::OWN_PROGRAM;
 use serde::Serialize;
 
@@ -15,6 +16,7 @@ use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
+use crate::cli::operations::journal::{self, Deed};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::progress::progress;
@@ -33,6 +35,30 @@ pub fn change<'a>(
         }
         perform(plan).await
     })
+}
+
+/// Records a plan before it runs, so that a command that is killed leaves a trace.
+pub async fn record_start(client: Option<&ApiClient>, command: &str, plan: &Plan) {
+    let Some(client) = client else { return };
+    let steps: Vec<String> = plan.steps.iter().map(|step| step.action.to_string()).collect();
+    let text = format!("started to {command} machines: {}", steps.join(", "));
+    journal::record(client, vec![Deed::new(EventKind::Machine, "", &text)]).await;
+}
+
+/// Records for each machine what was done. `verbs` are for one that raptor creates, and for an existing one.
+pub async fn record_outcomes(
+    client: Option<&ApiClient>,
+    verbs: [&str; 2],
+    outcomes: &[MachineOutcome],
+) {
+    let Some(client) = client else { return };
+    let deed = |MachineOutcome { machine, is_adopted, failure, .. }: &MachineOutcome| {
+        let text = format!("{} {machine}", verbs[usize::from(*is_adopted)]);
+        // Only the step: the output of a module may contain a secret.
+        let step = failure.as_ref().map(|failure| executor::failed_step(&failure.error));
+        Deed::new(EventKind::Machine, machine, &text).with_error(step.as_deref())
+    };
+    journal::record(client, outcomes.iter().map(deed).collect()).await;
 }
 
 impl Report for Plan {

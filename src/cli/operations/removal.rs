@@ -125,8 +125,14 @@ impl Removal {
             uninstalls: self.uninstalls,
             own: known.own(globals),
         };
+        let command = if self.uninstalls { "destroy" } else { "prune" };
+        // A journal ends with its cluster.
+        let recorder = client.clone().filter(|_| !context.ends_cluster);
+        machines::record_start(recorder.as_ref(), command, plan).await;
         let outcomes = executor.destroy_all(&context, client).await;
         let unreached = known.forget(globals, plan, &outcomes);
+        let verbs = if self.uninstalls { ["destroyed", "evicted"] } else { ["pruned"; 2] };
+        machines::record_outcomes(recorder.as_ref(), verbs, &outcomes).await;
         let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
         results.extend(unreached.iter().map(|endpoint| unreached_host(endpoint, &known.cluster)));
         Ok(results.into())

@@ -9,8 +9,8 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::recovery_key;
 use raptor_model::{
-    AppRecord, ClusterId, FieldPath, Member, Name, NodeId, Role, SecretRecord, SecretRecords,
-    Selector,
+    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, Role, SecretRecord,
+    SecretRecords, Selector,
 };
 use raptor_planner::machines::RecipientCandidate;
 use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::journal::{self, Deed};
 
 /// The change that stores `text` as the only value of the secret `record`.
 pub async fn sealed(
@@ -123,6 +124,22 @@ fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>)
         }
         search(value, &path, name, found);
     }
+}
+
+/// Opens a secret that the person has asked for, and records that. The inner error says why no key fits.
+pub async fn read(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    document: &Value,
+    name: &str,
+) -> Result<Result<zeroize::Zeroizing<String>, String>, CliError> {
+    let value = open(globals, document, connection.status.cluster_id)?(name);
+    if !globals.dry_run {
+        let deed = Deed::new(EventKind::Secret, name, &format!("read secret {name}"));
+        let error = value.as_ref().err().map(String::as_str);
+        journal::record(&connection.client, vec![deed.with_error(error)]).await;
+    }
+    Ok(value)
 }
 
 /// Opens the secrets of `document` with the keys of this home.

@@ -84,6 +84,12 @@ impl ExecPrinter {
         }
     }
 
+    /// On how many members it has not succeeded; none if it has on all.
+    pub fn failures(&self) -> Option<String> {
+        let failed = self.targets.values().filter(|target| target.success != Some(true)).count();
+        (failed > 0).then(|| format!("on {failed} of {} members", self.targets.len()))
+    }
+
     /// The exit status when nobody reads the output any more: 3 if a run has failed so far.
     pub fn exit_status_so_far(&self) -> ExitStatus {
         if self.targets.values().any(|target| target.success == Some(false)) {

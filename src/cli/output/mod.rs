@@ -1,5 +1,6 @@
 //! Prints results on standard output, and everything else on standard error; formats tables and durations.
 
+pub mod events;
 pub mod exec;
 pub mod members;
 pub mod progress;

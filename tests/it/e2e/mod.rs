@@ -7,6 +7,7 @@
 
 mod artefacts;
 mod backups;
+mod chat;
 pub(crate) mod configuration;
 pub(crate) mod conflicting_writes;
 mod crash;

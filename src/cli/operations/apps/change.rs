@@ -7,14 +7,15 @@ use std::collections::BTreeSet;
 
 use raptor_api::deploy::{self, DeployResult, app_path};
 use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
-use raptor_model::{AppRecord, Attempt, Deploy, Progress, Revision};
+use raptor_model::{AppRecord, Attempt, Deploy, EventKind, Progress, Revision};
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, person, wait_until};
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, wait_until};
+use crate::cli::operations::journal::{self, Deed, operator};
 
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
@@ -27,14 +28,16 @@ pub struct ServiceWrite {
     app: String,
     service: String,
     pub request: WriteRequest,
+    deed: Deed,
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
 
 impl ServiceWrite {
-    /// Sets the service's entry in `section` of the app's record, or removes it.
+    /// Sets the service's entry in `section` of the app's record, or removes it. `verbs` are for the plan
+    /// and for the journal; `rest` follows the service's name in both.
     pub fn new(
         (app, service): AppService<'_>,
-        note: String,
+        ([verb, past], rest): ([&str; 2], &str),
         (section, value): (&str, Option<Value>),
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
     ) -> Self {
@@ -43,11 +46,13 @@ impl ServiceWrite {
             Some(value) => DocumentChange::Set { path, value },
             None => DocumentChange::Unset { path },
         };
-        let request = WriteRequest { note, changes: vec![change] };
+        let name = name_of((app, service));
+        let request = WriteRequest { note: format!("{verb} {name}{rest}"), changes: vec![change] };
         Self {
             app: app.app.clone(),
             service: service.service.clone(),
             request,
+            deed: Deed::new(EventKind::Deploy, &app.app, &format!("{past} {name}{rest}")),
             is_done: Box::new(is_done),
         }
     }
@@ -59,7 +64,7 @@ impl ServiceWrite {
         interrupt: &Interrupt,
     ) -> Result<ServiceChanged, CliError> {
         let name = format!("{}/{}", self.app, self.service);
-        client.write(&self.request).await?;
+        journal::write_document(client, &self.request, Some(self.deed.clone())).await?;
         let mut note = String::new();
         let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
             let app = apps.iter().find(|app| app.app == self.app);
@@ -74,8 +79,12 @@ impl ServiceWrite {
         match waiting.await? {
             Waited::Done(service) => Ok(ServiceChanged { name, service: service? }),
             Waited::Interrupted => Err(interrupted()),
-            Waited::TimedOut => Err(CliError::user(format!("{name} is not ready: {note}"))
-                .with_hint(format!("`raptor logs {name}` shows what it writes"))),
+            Waited::TimedOut => {
+                let why = format!("{name} is not ready: {note}");
+                journal::record(client, vec![self.deed.clone().with_error(Some(&why))]).await;
+                Err(CliError::user(why)
+                    .with_hint(format!("`raptor logs {name}` shows what it writes")))
+            }
         }
     }
 }
@@ -83,31 +92,32 @@ impl ServiceWrite {
 pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
     let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = target.1.tasks.iter().map(|task| task.id.to_string()).collect();
-    let note = format!("restart {}", name_of(target));
-    Ok(ServiceWrite::new(target, note, ("restarts", Some(json!(nonce))), move |now| {
+    let words = (["restart", "restarted"], "");
+    Ok(ServiceWrite::new(target, words, ("restarts", Some(json!(nonce))), move |now| {
         now.ready >= now.replicas
             && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
     }))
 }
 
 pub fn stop(target: AppService<'_>) -> ServiceWrite {
-    let note = format!("stop {}", name_of(target));
-    ServiceWrite::new(target, note, ("stopped", Some(json!(true))), |now| {
+    let words = (["stop", "stopped"], "");
+    ServiceWrite::new(target, words, ("stopped", Some(json!(true))), |now| {
         now.replicas == 0 && now.tasks.is_empty()
     })
 }
 
 pub fn start(target: AppService<'_>) -> ServiceWrite {
-    let note = format!("start {}", name_of(target));
-    ServiceWrite::new(target, note, ("stopped", None), |now| {
+    let words = (["start", "started"], "");
+    ServiceWrite::new(target, words, ("stopped", None), |now| {
         now.replicas > 0 && now.ready >= now.replicas
     })
 }
 
 pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
     let tasks = if count == 1 { "task" } else { "tasks" };
-    let note = format!("scale {} to {count} {tasks}", name_of(target));
-    ServiceWrite::new(target, note, ("scale", Some(json!(count))), move |now| {
+    let rest = format!(" to {count} {tasks}");
+    let words = (["scale", "scaled"], rest.as_str());
+    ServiceWrite::new(target, words, ("scale", Some(json!(count))), move |now| {
         now.replicas == count && now.ready == count && now.tasks.len() == count as usize
     })
 }
@@ -165,7 +175,7 @@ impl Rollback {
         };
         let attempt = deploy::attempt_name(Some(&record), &revision);
         let changes =
-            deploy::desire(&app, &attempt, &Deploy { by: person(), at: wall_clock() }).into();
+            deploy::desire(&app, &attempt, &Deploy { by: operator(), at: wall_clock() }).into();
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })
     }
@@ -178,8 +188,12 @@ impl Rollback {
         interrupt: &Interrupt,
     ) -> Result<RolledBack, CliError> {
         let Self { app, revision, attempt, request } = self;
-        client.write(&request).await?;
+        let deed = |verb| {
+            Deed::new(EventKind::Rollback, &app, &format!("{verb} {app} back to {revision}"))
+        };
+        journal::write_document(client, &request, Some(deed("started to roll"))).await?;
         let outcome = follow(client, &app, &attempt, progress, interrupt).await?;
+        journal::record(client, vec![deed("rolled").with_error(outcome.error.as_deref())]).await;
         match outcome.error {
             Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
             None => Ok(RolledBack { app, result: outcome.result, revision }),

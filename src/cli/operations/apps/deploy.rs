@@ -15,7 +15,9 @@ use raptor_api::{
 };
 use raptor_compose::{Content, LocalPath, ProjectFiles, Reading};
 use raptor_model::service::{CarriedFile, FolderOwner};
-use raptor_model::{AppRecord, AppSpec, Attempt, Deploy, Name, Progress, Revision, SecretRecord};
+use raptor_model::{
+    AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, Progress, Revision, SecretRecord,
+};
 use raptor_planner::services::{ServiceChange, Step, changes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::sha256;
@@ -26,7 +28,8 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{LocalImage, person, pin_images, push_image};
+use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
+use crate::cli::operations::journal::{self, Deed, operator};
 use crate::cli::operations::secrets;
 
 /// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
@@ -114,7 +117,7 @@ impl Deployment {
         let first = record.as_ref().and_then(|record| record.node);
         let first = first.filter(|node| members.iter().any(|member| member.id == *node));
         let node = first.unwrap_or(connection.status.node);
-        let by = Deploy { by: person(), at: wall_clock() };
+        let by = Deploy { by: operator(), at: wall_clock() };
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
         // A removal is a change: a number that was set by hand ends with a file that names one.
         let is_same = writes.is_empty()
@@ -200,7 +203,9 @@ impl Deployment {
         }
         let note = format!("deploy {app} {}", self.attempt.revision());
         let request = WriteRequest { note, changes: [self.writes.clone(), volumes].concat() };
-        client.write(&request).await?;
+        let revision = self.attempt.revision();
+        let deed = |verb| Deed::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
+        journal::write_document(client, &request, Some(deed("started to deploy"))).await?;
         if detach {
             return Ok(self.result(
                 DeployOutcome { result: DeployResult::Started, status: None, error: None },
@@ -214,7 +219,10 @@ impl Deployment {
                 && self.plan().await.is_ok_and(|plan| {
                     plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
                 });
-        Ok(self.result(outcome, has_no_member))
+        let deployed = self.result(outcome, has_no_member);
+        let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
+        journal::record(client, vec![deed("deployed").with_error(error)]).await;
+        Ok(deployed)
     }
 
     fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {

@@ -26,12 +26,6 @@ pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, CliErr
     Ok(apps)
 }
 
-pub fn person() -> String {
-    let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
-    let user = user.unwrap_or_else(|_| "somebody".to_owned());
-    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
-}
-
 /// An app or one of its services, as the user wrote it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSelector {

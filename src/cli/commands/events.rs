@@ -1,0 +1,295 @@
+//! `raptor events`
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Args, Subcommand};
+use raptor_api::request::ListEvents;
+use raptor_api::{AppStatus, Update, WatchRequest};
+use raptor_model::{Event, EventKind, Member, Name, NewEvent, Timestamp};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::connect::{ClusterWatch, Connection, WatchItem, agent};
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::journal;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text, print_line, printable};
+
+const KINDS: [&str; 9] =
+    ["note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban"];
+
+/// The watch begins with so many events, to cover the time since the list was read.
+const OVERLAP: usize = 500;
+
+/// Show who did what: machines, deploys, secrets, exec, ssh and notes
+///
+/// Every member keeps the journal of the last 30 days. The name of a person is their own claim; only the
+/// member that signed an event is proven, and `-o wide` shows it. With `-f -o json`, each line is an event,
+/// or a change of a member or a service.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor events --since 2h
+  raptor events --kind secret --since 2026-03-01
+  raptor events -f -o json        for programs, with changes of members and services
+  raptor events send flush-cache shop")]
+pub struct EventsArguments {
+    #[command(subcommand)]
+    pub command: Option<EventsCommand>,
+
+    /// Wait for new events
+    #[arg(short, long)]
+    pub follow: bool,
+
+    /// Only events of this kind
+    #[arg(long, value_parser = PossibleValuesParser::new(KINDS).try_map(parse_kind))]
+    pub kind: Option<EventKind>,
+
+    /// Only events since then: 10m, 2026-03-01, 2026-03-01T14:00:00+01:00 or Unix time; UTC by default
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, wall_clock()))]
+    pub since: Option<Timestamp>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum EventsCommand {
+    /// Send an event of your own, which runs the hook user_event once on each member
+    ///
+    /// A member that is away runs the hook if it returns within a day. The payload stays in the journal, so
+    /// it must not be a secret.
+    #[command(after_long_help = "Examples:
+  raptor events send reload
+  raptor events send flush-cache shop")]
+    Send {
+        /// Name of the event
+        name: Name,
+        /// Text for the hooks
+        payload: Option<String>,
+    },
+}
+
+fn parse_kind(kind: String) -> Result<EventKind, serde_json::Error> {
+    serde_json::from_value(Value::String(kind))
+}
+
+/// The forms of `docker logs --since`.
+fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let unix = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let ago =
+        || Some(now.as_millis().saturating_sub(millis(humantime::parse_duration(text).ok()?)));
+    let time =
+        unix.map(millis).or_else(ago).or_else(|| parse_time(text)).map(Timestamp::from_millis);
+    time.ok_or_else(|| "write it as 10m, 2026-03-01 or 2026-03-01T14:00:00Z".to_owned())
+}
+
+/// RFC 3339, whose end may be missing, in milliseconds since 1970.
+fn parse_time(text: &str) -> Option<u64> {
+    const MIDNIGHT: &str = "T00:00:00";
+    let (date, time) = text.split_at_checked("2026-03-01".len())?;
+    let (time, zone) = time.split_at(time.find(['Z', '+', '-']).unwrap_or(time.len()));
+    let rest = MIDNIGHT.get(time.len()..).unwrap_or_default();
+    let local =
+        Timestamp::from(humantime::parse_rfc3339_weak(&format!("{date}{time}{rest}")).ok()?);
+    let minutes = match zone.split_once(':') {
+        None if ["", "Z"].contains(&zone) => 0,
+        None => return None,
+        Some((hours, minutes)) => {
+            let sign = if zone.starts_with('-') { -1 } else { 1 };
+            i64::from(hours.parse::<i8>().ok()?) * 60
+                + sign * i64::from(minutes.parse::<u8>().ok()?)
+        }
+    };
+    Some(local.as_millis().saturating_add_signed(-minutes * 60_000))
+}
+
+pub async fn run(globals: &GlobalOptions, arguments: EventsArguments) -> CommandResult<'_> {
+    let EventsArguments { command, follow: follows, kind, since } = arguments;
+    if let Some(EventsCommand::Send { name, payload }) = command {
+        if follows || kind.is_some() || since.is_some() {
+            return Err(CliError::usage("--follow, --kind and --since are not for `events send`"));
+        }
+        let payload = payload.unwrap_or_default();
+        return send(globals, journal::new_event(EventKind::User, name.as_str(), &payload)?).await;
+    }
+    let connection = agent::open(globals).await?;
+    let filter = ListEvents { kind, since, limit: None };
+    let events = connection.client.call(&filter).await?;
+    if follows { follow(globals, connection, &filter, events).await } else { Ok(events.into()) }
+}
+
+impl Report for NewEvent {
+    fn text(&self, text: &mut Text) {
+        text.line(printable(&match self.kind {
+            EventKind::Note => format!("write a note: {}", self.text),
+            _ => format!("send the event {} to all members", self.subject),
+        }));
+    }
+}
+
+/// Programs get the event. People need no answer.
+#[derive(Debug, Serialize)]
+struct Sent(Event);
+
+impl Report for Sent {
+    fn text(&self, _: &mut Text) {}
+}
+
+pub(super) async fn send(globals: &GlobalOptions, event: NewEvent) -> CommandResult<'_> {
+    let connection = agent::open(globals).await?;
+    Ok(Outcome::change(event.clone(), async move {
+        Ok(Sent(journal::send(globals, &connection, &event).await?).into())
+    }))
+}
+
+async fn follow<'a>(
+    globals: &GlobalOptions,
+    connection: Connection,
+    filter: &ListEvents,
+    history: Vec<Event>,
+) -> CommandResult<'a> {
+    let style = globals.style();
+    history.iter().try_for_each(|event| print_line(event, style))?;
+    let printed: BTreeSet<String> = history.into_iter().map(|event| event.content.id).collect();
+    let is_wanted = |event: &&Event| {
+        !printed.contains(&event.content.id)
+            && filter.kind.is_none_or(|kind| kind == event.content.kind)
+            && filter.since.is_none_or(|since| since <= event.time)
+    };
+    let observes = globals.format.is_json() && filter.kind.is_none();
+    let request = WatchRequest {
+        members: observes,
+        apps: observes,
+        events: Some(OVERLAP),
+        ..WatchRequest::default()
+    };
+    let mut watch = ClusterWatch::new(globals, connection, request);
+    let (mut members, mut services, mut is_lost) = (None, None, false);
+    loop {
+        let mut changes = Vec::new();
+        match watch.next().await {
+            WatchItem::Update(Update::Events(events)) => {
+                events.iter().filter(is_wanted).try_for_each(|event| print_line(event, style))?;
+            }
+            WatchItem::Update(Update::Members(now)) => {
+                changes = compare("member", &mut members, member_states(&now), wall_clock());
+            }
+            WatchItem::Update(Update::Apps(now)) => {
+                changes = compare("service", &mut services, service_states(&now), wall_clock());
+            }
+            WatchItem::Connected(connection) if is_lost => {
+                globals.note(&format!("connected to {}", connection.status.name));
+            }
+            WatchItem::Lost(error) => {
+                is_lost = true;
+                globals.note(&printable(&format!("{}; trying again", error.message())));
+            }
+            WatchItem::Update(_) | WatchItem::Connected(_) => {}
+        }
+        changes.iter().try_for_each(|change| print_line(change, style))?;
+    }
+}
+
+/// What this command has observed. It is not in the journal. Programs rely on the keys.
+#[derive(Debug, Serialize)]
+struct Change {
+    time: Timestamp,
+    /// `member` or `service`; no event has these kinds.
+    kind: &'static str,
+    subject: String,
+    /// Null while the subject does not exist.
+    before: Option<Value>,
+    after: Option<Value>,
+}
+
+impl Report for Change {
+    fn text(&self, _: &mut Text) {}
+}
+
+type States = BTreeMap<String, Value>;
+
+fn member_states(members: &[Member]) -> States {
+    let state = |it: &Member| (it.name.to_string(), json!({"id": it.id, "status": it.status}));
+    members.iter().map(state).collect()
+}
+
+fn service_states(apps: &[AppStatus]) -> States {
+    let mut states = States::new();
+    for AppStatus { app, state, revision, services, .. } in apps {
+        for it in services {
+            let state = json!({"state": state, "revision": revision, "ready": it.ready, "replicas": it.replicas});
+            states.insert(format!("{app}/{}", it.service), state);
+        }
+    }
+    states
+}
+
+/// Stores `now` in `last`, and returns the differences. The first states are no change.
+fn compare(
+    kind: &'static str,
+    last: &mut Option<States>,
+    now: States,
+    time: Timestamp,
+) -> Vec<Change> {
+    let before = last.as_ref().unwrap_or(&now);
+    let subjects: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
+    let change = |subject: &String| {
+        let (before, after) = (before.get(subject).cloned(), now.get(subject).cloned());
+        (before != after).then(|| Change { time, kind, subject: subject.clone(), before, after })
+    };
+    let changes = subjects.into_iter().filter_map(change).collect();
+    *last = Some(now);
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn since_is_a_duration_or_a_time() {
+        let now = Timestamp::from_millis(86_400_000);
+        for (text, expected) in [
+            ("1h30m", "1970-01-01T22:30:00.000Z"),
+            ("9years", "1970-01-01T00:00:00.000Z"),
+            ("60.5", "1970-01-01T00:01:00.500Z"),
+            ("2026-03-01", "2026-03-01T00:00:00.000Z"),
+            ("2026-03-01 14:05", "2026-03-01T14:05:00.000Z"),
+            ("2026-03-01T14:05:06.789Z", "2026-03-01T14:05:06.789Z"),
+            ("2026-03-01T14:00:00+01:00", "2026-03-01T13:00:00.000Z"),
+            ("2026-03-01-03:30", "2026-03-01T03:30:00.000Z"),
+        ] {
+            assert_eq!(parse_since(text, now).unwrap().to_string(), expected, "{text}");
+        }
+        for text in ["", "soon", "-5", "2026-13-01", "2026-03-01T14:00+1", "2026-03-0ñ"] {
+            assert!(parse_since(text, now).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_offered_kind_is_known() {
+        for kind in KINDS {
+            assert_eq!(json!(parse_kind(kind.to_owned()).unwrap()), kind);
+        }
+    }
+
+    #[test]
+    fn only_differences_to_the_last_states_are_changes() {
+        let mut last = None;
+        let mut next = |states: Value| {
+            let states = serde_json::from_value(states).unwrap();
+            json!(compare("member", &mut last, states, Timestamp::default()))
+        };
+        assert_eq!(next(json!({"a": 1, "b": 1, "c": 1})), json!([]));
+        let change = |subject, before, after| {
+            let time = Timestamp::default();
+            json!({"time": time, "kind": "member", "subject": subject, "before": before, "after": after})
+        };
+        let changes =
+            [change("b", Some(1), Some(2)), change("c", Some(1), None), change("d", None, Some(1))];
+        assert_eq!(next(json!({"a": 1, "b": 2, "d": 1})), json!(changes));
+        assert_eq!(next(json!({"a": 1, "b": 2, "d": 1})), json!([]));
+    }
+}
