@@ -192,7 +192,7 @@ impl JournalStore {
         for id in &self.journal.handled {
             put(&mut bytes, HANDLED, &id.to_le_bytes());
         }
-        // If this fails after the file was replaced, the old offsets show as damage and the events come again.
+        // It may fail after the file was replaced. Then the old offsets count as damage.
         self.must_rewrite = true;
         write_atomic(&self.path, &bytes)?;
         let entries = self.journal.all_series_mut().flat_map(|series| &mut series.entries);
