@@ -2,14 +2,13 @@
 //! Two share the caches, and the third has none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use raptor_model::TaskId;
 use serde_json::Value;
@@ -211,7 +210,7 @@ fn each_key_has_one_cache_and_only_those_of_a_dead_cache_move_until_it_returns()
     let (victim, hold) = (site.get(0, "/0").unwrap(), site.sandbox.path().join("hold"));
     fs::write(&hold, "").unwrap();
     Process::find(victim.pid).unwrap().kill();
-    site.round("just killed").unwrap();
+    site.round("killed").unwrap();
     let dead = victim.task.slot();
     site.wait_for_owners("one is dead", |owners| {
         all.iter().zip(owners).all(|(before, now)| (before == now) != (*before == dead))
