@@ -124,6 +124,7 @@ pub enum Command {
 
     Status(commands::status::StatusArguments),
     Plan(commands::status::PlanArguments),
+    Ui(commands::ui::UiArguments),
     Events(commands::events::EventsArguments),
     Chat(commands::chat::ChatArguments),
     #[command(subcommand)]

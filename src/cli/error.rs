@@ -177,6 +177,18 @@ impl CliError {
         self.kind
     }
 
+    /// The message with its details.
+    pub fn on_one_line(&self) -> String {
+        match self.details.as_slice() {
+            [] => self.message.clone(),
+            details => format!("{}: {}", self.message, details.join("; ")),
+        }
+    }
+
+    pub fn hint(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+
     pub fn exit_status(&self) -> ExitStatus {
         if self.kind == ErrorKind::ClosedPipe { ExitStatus::DONE } else { self.exit_status }
     }

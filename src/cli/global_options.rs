@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use raptor_machines::config::Home;
 use raptor_machines::ssh::SudoPassword;
+use raptor_machines::ssh::shell::quote;
 use raptor_model::Name;
 use serde_json::Value;
 
@@ -40,10 +41,7 @@ impl GlobalOptions {
             Some(home) => {
                 std::path::absolute(&home).map_err(|error| CliError::file("find", &home, &error))?
             }
-            None => default_home(rustix::process::geteuid().is_root(), |key| {
-                std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
-            })
-            .ok_or_else(|| {
+            None => own_default_home().ok_or_else(|| {
                 CliError::user("no home folder: neither XDG_STATE_HOME nor HOME is set")
                     .with_hint("choose one with --home DIR")
             })?,
@@ -70,6 +68,21 @@ impl GlobalOptions {
         let password = SudoPassword::new(terminal::ask("sudo password: ")?);
         self.sudo_password = Some(password.map_err(CliError::usage)?);
         Ok(())
+    }
+
+    /// How a command line for the same cluster begins, in the environment of this one.
+    pub fn command(&self) -> String {
+        let usual = variable("RAPTOR_HOME").or_else(own_default_home);
+        let home = (usual.as_ref() != Some(&self.home)).then(|| self.home.display().to_string());
+        let options = [
+            ("--home", home),
+            ("--connect", self.connect.as_ref().map(ToString::to_string)),
+            ("-c", self.cluster.as_ref().map(ToString::to_string)),
+        ];
+        let words = options
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!(" {name} {}", quote(&value?))));
+        format!("raptor{}", words.collect::<String>())
     }
 
     pub fn agent_socket(&self) -> PathBuf {
@@ -107,6 +120,14 @@ impl GlobalOptions {
             print_message(text);
         }
     }
+}
+
+fn variable(key: &str) -> Option<PathBuf> {
+    std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn own_default_home() -> Option<PathBuf> {
+    default_home(rustix::process::geteuid().is_root(), variable)
 }
 
 /// Default folder for raptor's state: the state folder of the XDG base directory specification. For

@@ -34,6 +34,7 @@ pub(crate) mod outcome;
 pub(crate) mod output;
 pub(crate) mod terminal;
 pub(crate) mod tunnel;
+pub(crate) mod ui;
 
 /// Parses the arguments, runs the command, and returns its exit code. Errors are printed only here.
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {

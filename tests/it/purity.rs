@@ -7,7 +7,11 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 7] = [
+const PURE: [&str; 11] = [
+    "src/cli/ui/board",
+    "src/cli/ui/guard",
+    "src/cli/ui/login",
+    "src/cli/ui/overview",
     "src/model",
     "src/compose",
     "src/planner",

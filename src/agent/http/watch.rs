@@ -44,6 +44,9 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, U
     if request.apps {
         topics.push(apps::follow(agent.clone()).map(Update::Apps).boxed());
     }
+    if let Some(latest) = request.events {
+        topics.push(agent.journal().follow(latest).map(Update::Events).boxed());
+    }
     let me = request.operator.clone().zip(request.activity.clone());
     if request.presence || me.is_some() {
         let is_wanted = request.presence;

@@ -53,6 +53,7 @@ pub mod ssh;
 pub mod start;
 pub mod status;
 pub mod ticket;
+pub mod ui;
 pub mod volume;
 
 fn entry(command: Command) -> Entry {
@@ -83,6 +84,7 @@ fn entry(command: Command) -> Entry {
 
         Command::Status(arguments) => Entry::new(arguments, status::status),
         Command::Plan(arguments) => Entry::new(arguments, status::plan),
+        Command::Ui(arguments) => Entry::blocking(arguments, ui::run),
         Command::Events(arguments) => Entry::new(arguments, events::run),
         Command::Chat(arguments) => Entry::new(arguments, chat::run),
         Command::Config(command) => Entry::new(command, config::run).unchecked(),

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use raptor_api::request::{GetMesh, OpenRelay};
-use raptor_api::{EchoReport, EchoRequest, LinkView, MeshView, RouteView};
-use raptor_model::{JumpHosts, LinkMode, Member, Name, SshDestination, Timestamp};
+use raptor_api::{LinkView, MeshView, RouteView};
+use raptor_model::{JumpHosts, LinkMode, Name, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
 use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
-use crate::cli::connect::{Connection, Endpoint, SshEndpoint, agent};
+use crate::cli::connect::{Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::probe::{self, PingAnswer, PingSummary, TraceHop, hop_table};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, bytes, print_line, printable, unless_closed};
 
@@ -184,26 +184,10 @@ fn timeout(text: &str) -> Result<Duration, String> {
     if timeout <= TIMEOUT_MAX { Ok(timeout) } else { Err("expected at most 1m".to_owned()) }
 }
 
-#[derive(Debug, Serialize)]
-struct PingAnswer<'a> {
-    address: Ipv6Addr,
-    error: Option<String>,
-    hops: Option<u8>,
-    node: &'a Name,
-    rtt_ms: Option<f64>,
-    sequence: u64,
-}
-
 impl Report for PingAnswer<'_> {
     fn text(&self, text: &mut Text) {
-        let what = match (self.rtt_ms.zip(self.hops), &self.error) {
-            (Some((rtt_ms, 1)), _) => format!("{rtt_ms:.2} ms over 1 link"),
-            (Some((rtt_ms, hops)), _) => format!("{rtt_ms:.2} ms over {hops} links"),
-            (None, Some(error)) => printable(error),
-            (None, None) => "no answer".to_owned(),
-        };
         if !text.is_quiet() {
-            text.line(format!("{} ({}): {}: {what}", self.node, self.address, self.sequence));
+            text.line(self);
         }
     }
 }
@@ -213,50 +197,9 @@ struct PingEnd {
     summary: PingSummary,
 }
 
-#[derive(Debug, Serialize)]
-struct PingSummary {
-    /// From 0 to 1.
-    loss: f64,
-    node: Name,
-    received: u64,
-    rtt_max_ms: Option<f64>,
-    rtt_mean_ms: Option<f64>,
-    rtt_min_ms: Option<f64>,
-    sent: u64,
-}
-
-impl PingSummary {
-    #[allow(clippy::cast_precision_loss)] // Counts of pings are far below 2^53.
-    fn new(node: Name, sent: u64, rtts_ms: &[f64]) -> Self {
-        let received = rtts_ms.len() as u64;
-        let rtts_ms = || rtts_ms.iter().copied();
-        Self {
-            loss: (sent - received) as f64 / sent.max(1) as f64,
-            node,
-            received,
-            rtt_max_ms: rtts_ms().reduce(f64::max),
-            rtt_mean_ms: (received > 0).then(|| rtts_ms().sum::<f64>() / received as f64),
-            rtt_min_ms: rtts_ms().reduce(f64::min),
-            sent,
-        }
-    }
-}
-
 impl Report for PingEnd {
     fn text(&self, text: &mut Text) {
-        let PingSummary { node, received, sent, .. } = &self.summary;
-        let lost = ((sent - received) * 100).checked_div(*sent).unwrap_or_default();
-        let mut line = format!("{node}: {received} of {sent} answered, {lost} % lost");
-        if let PingSummary {
-            rtt_min_ms: Some(min),
-            rtt_mean_ms: Some(mean),
-            rtt_max_ms: Some(max),
-            ..
-        } = self.summary
-        {
-            let _ = write!(line, "; min {min:.2} ms, mean {mean:.2} ms, max {max:.2} ms");
-        }
-        text.line(line);
+        text.line(&self.summary);
     }
 }
 
@@ -267,27 +210,16 @@ pub async fn ping(
 ) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let member = connection.member(&arguments.node).await?;
-    let request = EchoRequest {
-        node: member.id.to_string(),
-        ttl: None,
-        timeout_ms: u64::try_from(arguments.timeout.as_millis()).unwrap_or(u64::MAX),
-    };
     let (mut sent, mut rtts_ms) = (0, Vec::new());
     loop {
         let began = Instant::now();
-        let asking = connection.client.call(&request);
-        let EchoReport { answer, error, .. } = tokio::select! {
-            report = asking => report?,
+        let answer = tokio::select! {
+            answer = probe::ping(&connection.client, &member, sent + 1, arguments.timeout) => answer?,
             () = interrupt.raised() => break,
         };
         sent += 1;
-        let (measured, hops) = answer.map(|answer| (answer.rtt_ms, answer.hops)).unzip();
-        rtts_ms.extend(measured);
-        let (node, address) = (&member.name, member.address);
-        print_line(
-            &PingAnswer { address, error, hops, node, rtt_ms: measured, sequence: sent },
-            globals.style(),
-        )?;
+        rtts_ms.extend(answer.rtt_ms);
+        print_line(&answer, globals.style())?;
         if sent == arguments.count {
             break;
         }
@@ -303,12 +235,6 @@ pub async fn ping(
     }
     Ok(Outcome::Ended(if rtts_ms.is_empty() { ExitStatus::FAILED } else { ExitStatus::DONE }))
 }
-
-/// Time limit for a hop to answer, in milliseconds.
-const ANSWER_TIMEOUT_MS: u64 = 1_000;
-
-/// Silent hops in a row that end the trace.
-const SILENT_MAX: usize = 3;
 
 /// Show the route to a member, and the time to each hop
 ///
@@ -343,39 +269,10 @@ pub struct TraceArguments {
     pub max_hops: u8,
 }
 
-/// One member at one distance. The field names are part of the JSON output.
-#[derive(Debug, PartialEq, Serialize)]
-struct TraceHop {
-    /// Number of links from here.
-    #[serde(rename = "hop")]
-    distance: u8,
-    /// Name of the member that answered; null if none did.
-    node: Option<String>,
-    /// Its mesh address.
-    address: Option<std::net::Ipv6Addr>,
-    /// Round-trip time of each probe in milliseconds; null if no answer came.
-    rtts_ms: Vec<Option<f64>>,
-    /// True for the member that is the target of the trace.
-    is_end: bool,
-    error: Option<String>,
-}
-
-/// Probes hop by hop.
 pub async fn trace(globals: &GlobalOptions, arguments: TraceArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let member = connection.member(&arguments.node).await?;
-    let mut hops = Vec::new();
-    let mut silent = 0;
-    for distance in 1..=arguments.max_hops {
-        let found = probe(&connection, &member, distance, arguments.count).await?;
-        let is_over = found.iter().any(|hop| hop.is_end || hop.error.is_some());
-        silent = if found.iter().all(|hop| hop.node.is_none()) { silent + 1 } else { 0 };
-        hops.extend(found);
-        if is_over || silent == SILENT_MAX {
-            break;
-        }
-    }
-    Ok(hops.into())
+    Ok(probe::trace(&connection.client, &member, arguments.max_hops, arguments.count).await?.into())
 }
 
 impl Report for Vec<TraceHop> {
@@ -386,79 +283,6 @@ impl Report for Vec<TraceHop> {
     fn exit_status(&self) -> ExitStatus {
         if self.iter().any(|hop| hop.is_end) { ExitStatus::DONE } else { ExitStatus::FAILED }
     }
-}
-
-/// All members that answer at one distance; one row without a name if none does.
-async fn probe(
-    connection: &Connection,
-    member: &Member,
-    distance: u8,
-    count: u8,
-) -> Result<Vec<TraceHop>, CliError> {
-    let request = EchoRequest {
-        node: member.id.to_string(),
-        ttl: Some(distance),
-        timeout_ms: ANSWER_TIMEOUT_MS,
-    };
-    let mut hops: Vec<TraceHop> = Vec::new();
-    let mut lost = 0;
-    for _ in 0..count {
-        let report = connection.client.call(&request).await?;
-        if let Some(error) = report.error {
-            return Ok(vec![TraceHop { error: Some(error), ..silent_hop(distance) }]);
-        }
-        let Some(answer) = report.answer else {
-            lost += 1;
-            continue;
-        };
-        let name = answer.node.map_or_else(|| answer.address.to_string(), |name| name.to_string());
-        // The route may change meanwhile, so another member may answer.
-        let known = hops.iter_mut().find(|hop| hop.address == Some(answer.address));
-        match known {
-            Some(hop) => hop.rtts_ms.push(Some(answer.rtt_ms)),
-            None => hops.push(TraceHop {
-                distance: answer.hops,
-                node: Some(name),
-                address: Some(answer.address),
-                rtts_ms: vec![Some(answer.rtt_ms)],
-                is_end: answer.is_end,
-                error: None,
-            }),
-        }
-    }
-    if hops.is_empty() {
-        hops.push(silent_hop(distance));
-    }
-    if let Some(first) = hops.first_mut() {
-        first.rtts_ms.extend(std::iter::repeat_n(None, lost));
-    }
-    Ok(hops)
-}
-
-fn silent_hop(distance: u8) -> TraceHop {
-    TraceHop {
-        distance,
-        node: None,
-        address: None,
-        rtts_ms: Vec::new(),
-        is_end: false,
-        error: None,
-    }
-}
-
-fn hop_table(hops: &[TraceHop]) -> String {
-    let mut table = Table::new(["Hop", "Node", "Address", "RTT"]);
-    for hop in hops {
-        let shown = |rtt: &Option<f64>| rtt.map_or("*".to_owned(), |rtt| format!("{rtt:.2} ms"));
-        let rtts: Vec<String> = hop.rtts_ms.iter().map(shown).collect();
-        table.push([
-            hop.distance.to_string(),
-            hop.node.clone().unwrap_or_else(|| "*".to_owned()),
-            hop.address.map(|address| address.to_string()).unwrap_or_default(),
-            hop.error.clone().unwrap_or_else(|| rtts.join("  ")),
-        ]);
-    }
-    table.render()
 }
 
 /// Pause before the first new attempt; it doubles up to [`PAUSE_MAX`].
@@ -581,20 +405,5 @@ mod tests {
         ] {
             assert_eq!(bytes(count), shown);
         }
-    }
-
-    #[test]
-    fn trace_shows_hops_with_and_without_an_answer() {
-        let answered = TraceHop {
-            node: Some("web-1".to_owned()),
-            address: Some("fc00::1".parse().unwrap()),
-            rtts_ms: vec![Some(0.5), None],
-            ..silent_hop(1)
-        };
-        let silent = TraceHop { rtts_ms: vec![None, None], ..silent_hop(2) };
-        assert_eq!(
-            hop_table(&[answered, silent]),
-            "Hop  Node   Address  RTT\n1    web-1  fc00::1  0.50 ms  *\n2    *      -        *  *\n"
-        );
     }
 }

@@ -1,19 +1,18 @@
 //! `raptor evict`, `destroy` and `prune`: take machines out of the cluster.
 
 use clap::Args;
-use raptor_api::request::GetSshInfo;
-use raptor_model::{EventKind, Name};
+use raptor_model::Name;
 use raptor_planner::machines::remove::DestroyRequest;
 use serde::Serialize;
 
-use crate::cli::connect::agent::{self, Connection};
+use crate::cli::connect::agent;
 use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::compute_types::destroy_leftovers;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::eviction::{Eviction, evicted_text};
 use crate::cli::operations::machines;
 use crate::cli::operations::removal::{self, Removal};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -51,11 +50,7 @@ struct Evicted {
 
 impl Report for Evicted {
     fn text(&self, text: &mut Text) {
-        let node = &self.evicted;
-        text.note(format!(
-            "{node} is evicted: the other members refuse it. Its machine still exists (and may cost money): \
-             `raptor destroy {node}` removes it"
-        ));
+        text.note(evicted_text(&self.evicted));
     }
 }
 
@@ -63,38 +58,12 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let node = arguments.node;
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
-    let member = connection.client.call(&GetSshInfo { node: node.clone() }).await?;
-    let members = connection.client.members().await?;
-    if members.len() == 1 {
-        return Err(CliError::user(format!("{node} is the last member of the cluster"))
-            .with_hint("`raptor destroy --all` destroys the cluster"));
-    }
+    let eviction = Eviction::prepare(&connection, &node).await?;
     let plan = EvictPlan { cluster: connection.status.cluster.clone(), evict: node.clone() };
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, &connection);
         confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
-        // An agent that evicts itself stops soon: maybe before the others have the change, or in the middle
-        // of the next command.
-        let other = if member.node == connection.status.node {
-            agent::prefer_another(globals, &connection).await
-        } else {
-            None
-        };
-        // The others refuse the changes of an agent that was evicted, even if it does not know that yet.
-        let other = other.filter(|Connection { status, .. }| {
-            let is_member = members.iter().any(|member| member.id == status.node);
-            is_member && status.document_updates > 0 && !status.may_be_cut_off()
-        });
-        let Connection { client, status, .. } = other.as_ref().unwrap_or(&connection);
-        let name = member.name.as_str();
-        let deed = |verb| vec![Deed::new(EventKind::Machine, name, &format!("{verb} {name}"))];
-        if member.node == status.node {
-            journal::record(client, deed("started to evict")).await;
-            client.evict(&node).await?;
-        } else {
-            client.evict(&node).await?;
-            journal::record(client, deed("evicted")).await;
-        }
+        eviction.perform(globals, &connection).await?;
         Ok(Evicted { evicted: node }.into())
     }))
 }

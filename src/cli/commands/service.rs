@@ -23,10 +23,12 @@ use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::change::{
-    Rollback, RolledBack, ServiceChanged, ServiceWrite, interrupted, name_of, restart, scale,
-    start, stop,
+    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, interrupted, name_of,
+    restart, scale, start, stop,
 };
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, ServiceSelector, Waited, wait_until};
+use crate::cli::operations::apps::{
+    CHANGE_TIMEOUT, ServiceSelector, Waited, check_app, wait_until,
+};
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, Deed, Session, program_name};
 use crate::cli::operations::secrets::only_of_app;
@@ -145,13 +147,9 @@ pub struct ScaleArguments {
 fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
     let (target, count) = text.rsplit_once('=').ok_or("write APP/SERVICE=N, such as shop/web=3")?;
     let count = count.parse().map_err(|_| format!("{count:?} is not a number"))?;
-    if count > SCALE_MAX {
-        return Err(format!("at most {SCALE_MAX} tasks"));
-    }
+    let count = checked_replicas(count)?;
     Ok((target.parse()?, count))
 }
-
-const SCALE_MAX: u32 = 1_000;
 
 #[derive(Debug, Args)]
 pub struct MoveArguments {
@@ -211,14 +209,6 @@ pub async fn run(
         }
         ServiceCommand::Certificates(_) => Ok(Outcome::ENDED),
     }
-}
-
-fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CliError> {
-    if apps.iter().any(|app| app.app == name) {
-        return Ok(());
-    }
-    let known = apps.iter().map(|app| app.app.as_str());
-    Err(CliError::unknown("app", name, known, "`raptor services` lists all apps"))
 }
 
 #[derive(Debug, Serialize)]

@@ -15,7 +15,7 @@ use crate::cli::connect::reconnect_members::introduce;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::notes;
-use crate::cli::operations::status::{ClusterStatus, service_problems};
+use crate::cli::operations::status::{ClusterStatus, plan_lines, service_problems};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{self, Report, Table, Text, printable};
@@ -116,13 +116,8 @@ impl Report for ClusterPlan {
     const SORTS_KEYS: bool = true;
 
     fn text(&self, text: &mut Text) {
-        for line in self.fleet.to_string().lines().chain(self.services.iter().map(String::as_str)) {
-            text.line(printable(line));
-        }
-        if self.fleet.actions.is_empty() && self.fleet.rules.is_empty() {
-            text.line("nothing to do: there are no rules (`raptor scale 3` creates one)");
-        } else if self.fleet.is_calm() {
-            text.line("nothing to do");
+        for line in plan_lines(&self.fleet, &self.services) {
+            text.line(printable(&line));
         }
     }
 }

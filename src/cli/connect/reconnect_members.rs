@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use raptor_api::{BootstrapInfo, BootstrapPeer};
+use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
 use raptor_model::{Member, Status};
 use tokio::time::Instant;
 
@@ -48,14 +48,19 @@ pub async fn best_connected(
 
 /// Warns before a change through a member that may be cut off.
 pub fn warn_if_cut_off(globals: &GlobalOptions, connection: &Connection) {
-    let (status, members) = (&connection.status, connection.status.members);
-    if status.may_be_cut_off() {
-        globals.note(&format!(
+    if let Some(warning) = cut_off_warning(&connection.status) {
+        globals.note(&warning);
+    }
+}
+
+pub fn cut_off_warning(status: &AgentStatus) -> Option<String> {
+    status.may_be_cut_off().then(|| {
+        format!(
             "{} does not reach {} of the {} members; those that still run learn of this change when the \
              members find each other again",
-            status.name, members.failed, members.all
-        ));
-    }
+            status.name, status.members.failed, status.members.all
+        )
+    })
 }
 
 /// Tells the members each other's endpoints if the one that answers has no link to any other. Returns

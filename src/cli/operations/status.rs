@@ -31,6 +31,18 @@ impl ClusterStatus {
     }
 }
 
+/// What `raptor plan` prints. `services` are the [`service_problems`].
+pub fn plan_lines(fleet: &FleetPlan, services: &[String]) -> Vec<String> {
+    let mut lines: Vec<String> = fleet.to_string().lines().map(str::to_owned).collect();
+    lines.extend_from_slice(services);
+    if fleet.actions.is_empty() && fleet.rules.is_empty() {
+        lines.push("nothing to do: there are no rules (`raptor scale 3` creates one)".to_owned());
+    } else if fleet.is_calm() {
+        lines.push("nothing to do".to_owned());
+    }
+    lines
+}
+
 pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
     let services = apps.iter().flat_map(|app| &app.services);
     let engines: BTreeSet<&String> = services.flat_map(|one| &one.engine_problems).collect();

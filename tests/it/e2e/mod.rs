@@ -35,6 +35,7 @@ mod secrets;
 pub(crate) mod services;
 mod terminal;
 pub(crate) mod tickets;
+mod ui;
 mod volumes;
 
 use serde_json::Value;

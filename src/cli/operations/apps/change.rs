@@ -17,6 +17,8 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, wait_until};
 use crate::cli::operations::journal::{self, Deed, operator};
 
+const REPLICAS_MAX: u32 = 1_000;
+
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
 pub fn name_of((app, service): AppService<'_>) -> String {
@@ -57,6 +59,10 @@ impl ServiceWrite {
         }
     }
 
+    pub async fn write(&self, client: &ApiClient) -> Result<(), CliError> {
+        Ok(journal::write_document(client, &self.request, Some(self.deed.clone())).await?)
+    }
+
     /// Writes, and waits for the effect.
     pub async fn perform(
         &self,
@@ -64,7 +70,7 @@ impl ServiceWrite {
         interrupt: &Interrupt,
     ) -> Result<ServiceChanged, CliError> {
         let name = format!("{}/{}", self.app, self.service);
-        journal::write_document(client, &self.request, Some(self.deed.clone())).await?;
+        self.write(client).await?;
         let mut note = String::new();
         let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
             let app = apps.iter().find(|app| app.app == self.app);
@@ -111,6 +117,10 @@ pub fn start(target: AppService<'_>) -> ServiceWrite {
     ServiceWrite::new(target, words, ("stopped", None), |now| {
         now.replicas > 0 && now.ready >= now.replicas
     })
+}
+
+pub fn checked_replicas(count: u32) -> Result<u32, String> {
+    if count > REPLICAS_MAX { Err(format!("at most {REPLICAS_MAX} tasks")) } else { Ok(count) }
 }
 
 pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
@@ -180,6 +190,16 @@ impl Rollback {
         Ok(Self { app, revision, attempt, request })
     }
 
+    fn deed(&self, verb: &str) -> Deed {
+        let Self { app, revision, .. } = self;
+        Deed::new(EventKind::Rollback, app, &format!("{verb} {app} back to {revision}"))
+    }
+
+    pub async fn write(&self, client: &ApiClient) -> Result<(), CliError> {
+        Ok(journal::write_document(client, &self.request, Some(self.deed("started to roll")))
+            .await?)
+    }
+
     /// Writes, and waits until the revision is ready.
     pub async fn perform(
         self,
@@ -187,13 +207,11 @@ impl Rollback {
         progress: &dyn Progress,
         interrupt: &Interrupt,
     ) -> Result<RolledBack, CliError> {
-        let Self { app, revision, attempt, request } = self;
-        let deed = |verb| {
-            Deed::new(EventKind::Rollback, &app, &format!("{verb} {app} back to {revision}"))
-        };
-        journal::write_document(client, &request, Some(deed("started to roll"))).await?;
+        self.write(client).await?;
+        let deed = self.deed("rolled");
+        let Self { app, revision, attempt, .. } = self;
         let outcome = follow(client, &app, &attempt, progress, interrupt).await?;
-        journal::record(client, vec![deed("rolled").with_error(outcome.error.as_deref())]).await;
+        journal::record(client, vec![deed.with_error(outcome.error.as_deref())]).await;
         match outcome.error {
             Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
             None => Ok(RolledBack { app, result: outcome.result, revision }),

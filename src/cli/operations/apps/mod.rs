@@ -26,6 +26,14 @@ pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, CliErr
     Ok(apps)
 }
 
+pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CliError> {
+    if apps.iter().any(|app| app.app == name) {
+        return Ok(());
+    }
+    let known = apps.iter().map(|app| app.app.as_str());
+    Err(CliError::unknown("app", name, known, "`raptor services` lists all apps"))
+}
+
 /// An app or one of its services, as the user wrote it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSelector {

@@ -1,0 +1,55 @@
+//! Opens a link in the user's browser. Every user can read the arguments of a program, so the browser gets a
+//! private file that leads to the link.
+
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use tempfile::NamedTempFile;
+use tokio::process::{Child, Command};
+
+use crate::cli::global_options::GlobalOptions;
+
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// The program that opens a file; none without a desktop, where it would start a browser in the terminal.
+pub fn program() -> Option<OsString> {
+    let desktop = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY"));
+    variable("BROWSER").or_else(|| desktop.map(|_| "xdg-open".into()))
+}
+
+/// Returns the file, which is removed when it is dropped. The browser may read it after `program` has ended.
+pub async fn open(globals: &GlobalOptions, program: OsString, link: &str) -> Option<NamedTempFile> {
+    let name = program.display().to_string();
+    let why = match start(program, link) {
+        Ok((file, mut child)) => match child.wait().await {
+            Ok(status) if !status.success() => status.to_string(),
+            _ => return Some(file),
+        },
+        Err(error) => error.to_string(),
+    };
+    globals.note(&format!("cannot open a browser with {name} ({why}): open the link yourself"));
+    None
+}
+
+fn start(program: OsString, link: &str) -> io::Result<(NamedTempFile, Child)> {
+    let folder = variable("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|path| path.is_dir());
+    // It has mode 0600.
+    let mut file = tempfile::Builder::new()
+        .prefix("raptor-ui-")
+        .suffix(".html")
+        .tempfile_in(folder.unwrap_or_else(std::env::temp_dir))?;
+    writeln!(
+        file,
+        "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={link}\"><title>raptor</title>\
+         <a href=\"{link}\">Open raptor</a>"
+    )?;
+    let mut command = Command::new(program);
+    command.arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    // Ctrl-C must not end the browser.
+    let child = command.process_group(0).spawn()?;
+    Ok((file, child))
+}

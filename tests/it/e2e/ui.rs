@@ -1,0 +1,311 @@
+//! The server of `raptor ui`, asked without a browser.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::{Arc, Mutex};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::e2e::services::Shop;
+use crate::e2e::text;
+use crate::source;
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
+use crate::support::wait::wait_until;
+
+const PAGE_ROUTES: [&str; 5] = [
+    "GET /api/watch",
+    "GET /api/routes",
+    "GET /api/logs",
+    "POST /api/simulate",
+    "POST /api/action",
+];
+
+#[derive(Clone)]
+struct Client {
+    address: String,
+    host: String,
+    token: String,
+}
+
+impl Client {
+    /// Without a token. Also returns the link's secret.
+    fn of(link: &str) -> (Self, &str) {
+        let (address, secret) = link.strip_prefix("http://").unwrap().split_once("/#").unwrap();
+        (Self { address: address.into(), host: address.into(), token: String::new() }, secret)
+    }
+
+    fn log_in(link: &str) -> Self {
+        let (client, secret) = Self::of(link);
+        let token = text(&client.json("POST /login", &json!({"secret": secret}), 200)["token"]);
+        Self { token, ..client }
+    }
+
+    /// The status, and the reader of the body. HTTP/1.0 has no chunks.
+    fn send(&self, request: &str, body: &Value) -> (u16, BufReader<TcpStream>) {
+        let Self { address, host, token } = self;
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let length = body.len();
+        let mut stream = TcpStream::connect(address).unwrap();
+        let message = format!(
+            "{request} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
+             Content-Length: {length}\r\n\r\n{body}"
+        );
+        stream.write_all(message.as_bytes()).unwrap();
+        stream.set_read_timeout(Some(CONVERGENCE_LIMIT)).unwrap();
+        let (mut reader, mut head) = (BufReader::new(stream), String::new());
+        while !head.ends_with("\r\n\r\n") {
+            assert!(reader.read_line(&mut head).unwrap() > 0, "{request}: {head}");
+        }
+        assert!(head.contains("content-security-policy: default-src 'none'"), "{request}: {head}");
+        assert!(!head.contains("cookie") && !head.contains("access-control"), "{request}: {head}");
+        (head[9..12].parse().unwrap(), reader)
+    }
+
+    #[track_caller]
+    fn json(&self, request: &str, body: &Value, expected: u16) -> Value {
+        let (status, mut reader) = self.send(request, body);
+        assert!(expected == 200 || status != 200, "{request} {body} is not refused");
+        let mut answer = String::new();
+        reader.read_to_string(&mut answer).unwrap();
+        assert_eq!(status, expected, "{request} {body}: {answer}");
+        serde_json::from_str(&answer).unwrap()
+    }
+
+    #[track_caller]
+    fn act(&self, action: &Value, expected: u16) -> String {
+        text(&self.json("POST /api/action", action, expected)["message"])
+    }
+
+    fn follow(&self, path: &str) -> Tab {
+        let (status, reader) = self.send(&format!("GET {path}"), &Value::Null);
+        assert_eq!(status, 200, "{path}");
+        let tab = Tab { stream: reader.get_ref().try_clone().unwrap(), lines: Arc::default() };
+        let lines = Arc::clone(&tab.lines);
+        std::thread::spawn(move || {
+            let values = reader.lines().map_while(|line| serde_json::from_str(&line.ok()?).ok());
+            for value in values {
+                lines.lock().unwrap().push(value);
+            }
+        });
+        tab
+    }
+}
+
+struct Tab {
+    stream: TcpStream,
+    lines: Arc<Mutex<Vec<Value>>>,
+}
+
+impl Tab {
+    fn all(&self, topic: &str) -> Vec<Value> {
+        let lines = self.lines.lock().unwrap();
+        lines.iter().filter(|line| line["type"] == topic).map(|line| line["data"].clone()).collect()
+    }
+
+    /// Waits until the latest value of `topic` is as wanted.
+    fn wait(&self, topic: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+        wait_until(CONVERGENCE_LIMIT, topic, || match self.all(topic).pop() {
+            Some(latest) if is_wanted(&latest) => Ok(latest),
+            latest => Err(format!("{latest:?}")),
+        })
+    }
+
+    /// The member that answers.
+    fn wait_for_member(&self, other_than: &str) -> String {
+        let is_other = |now: &Value| now["state"] == "connected" && now["member"] != other_than;
+        text(&self.wait("connection", is_other)["member"])
+    }
+
+    /// The texts of all events, once one begins with `start`.
+    fn wait_for_event(&self, start: &str) -> Vec<String> {
+        wait_until(CONVERGENCE_LIMIT, start, || {
+            let batches = self.all("events");
+            let events = batches.iter().flat_map(|batch| batch.as_array().unwrap());
+            let texts: Vec<String> = events.map(|event| text(&event["text"])).collect();
+            let is_there = texts.iter().any(|text| text.starts_with(start));
+            if is_there { Ok(texts) } else { Err(texts.join("; ")) }
+        })
+    }
+}
+
+impl Drop for Tab {
+    fn drop(&mut self) {
+        let _ = self.stream.shutdown(Shutdown::Both);
+    }
+}
+
+/// Each as `METHOD PATH`.
+fn agent_routes() -> Vec<String> {
+    let table = fs::read_to_string(source::root().join("src/api/request.rs")).unwrap();
+    let route = |line: &str| {
+        let (method, rest) = line.trim().split_once(" \"/v1/")?;
+        let path = rest.split('"').next()?.replace(['{', '}', '*'], "");
+        Some(format!("{} /v1/{path}", method.trim()))
+    };
+    let routes: Vec<String> = table.lines().filter_map(route).collect();
+    assert!(routes.len() > 50, "{routes:?}");
+    routes
+}
+
+fn assert_closed_to_strangers(user: &Client) {
+    let stranger = Client { token: "wrong".to_owned(), ..user.clone() };
+    for route in PAGE_ROUTES {
+        stranger.json(route, &Value::Null, 401);
+    }
+    for route in agent_routes().iter().map(String::as_str).chain(["GET /metrics"]) {
+        user.json(route, &Value::Null, 404);
+        user.json(&route.replace(" /", " /api/"), &Value::Null, 404);
+    }
+    user.json("GET /assets/../mod.rs", &Value::Null, 404);
+    let at = |host: &str| Client { host: host.to_owned(), ..user.clone() };
+    let refusal = at("evil.example").json("GET /", &Value::Null, 403);
+    assert!(text(&refusal["message"]).contains(&user.address), "{refusal}");
+    for host in ["localhost:1", "[::1]:2"] {
+        assert_eq!(at(host).send("GET /assets/main.js", &Value::Null).0, 200);
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
+    let sandbox = Sandbox::new();
+    let (mut ui, mut keys) = sandbox.raptor(["ui", "--port", "0"]).start_for_typing();
+    let link = ui.lines(1).remove(0);
+    Client::log_in(&link);
+    let (visitor, used) = Client::of(&link);
+    visitor.json("POST /login", &json!({"secret": used}), 401);
+    keys.write_all(b"\n").unwrap();
+    let user = Client::log_in(&ui.lines(2)[1]);
+    let tab = user.follow("/api/watch");
+    tab.wait("connection", |now| now["state"] == "no_cluster");
+    // More than the server keeps. They push out neither the tab nor later requests.
+    let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(&user.address).unwrap()).collect();
+    assert_eq!(
+        user.json("POST /api/simulate", &json!({"hosts": 9}), 200)["statistics"]["nodes"],
+        9
+    );
+    user.json("POST /api/simulate", &json!({"hosts": 1_000_000}), 400);
+    drop(idle);
+
+    sandbox.spawn(3);
+    let first = tab.wait_for_member("");
+    assert_closed_to_strangers(&user);
+    tab.wait("overview", |now| now["summary"] == "3 of 3 members answer.");
+    tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 3);
+    tab.wait("presence", |now| now[0]["activity"] == "ui");
+    user.follow("/api/watch?laps=true").wait("lap", |lap| lap["hops"][2].is_object());
+    assert_eq!(user.json("GET /api/routes?from=local-2", &Value::Null, 200)["node"], "local-2");
+    user.act(&json!({"action": "note", "text": "before"}), 200);
+    for name in ["local-1", "local-2", "local-3"] {
+        wait_until(CONVERGENCE_LIMIT, "the note", || {
+            let events = sandbox.raptor_at(name, ["events"]).success().stdout;
+            if events.contains("before") { Ok(()) } else { Err(events) }
+        });
+    }
+
+    sandbox.kill_machine(&first);
+    let second = tab.wait_for_member(&first);
+    let is_named = |problem: &Value| text(&problem["message"]).contains(&format!("{first} failed"));
+    tab.wait("overview", |now| now["problems"].as_array().unwrap().iter().any(is_named));
+    tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 1);
+    user.act(&json!({"action": "evict", "member": first, "confirm": second}), 400);
+    user.act(&json!({"action": "evict", "member": first, "confirm": first}), 200);
+    tab.wait("members", |now| now.as_array().unwrap().len() == 2);
+
+    // Only the missing heartbeats show this.
+    sandbox.agent(&second, "run").unwrap().stop();
+    tab.wait_for_member(&second);
+    user.act(&json!({"action": "note", "text": "after"}), 200);
+    let events = tab.wait_for_event("after");
+    assert_eq!(events.iter().filter(|text| *text == "before").count(), 1, "{events:?}");
+
+    ui.signal(Signal::INT);
+    ui.finish(CONVERGENCE_LIMIT)
+        .status(130)
+        .stderr_contains(&format!("lost the connection to {first}"));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
+    let shop = Shop::new(1);
+    for word in ["one", "two"] {
+        shop.write("run.sh", &format!("echo {word}; exec sleep 600"));
+        shop.write(
+            "compose.yaml",
+            "services:
+  web:
+    provider: {type: process, options: {command: sh run.sh, files: [run.sh]}}
+    environment: {RAPTOR_TEST_SANDBOX: '${RAPTOR_TEST_SANDBOX}'}
+",
+        );
+        shop.deploy(&[]).success();
+    }
+    let sandbox = &shop.sandbox;
+    let scale = |replicas| json!({"action": "scale", "app": "shop", "service": "web", "replicas": replicas});
+
+    // `true` stands for the browser, and the test reads its file.
+    let mut reading =
+        sandbox.raptor(["ui", "--port", "0", "--read-only"]).env("BROWSER", "true").start();
+    let (file, link) = wait_until(CONVERGENCE_LIMIT, "the browser's file", || {
+        let files = fs::read_dir(sandbox.path().join("run")).unwrap();
+        let link = |path| {
+            Some(
+                fs::read_to_string(path)
+                    .ok()?
+                    .split("href=\"")
+                    .nth(1)?
+                    .split_once('"')?
+                    .0
+                    .to_owned(),
+            )
+        };
+        let mut paths = files.map(|entry| entry.unwrap().path());
+        paths.find_map(|path| Some((path.clone(), link(path)?))).ok_or("none")
+    });
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    Client::log_in(&reading.lines(1)[0]);
+    let reader = Client::log_in(&link);
+    let tab = reader.follow("/api/watch?laps=true");
+    tab.wait_for_member("");
+    reader.act(&scale(0), 403);
+    reader.act(&json!({"action": "note", "text": "no"}), 403);
+    let log = reader.follow("/api/logs?app=shop&service=web");
+    wait_until(CONVERGENCE_LIMIT, "the log", || {
+        log.lines
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|line| line["text"] == "two")
+            .then_some(())
+            .ok_or("none")
+    });
+
+    let mut writing = sandbox.raptor(["ui", "--port", "0", "--no-browser", "-o", "json"]).start();
+    let user = Client::log_in(&text(&writing.lines(1)[0].parse::<Value>().unwrap()["url"]));
+    user.follow("/api/watch").wait_for_member("");
+    assert!(user.act(&scale(1_001), 400).contains("at most 1000"));
+    user.act(&scale(2), 200);
+    tab.wait("apps", |now| now[0]["services"][0]["ready"] == 2);
+    user.act(&json!({"action": "restart", "app": "shop", "service": "web"}), 200);
+    user.act(&json!({"action": "rollback", "app": "shop"}), 200);
+    for start in ["scaled shop/web to 2", "restarted shop/web", "started to roll shop back"] {
+        tab.wait_for_event(start);
+    }
+    assert!(user.act(&json!({"action": "ping", "member": "local-1"}), 200).contains("4 of 4"));
+    assert!(user.act(&json!({"action": "trace", "member": "local-1"}), 200).contains("answers"));
+    let evict = json!({"action": "evict", "member": "local-1", "confirm": "local-1"});
+    assert!(user.act(&evict, 400).contains("the last member"));
+    for (action, is_paused) in [("pause", true), ("resume", false)] {
+        user.act(&json!({"action": action}), 200);
+        tab.wait("overview", |now| now["paused"] == is_paused);
+    }
+    assert_eq!(tab.all("lap"), [Value::Null; 0]);
+
+    reading.signal(Signal::INT);
+    reading.finish(CONVERGENCE_LIMIT).status(130);
+    assert!(!file.exists());
+}
