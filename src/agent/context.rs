@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::duplex;
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use crate::bans::Bans;
 use crate::certificates;
 use crate::controller::{ControllerHandle, FleetObservation};
 use crate::exec::process::{self, ProcessEvent};
@@ -61,6 +62,7 @@ pub struct AgentContext {
     client: PeerClient,
     controller: ControllerHandle,
     artefacts: ArtefactStore,
+    bans: Arc<Bans>,
     images: Images,
     volumes: PathBuf,
     ring: Arc<RingState>,
@@ -84,6 +86,7 @@ impl AgentContext {
             client,
             controller,
             artefacts,
+            bans: Arc::new(Bans::new(home, me)),
             images,
             volumes,
             ring,
@@ -93,6 +96,10 @@ impl AgentContext {
 
     pub fn artefacts(&self) -> &ArtefactStore {
         &self.artefacts
+    }
+
+    pub(crate) fn bans(&self) -> &Arc<Bans> {
+        &self.bans
     }
 
     pub fn images(&self) -> &Images {

@@ -14,6 +14,7 @@ use raptor_store::document::{Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::bans::BanView;
 use crate::controller::FleetObservation;
 use crate::journal::JournalView;
 
@@ -41,6 +42,9 @@ pub enum Command {
     Apps(ReplySender<Arc<AppRecords>>),
     /// Sets the compute types whose driver works on this machine, and the scope of each.
     Drives(BTreeMap<String, String>, ReplySender<()>),
+    BanView(ReplySender<BanView>),
+    /// Sets what is wrong with bans on this machine.
+    BanProblem(Option<String>, ReplySender<()>),
     /// The document's latest changes, newest first.
     Log(usize, ReplySender<Vec<DocumentLogLine>>),
     /// One change of the document, by its id or the unique start of it.

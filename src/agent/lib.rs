@@ -5,6 +5,7 @@
 
 pub(crate) mod artefact_fetcher;
 pub mod backups;
+pub mod bans;
 pub mod certificates;
 pub mod configuration_problems;
 pub(crate) mod context;

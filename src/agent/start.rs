@@ -25,7 +25,6 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::AgentContext;
 use crate::artefact_fetcher::ArtefactFetcher;
 use crate::certificates::{self, CertificateController};
 use crate::controller::{ControllerHandle, ControllerQueue, FleetController};
@@ -43,6 +42,7 @@ use crate::net::{
 use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
+use crate::{AgentContext, bans};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -298,6 +298,8 @@ impl StartedAgent {
         // The sets abort their tasks also if this future is dropped.
         let (mut background, mut fleet) = (JoinSet::new(), JoinSet::new());
         background.spawn(apps.run());
+        background
+            .spawn(bans::run(self.context.clone(), Arc::clone(&self.controller.bans_changed)));
         background.spawn(self.context.images().clone().clean());
         background.spawn(self.context.journal().clone().run_hooks(home.clone()));
         let certificates =
@@ -320,6 +322,7 @@ impl StartedAgent {
         // The tasks of services go on, unless the cluster does not want this machine.
         background.abort_all();
         if matches!(why, Ok(StopReason::Evicted)) {
+            self.context.bans().retire();
             retired.retire().await;
             certificates::retire(&self.home, me).await;
         }

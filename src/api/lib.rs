@@ -4,6 +4,7 @@
 //! the streams between members: those are [`Transport`]s of the crates above.
 
 pub mod apps;
+pub mod bans;
 pub mod client;
 pub mod deploy;
 pub mod error;

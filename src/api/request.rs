@@ -17,6 +17,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::bans::{
+    AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
+    RemoveBans,
+};
 use crate::ring::{Challenge, Lap, NextLap, NextLapAnswer, OfferToken, PassToken, WatchRing};
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -106,6 +110,10 @@ routes! {
     GET    "/v1/service-ports/{node}/{*port}" OpenServicePort => UpgradedStream, UNLIMITED;
     GET    "/v1/relay/{node}"                 OpenRelay => UpgradedStream, UNLIMITED;
 
+    GET    "/v1/bans"                         ListBans => BanOverview, SLOW;
+    POST   "/v1/bans"                         AddBans => BanChange, SLOW;
+    DELETE "/v1/bans"                         RemoveBans => BanChange, SLOW;
+
     GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
     GET    "/v1/apps/watch"                   WatchApps => Versioned<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
@@ -135,6 +143,9 @@ routes! {
     POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
     GET    "/v1/ring/token"                   OfferToken => Challenge, QUICK;
     POST   "/v1/ring/token"                   PassToken => (), QUICK;
+    POST   "/v1/bans/check"                   CheckBans => BanCheck, SLOW;
+    POST   "/v1/bans/compare"                 CompareBans => Option<Vec<u64>>, QUICK;
+    POST   "/v1/bans/push"                    PushBans => (), QUICK;
     POST   "/v1/images/prefetch"              PrefetchImage => (), UNLIMITED;
     POST   "/v1/images/export"                ExportImage => ImageContent, UNLIMITED;
     POST   "/v1/images/bring"                 BringImage => LoadReport, UNLIMITED;

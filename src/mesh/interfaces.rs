@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
+use std::ops::RangeInclusive;
 
 use tokio::net::UnixDatagram;
 
@@ -46,6 +47,23 @@ pub fn local_endpoints(
         prefix: prefix(one),
     });
     Ok(sorted(&own.collect::<Vec<_>>(), &default_sources, members, bound))
+}
+
+/// Each address of this machine, and the whole networks of its containers and virtual machines.
+pub fn own_networks() -> Result<Vec<RangeInclusive<IpAddr>>, InterfacesError> {
+    let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
+    let network = |one: &if_addrs::Interface| -> RangeInclusive<IpAddr> {
+        match &one.addr {
+            _ if !INNER.iter().any(|name| one.name.starts_with(name)) => one.ip()..=one.ip(),
+            if_addrs::IfAddr::V4(own) => {
+                (own.ip & own.netmask).into()..=(own.ip | !own.netmask).into()
+            }
+            if_addrs::IfAddr::V6(own) => {
+                (own.ip & own.netmask).into()..=(own.ip | !own.netmask).into()
+            }
+        }
+    };
+    Ok(interfaces.iter().map(network).collect())
 }
 
 struct InterfaceAddress {

@@ -4,6 +4,7 @@
 //! `document::store` and `journal::store` touch the disk, and only `backup` the network.
 
 pub mod backup;
+pub mod bans;
 pub mod document;
 pub mod journal;
 pub mod secrets;

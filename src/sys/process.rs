@@ -90,6 +90,22 @@ pub fn variable(pid: i32, name: &str) -> Option<OsString> {
     Process::new(pid).ok()?.environ().ok()?.remove(OsStr::new(name))
 }
 
+/// A variable of this process, or of the nearest ancestor that has it: `sudo` passes few of them on.
+pub fn inherited_variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).or_else(|| ancestors().find_map(|process| variable(process.pid, name)))
+}
+
+/// Whether this process descends from a program whose name begins with `name`.
+pub fn descends_from(name: &str) -> bool {
+    ancestors().any(|process| process.stat().is_ok_and(|stat| stat.comm.starts_with(name)))
+}
+
+fn ancestors() -> impl Iterator<Item = Process> {
+    const GENERATIONS_MAX: usize = 64;
+    let parent = |process: &Process| Process::new(process.stat().ok()?.ppid).ok();
+    std::iter::successors(Process::myself().ok(), parent).take(GENERATIONS_MAX)
+}
+
 /// Time between `SIGTERM` and `SIGKILL`.
 pub const GRACE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 11] = [
+const PURE: [&str; 12] = [
     "src/cli/ui/board",
     "src/cli/ui/guard",
     "src/cli/ui/login",
     "src/cli/ui/overview",
     "src/model",
+    "src/store/bans",
     "src/compose",
     "src/planner",
     "src/mesh",

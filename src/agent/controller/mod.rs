@@ -257,6 +257,8 @@ const ASKS: usize = 8;
 pub struct ControllerHandle {
     /// Notified by the event loop when the document or the members change.
     pub changed: Arc<Notify>,
+    /// The same, for the bans.
+    pub bans_changed: Arc<Notify>,
     /// Changed by the event loop when the document, the members or the routes change.
     pub watchers: watch::Sender<()>,
     /// The secrets that this machine may read.
@@ -280,6 +282,7 @@ impl ControllerHandle {
         (
             Self {
                 changed: Arc::default(),
+                bans_changed: Arc::default(),
                 watchers: watch::Sender::default(),
                 vault: Arc::new(vault),
                 backups: Arc::default(),

@@ -72,6 +72,11 @@ impl Core {
                 self.set_drives(drives);
                 answer(reply, Ok(()));
             }
+            Command::BanView(reply) => answer(reply, self.ban_view()),
+            Command::BanProblem(problem, reply) => {
+                self.set_ban_problem(problem);
+                answer(reply, Ok(()));
+            }
             Command::DocumentText(reply) => {
                 let done = move |core: &mut Self, outcome: Result<(), AgentError>| {
                     answer(reply, outcome.map(|()| core.parts.document.text()));

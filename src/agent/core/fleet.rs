@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use crate::certificates;
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
+use crate::core::bans::BAN_PROBLEM;
 use crate::core::membership::INSTANCE;
 use crate::core::{Core, not_synced, send_if_changed};
 
@@ -98,6 +99,7 @@ impl Core {
         problems.extend(controller.faults.borrow().iter().cloned());
         problems.extend(certificates::problems(controller));
         problems.extend(controller.journal.problems());
+        problems.extend(self.ban_problems());
         problems
     }
 
@@ -151,7 +153,8 @@ impl Core {
         let drives = self.drives.iter().map(|drives| (DRIVES.to_owned(), json!(drives)));
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
-        drives.chain(restarts).chain([instance]).collect()
+        let bans = self.ban_problem.iter().map(|problem| (BAN_PROBLEM.to_owned(), json!(problem)));
+        drives.chain(restarts).chain(bans).chain([instance]).collect()
     }
 
     /// Passes the wall clock to the mesh, because it may have been changed.

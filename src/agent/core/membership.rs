@@ -215,7 +215,7 @@ impl Core {
 
     /// The status of a member. If an old member has not answered since this agent started, it is missing, not
     /// booting.
-    fn status_of(&self, node: NodeId) -> Option<Status> {
+    pub(super) fn status_of(&self, node: NodeId) -> Option<Status> {
         let status = self.parts.gossip.status(node)?;
         let is_missing = status == Status::Booting
             && self.known_before.contains(&node)

@@ -2,6 +2,7 @@
 //!
 //! This file has the state and its timers. The modules beside it add the methods for one subject each.
 
+mod bans;
 mod commands;
 pub(crate) mod diagnostics;
 pub(crate) mod document;
@@ -135,6 +136,7 @@ pub struct Core {
     /// True if another machine with the same key was seen.
     is_copied: bool,
     facts_problem: Option<String>,
+    ban_problem: Option<String>,
     document_members: OnceCell<DocumentMembers>,
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for a ping's answer.
@@ -209,6 +211,7 @@ impl Core {
             instance: parts.instance.clone(),
             is_copied: false,
             facts_problem: None,
+            ban_problem: None,
             document_members: OnceCell::new(),
             fleet_records: OnceCell::new(),
             pending_pings: BTreeMap::new(),
@@ -279,6 +282,7 @@ impl Core {
             self.refresh_at = None;
             self.refresh_members();
             self.publish_dead_members();
+            self.parts.controller.bans_changed.notify_one();
             self.parts.controller.changed.notify_one();
             self.parts.controller.apps.changed.notify_one();
             self.wake_watchers();

@@ -2,6 +2,7 @@
 
 mod app_logs;
 mod apps;
+mod bans;
 mod files;
 pub mod server;
 mod volumes;

@@ -40,7 +40,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::handle::{Command, ReplySender};
-use crate::http::{apps, files, volumes, watch};
+use crate::http::{apps, bans, files, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
 use crate::{AgentContext, ring};
@@ -51,8 +51,15 @@ pub const STOP_GRACE: Duration = Duration::from_secs(1);
 const LOG_LIMIT: u32 = 100;
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
-    let parts =
-        [event_loop_routes, routes, apps::routes, volumes::routes, files::routes, watch::routes];
+    let parts = [
+        event_loop_routes,
+        routes,
+        apps::routes,
+        bans::routes,
+        volumes::routes,
+        files::routes,
+        watch::routes,
+    ];
     parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()
 });
 

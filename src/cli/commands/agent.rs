@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
+use raptor_agent::bans::{self, logins};
 use raptor_agent::net::interface;
 use raptor_api::request::{GetMetrics, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
@@ -175,6 +176,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     match command {
         AgentCommand::Init => {
             let reply = initialise::initialise(&home, &read_input()?);
+            record_login(&home);
             Ok(AlwaysJson(reply.map_err(|error| refused(&error))?).into())
         }
         AgentCommand::Adopt(arguments) => {
@@ -209,6 +211,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(Outcome::ENDED)
         }
         AgentCommand::Connect => {
+            record_login(&home);
             let path = globals.agent_socket();
             let failed = |error| CliError::file("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;
@@ -223,6 +226,13 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Start(_) | AgentCommand::Task(_) => {
             Err(CliError::bug("this command has its own entry in the table of commands"))
         }
+    }
+}
+
+/// Operators run these commands through SSH, and their addresses are never banned.
+fn record_login(home: &Home) {
+    if let Some(address) = logins::ssh_client() {
+        logins::record(home, address);
     }
 }
 
@@ -294,9 +304,11 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
     }
 }
 
-/// Removes the block on the members' addresses, or says why it stays. A home without a machine has none.
+/// Removes the bans. Removes the block on the members' addresses, or says why it stays. A home without a
+/// machine has neither.
 pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
+    bans::release(&home);
     match interface::release_firewall(&home) {
         Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
         Ok(open) => {

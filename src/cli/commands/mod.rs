@@ -25,6 +25,7 @@ pub mod about;
 pub mod agent;
 pub mod artefact;
 pub mod backup;
+pub mod ban;
 pub mod chat;
 pub mod clean;
 pub mod compute;
@@ -133,6 +134,7 @@ fn net_entry(command: NetCommand) -> Entry {
         NetCommand::Simulate(it) => Entry::stateless(|style| simulate::run(it, style)),
         NetCommand::Forward(it) => Entry::new(it, ports::forward),
         NetCommand::Proxy(it) => Entry::new(it, ports::proxy),
+        NetCommand::Ban(it) => Entry::new(it, ban::run),
         NetCommand::Relay(it) => Entry::blocking(it, net::relay),
     }
 }

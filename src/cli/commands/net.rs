@@ -12,6 +12,7 @@ use raptor_model::{JumpHosts, LinkMode, Name, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
+use crate::cli::commands::ban::BanCommand;
 use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
 use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
@@ -23,7 +24,7 @@ use crate::cli::operations::probe::{self, PingAnswer, PingSummary, TraceHop, hop
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, bytes, print_line, printable, unless_closed};
 
-/// Inspect and use the network between members: links, ping, trace, ring, simulate, forward, proxy, relay
+/// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, relay, ban
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor net links
@@ -38,6 +39,8 @@ pub enum NetCommand {
     Forward(ForwardArguments),
     Proxy(ProxyArguments),
     Relay(RelayArguments),
+    #[command(subcommand)]
+    Ban(BanCommand),
 }
 
 /// Show the links and routes between members

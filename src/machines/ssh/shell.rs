@@ -77,11 +77,23 @@ macro_rules! lend_terminal {
     };
 }
 
+/// Puts `SSH_CONNECTION` before the text in `$1`, because sudo drops it. The operator's address is never
+/// banned.
+macro_rules! keep_connection {
+    () => {
+        concat!(
+            "RAPTOR_KEPT=\"export SSH_CONNECTION=\\\"${SSH_CONNECTION-}\\\"; \"; export RAPTOR_KEPT; ",
+            "set -- \"\\\"\\$RAPTOR_KEPT\\\"$1\" \"$2\"; ",
+        )
+    };
+}
+
 /// Runs `sh -c $1` as root: directly if the login is root, otherwise through `sudo -n`. It calls sudo only
 /// once, since each call may take long.
 const ELEVATE: &str = concat!(
     "if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
+    keep_connection!(),
     "LC_ALL=C; export LC_ALL; eval \"sudo -n sh -c $1\"; r=$?; test $r = 1 || exit $r; ",
     "case $(sudo -n true 2>&1 </dev/null) in *\"have a tty\"*) ;; *) exit 1;; esac; ",
     lend_terminal!(),
@@ -97,6 +109,7 @@ const IN_TERMINAL: &str = "eval \"exec sudo -n sh -c $RAPTOR_LINE\" <&3 >&4 2>&5
 const ELEVATE_WITH_PASSWORD: &str = concat!(
     "IFS= read -r q; if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
+    keep_connection!(),
     "LC_ALL=C; export LC_ALL; ",
     "e=$({ printf %s \"$q\"; echo; } | sudo -k -S -p \"\" true 2>&1) && ",
     "eval \"exec sudo -k -S -p \\\"\\\" sh -c $1\"; ",

@@ -6,6 +6,7 @@
 //! is sent and not at all when it is received. `kernel.rs` contains the only unsafe code of the mesh.
 
 pub mod address_protection;
+pub mod ban_filter;
 pub mod device;
 pub mod dns_redirect;
 mod offload;

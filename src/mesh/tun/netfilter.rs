@@ -15,8 +15,8 @@ const GET_TABLE: u16 = NEW_TABLE + 1;
 pub(super) const DELETE_TABLE: u16 = NEW_TABLE + 2;
 pub(super) const NEW_CHAIN: u16 = NEW_TABLE + 3;
 pub(super) const NEW_RULE: u16 = NEW_TABLE + 6;
-const NEW_SET: u16 = NEW_TABLE + 9;
-const NEW_ELEMENTS: u16 = NEW_TABLE + 12;
+pub(super) const NEW_SET: u16 = NEW_TABLE + 9;
+pub(super) const NEW_ELEMENTS: u16 = NEW_TABLE + 12;
 /// `NFNL_MSG_BATCH_BEGIN` and `NFNL_MSG_BATCH_END`: the kernel applies all messages between them, or none.
 const BEGIN: u16 = 16;
 const END: u16 = 17;

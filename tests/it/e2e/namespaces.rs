@@ -1,5 +1,6 @@
 //! Two members in separate network namespaces, whose connection fails.
 
+mod bans;
 mod caches;
 mod certificates;
 mod chaos;

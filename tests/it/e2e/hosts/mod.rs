@@ -3,6 +3,7 @@
 pub(crate) mod address_change;
 pub(crate) mod agent_restart;
 mod artefact;
+mod bans;
 mod chaos;
 mod cloud;
 mod consul;

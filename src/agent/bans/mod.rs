@@ -1,0 +1,308 @@
+//! Addresses that all members shut out: this member's list, its file and its packet filter.
+//!
+//! [`raptor_store::bans`] makes the decisions. While the list is not in use, everything here sleeps.
+
+mod exchange;
+pub mod logins;
+pub(crate) mod requests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_machines::initialise;
+use raptor_mesh::interfaces;
+use raptor_mesh::tun::ban_filter::BanFilter;
+use raptor_model::{ClusterId, Name, NodeId, Role, Status, Timestamp};
+use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX, OwnAddresses};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{FileError, read_bounded, write_atomic};
+use raptor_sys::sync::lock;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::AgentContext;
+use crate::handle::Command;
+
+/// How often the rules are checked, and the list is compared with another member's.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pause after a round, in which changes collect. It grows with the list, which a round writes whole.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_OF_ENTRY: Duration = Duration::from_micros(200);
+
+/// How often logins are read while the list does not change, and how long anybody waits for that.
+const LOGINS_INTERVAL: Duration = Duration::from_secs(60);
+const LOGINS_WAIT: Duration = Duration::from_secs(5);
+
+const FILE_VERSION: u32 = 1;
+const FILE_SIZE_MAX: u64 = 256 * 1024 * 1024;
+
+/// Members that a warning names.
+const NAMES_MAX: usize = 5;
+
+const SHARED: &str = "not enforced: a machine that shares its computer leaves the firewall alone";
+
+/// What the event loop knows that bans depend on.
+#[derive(Debug)]
+pub struct BanView {
+    pub cluster: ClusterId,
+    pub role: Role,
+    /// The packet filter is not this member's alone.
+    pub shares_computer: bool,
+    pub mesh_port: u16,
+    pub own: OwnAddresses,
+    /// With this one.
+    pub members: Vec<(NodeId, Name, Status)>,
+    pub neighbours: Vec<NodeId>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct BanFile {
+    version: u32,
+    cluster: ClusterId,
+    entries: Vec<BanEntry>,
+}
+
+/// Work that one loop does for all who ask for it meanwhile.
+#[derive(Default)]
+struct Trigger {
+    wanted: Notify,
+    /// When the last finished run began.
+    done: watch::Sender<Option<Instant>>,
+}
+
+impl Trigger {
+    /// Whether a run that began after this call ends within `limit`.
+    async fn run(&self, limit: Duration) -> bool {
+        let (asked, mut done) = (Some(Instant::now()), self.done.subscribe());
+        self.wanted.notify_one();
+        timeout(limit, done.wait_for(|began| *began >= asked)).await.is_ok()
+    }
+}
+
+pub struct Bans {
+    home: Home,
+    list: Mutex<BanList>,
+    /// None after an eviction.
+    filter: Mutex<Option<BanFilter>>,
+    /// What the last round found.
+    problem: Mutex<Option<String>>,
+    rounds: Trigger,
+    logins: Trigger,
+    has_unsent: Notify,
+}
+
+/// What the rounds remember: the revisions of the list that they have handled.
+#[derive(Default)]
+struct Progress {
+    saved: Option<u64>,
+    logins_read: Option<(u64, Instant)>,
+}
+
+impl Bans {
+    pub(crate) fn new(home: &Home, me: NodeId) -> Self {
+        let (list, problem) = match load(home) {
+            Ok(list) => (list, None),
+            Err(why) => (BanList::default(), Some(format!("the stored list is lost: {why}"))),
+        };
+        Self {
+            home: home.clone(),
+            list: Mutex::new(list),
+            filter: Mutex::new(Some(BanFilter::new(me.address()))),
+            problem: Mutex::new(problem),
+            rounds: Trigger::default(),
+            logins: Trigger::default(),
+            has_unsent: Notify::new(),
+        }
+    }
+
+    fn list(&self) -> MutexGuard<'_, BanList> {
+        lock(&self.list)
+    }
+
+    /// Lets everybody in again, for good.
+    pub(crate) fn retire(&self) {
+        lock(&self.filter).take();
+        release(&self.home);
+    }
+
+    /// Brings the packet filter and the file in line with the list. Returns the problems.
+    fn apply(&self, view: &BanView, progress: &mut Progress) -> Vec<String> {
+        let mut filter = lock(&self.filter);
+        let Some(filter) = filter.as_mut() else { return Vec::new() };
+        let (mut list, now) = (self.list(), wall_clock());
+        list.expire(now);
+        let (wanted, revision) = (list.enforced(&view.own, now), list.revision());
+        let (is_in_use, is_full) = (list.is_in_use(), list.entries().len() >= ENTRIES_MAX);
+        let unsaved = (progress.saved != Some(revision)).then(|| list.entries().cloned().collect());
+        drop(list);
+        let mut problems: Vec<String> = enforce(filter, view, wanted, now).into_iter().collect();
+        if !is_in_use {
+            // A file that stays is tried again at the next start.
+            let _ = std::fs::remove_file(file_of(&self.home));
+        } else if let Some(entries) = unsaved {
+            match save(&self.home, view.cluster, entries) {
+                Ok(()) => progress.saved = Some(revision),
+                Err(error) => problems.push(format!("not on disk: {}", chain(&error))),
+            }
+        }
+        if is_full {
+            problems.push(format!("the list is full ({ENTRIES_MAX}), so the oldest end early"));
+        }
+        problems
+    }
+}
+
+/// Runs until it is dropped. `members_changed` is notified when members or their addresses change.
+pub(crate) async fn run(agent: AgentContext, members_changed: Arc<Notify>) {
+    tokio::join!(keep(&agent, &members_changed), exchange::run(&agent), logins::run(&agent));
+}
+
+async fn keep(agent: &AgentContext, members_changed: &Notify) {
+    let bans = agent.bans();
+    let mut progress = Progress::default();
+    // Reported until the list is in use again.
+    let mut lost = lock(&bans.problem).clone();
+    // Without a ban, a file means that the last agent may have left rules.
+    let mut is_awake = file_of(&bans.home).exists();
+    loop {
+        let began = Instant::now();
+        let is_in_use = bans.list().is_in_use();
+        lost = lost.filter(|_| !is_in_use);
+        is_awake |= is_in_use;
+        // It fails until this machine has the document, and so knows the members.
+        if is_awake && let Ok(problems) = Box::pin(round(agent, &mut progress)).await {
+            let problem = (!problems.is_empty()).then(|| problems.join("; ")).or(lost.clone());
+            lock(&bans.problem).clone_from(&problem);
+            let _ = agent.handle().ask(|reply| Command::BanProblem(problem, reply)).await;
+            is_awake = bans.list().is_in_use();
+            bans.has_unsent.notify_one();
+        }
+        bans.rounds.done.send_replace(Some(began));
+        if !is_awake {
+            bans.rounds.wanted.notified().await;
+            continue;
+        }
+        let entries = u32::try_from(bans.list().entries().len()).unwrap_or(u32::MAX);
+        let pause = PAUSE_OF_ENTRY.saturating_mul(entries).max(PAUSE_MIN);
+        sleep(pause).await;
+        tokio::select! {
+            () = bans.rounds.wanted.notified() => {}
+            () = members_changed.notified() => {}
+            () = sleep(CHECK_INTERVAL.saturating_sub(pause)) => {}
+        }
+    }
+}
+
+async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<String>, AgentError> {
+    let bans = Arc::clone(agent.bans());
+    let revision = bans.list().revision();
+    let is_fresh = |(read, at): (u64, Instant)| read == revision && at.elapsed() < LOGINS_INTERVAL;
+    let mut unread = None;
+    if !progress.logins_read.is_some_and(is_fresh) {
+        unread = logins::refresh(&bans).await;
+        progress.logins_read = unread.is_none().then(|| (revision, Instant::now()));
+    }
+    let (view, mut moved) = (view(agent).await?, std::mem::take(progress));
+    let applied = spawn_blocking(move || (bans.apply(&view, &mut moved), moved)).await;
+    let (mut problems, moved) = applied.map_err(|_| AgentError::stopping())?;
+    *progress = moved;
+    problems.extend(unread);
+    Ok(problems)
+}
+
+async fn view(agent: &AgentContext) -> Result<BanView, AgentError> {
+    let mut view = agent.handle().ask(Command::BanView).await?;
+    let networks = interfaces::own_networks();
+    view.own.networks = networks.map_err(|error| AgentError::Unavailable(chain(&error)))?;
+    Ok(view)
+}
+
+/// Returns why some address is not shut out.
+fn enforce(
+    filter: &mut BanFilter,
+    view: &BanView,
+    wanted: BTreeMap<IpAddr, Timestamp>,
+    now: Timestamp,
+) -> Option<String> {
+    let is_needed = !wanted.is_empty();
+    if view.shares_computer {
+        return is_needed.then(|| SHARED.to_owned());
+    }
+    let error = filter.set(wanted, view.mesh_port, now).err()?;
+    is_needed.then(|| not_enforced(&error))
+}
+
+fn not_enforced(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        "not enforced: the agent may not change the firewall; run it as root, with NET_ADMIN".into()
+    } else {
+        format!("not enforced: nftables refuses the rules ({error}); `modprobe nf_tables` may help")
+    }
+}
+
+/// One sentence for each problem, with the members that have it.
+pub(crate) fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
+    let mut members = BTreeMap::<String, Vec<String>>::new();
+    for (name, problem) in problems {
+        members.entry(problem).or_default().push(name.to_string());
+    }
+    let mut warnings = Vec::new();
+    for (problem, mut names) in members {
+        names.sort();
+        let more = names.len().saturating_sub(NAMES_MAX);
+        names.truncate(NAMES_MAX);
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        warnings.push(format!("bans on {}{more}: {problem}", names.join(", ")));
+    }
+    warnings
+}
+
+/// Removes the rules of the member in `home`, whose agent must not make new ones.
+pub fn release(home: &Home) {
+    let Ok((key, file)) = initialise::load(home) else { return };
+    let filter = BanFilter::new(key.node_id().address());
+    if !file.description.is_local()
+        && filter.is_installed().unwrap_or(false)
+        && let Err(error) = filter.remove()
+    {
+        tracing::warn!(%error, "the banned addresses stay shut out until their bans expire");
+    }
+}
+
+fn file_of(home: &Home) -> PathBuf {
+    home.agent_folder().join("bans.json")
+}
+
+fn load(home: &Home) -> Result<BanList, String> {
+    let (mut list, path) = (BanList::default(), file_of(home));
+    if !path.exists() {
+        return Ok(list);
+    }
+    let text = read_bounded(&path, FILE_SIZE_MAX).map_err(|error| chain(&error))?;
+    let invalid = |error| format!("{} is not valid: {error}", path.display());
+    let file: BanFile = serde_json::from_slice(&text).map_err(invalid)?;
+    let genesis = initialise::load(home).map_err(|error| chain(&error))?.1.genesis;
+    // The machine may have moved to another cluster.
+    if genesis.is_some_and(|genesis| genesis.cluster_id() == file.cluster) {
+        let now = wall_clock();
+        list.merge(file.entries, now, now);
+        list.take_unsent();
+    }
+    Ok(list)
+}
+
+fn save(home: &Home, cluster: ClusterId, entries: Vec<BanEntry>) -> Result<(), FileError> {
+    let (path, file) = (file_of(home), BanFile { version: FILE_VERSION, cluster, entries });
+    let text = serde_json::to_vec(&file).map_err(io::Error::from);
+    write_atomic(&path, &text.map_err(FileError::new("write", &path))?)
+}

@@ -1,0 +1,234 @@
+//! Answers the API's requests about bans.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::AgentError;
+use raptor_api::bans::{
+    AddBans, BanChange, BanCheck, BanOverview, BanRow, CheckBans, CompareBans, ListBans, PushBans,
+    RemoveBans,
+};
+use raptor_mesh::tun::ban_filter::BanFilter;
+use raptor_model::{Role, Status};
+use raptor_store::bans::{Origin, TEXT_SIZE_MAX, TTL_MAX};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::sync::lock;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::AgentContext;
+use crate::bans::{BanView, Bans, SHARED, logins, not_enforced, view, warnings};
+
+/// How long a person waits for another member, and for this one to enforce and store a change.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
+
+const SILENT: &str = "no answer, so its logins are unknown; it gets the list when it is back";
+
+pub(crate) async fn list(agent: AgentContext, _: ListBans) -> Result<BanOverview, AgentError> {
+    let (view, now) = (view(&agent).await?, wall_clock());
+    let mut overview = BanOverview::default();
+    {
+        let list = agent.bans().list();
+        overview.bans.extend(list.bans(now).map(|ban| BanRow {
+            address: ban.address,
+            expires_at: ban.expires_at(),
+            left_ms: ban.expires_at().as_millis() - now.as_millis(),
+            by: ban.by.clone(),
+            reason: ban.reason.clone(),
+            suspended: list.protection(ban.address, &view.own, now),
+        }));
+    }
+    if !overview.bans.is_empty() {
+        overview.warnings = ask_all(&agent, &view, Vec::new()).await.warnings;
+    }
+    Ok(overview)
+}
+
+pub(crate) async fn add(agent: AgentContext, request: AddBans) -> Result<BanChange, AgentError> {
+    let (bans, view) = (agent.bans(), commanding(&agent).await?);
+    let AddBans { addresses, ttl_ms, reason, operator, source, login, dry_run } = request;
+    let (addresses, ttl) = (canonical(addresses), Duration::from_millis(ttl_ms));
+    if ttl.is_zero() || ttl > TTL_MAX {
+        return Err(AgentError::Invalid("a ban lasts more than 0 and at most 30 days".to_owned()));
+    }
+    if [&reason, &operator].into_iter().chain(&source).any(|text| text.len() > TEXT_SIZE_MAX) {
+        let limit = format!("reason, source and operator have at most {TEXT_SIZE_MAX} bytes each");
+        return Err(AgentError::Invalid(limit));
+    }
+    let (name, is_person) = (&view.own.name, source.is_none());
+    if is_person {
+        check_disk(bans, &view)?;
+    }
+    if let Some(login) = login {
+        logins::record(&bans.home, login);
+    }
+    // Members share their logins while the list is in use, so a flood need not ask them each time.
+    let asks_all = is_person || !bans.list().is_in_use();
+    let mut change = if asks_all {
+        ask_all(&agent, &view, addresses.clone()).await
+    } else {
+        BanChange::default()
+    };
+    let (origin, by) = match source {
+        Some(source) => (program(&view, source.clone()), format!("{source} on {name}")),
+        None => (Origin::Person, operator),
+    };
+    {
+        let (mut list, now) = (bans.list(), wall_clock());
+        if let Some(login) = login {
+            list.record_login(login, &name.to_string(), now);
+        }
+        for address in addresses {
+            if let Some(why) = list.protection(address, &view.own, now) {
+                change.refused.insert(address, why);
+            } else if !change.refused.contains_key(&address) {
+                change.changed.push(address);
+                if !dry_run {
+                    list.write((address, origin.clone()), ttl, &by, &reason, now);
+                }
+            }
+        }
+    }
+    if change.changed.is_empty() {
+        change.warnings.clear();
+    } else if !dry_run {
+        settle(bans, &view, is_person, &mut change).await;
+    }
+    Ok(change)
+}
+
+pub(crate) async fn remove(
+    agent: AgentContext,
+    request: RemoveBans,
+) -> Result<BanChange, AgentError> {
+    let (bans, view) = (agent.bans(), commanding(&agent).await?);
+    let only = request.source.map(|source| program(&view, source));
+    let mut change = BanChange::default();
+    for address in canonical(request.addresses) {
+        let (mut list, now) = (bans.list(), wall_clock());
+        let mut origins: Vec<Origin> =
+            list.bans_of(address, now).map(|ban| ban.origin.clone()).collect();
+        origins.retain(|origin| only.as_ref().is_none_or(|only| only == origin));
+        if !origins.is_empty() {
+            change.changed.push(address);
+        } else if only.is_none() {
+            change.refused.insert(address, "it is not banned".to_owned());
+        }
+        for origin in origins.into_iter().filter(|_| !request.dry_run) {
+            list.write((address, origin), Duration::ZERO, "", "", now);
+        }
+    }
+    if !change.changed.is_empty() {
+        let away = view.members.iter().filter(|(.., status)| *status != Status::Alive);
+        let stays = "no answer, so the ban stays there until it is back or the ban expires";
+        change.warnings = warnings(away.map(|(_, name, _)| (name.clone(), stays.to_owned())));
+        if !request.dry_run {
+            settle(bans, &view, only.is_none(), &mut change).await;
+        }
+    }
+    Ok(change)
+}
+
+pub(crate) async fn check(agent: AgentContext, request: CheckBans) -> Result<BanCheck, AgentError> {
+    let bans = agent.bans();
+    let unread = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
+    let view = view(&agent).await?;
+    let unable = if view.shares_computer {
+        Some(SHARED.to_owned())
+    } else {
+        let filter = BanFilter::new(agent.me().address());
+        let probe = spawn_blocking(move || filter.is_installed()).await;
+        probe.map_err(|_| AgentError::stopping())?.err().map(|error| not_enforced(&error))
+    };
+    let problem = lock(&bans.problem).clone().or(unable).or(unread);
+    let (list, now) = (bans.list(), wall_clock());
+    let refusal = |address| Some((address, list.protection(address, &view.own, now)?));
+    Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), problem })
+}
+
+pub(crate) fn push(bans: &Bans, request: PushBans) {
+    let mut list = bans.list();
+    let before = list.revision();
+    list.merge(request.entries, request.clock, wall_clock());
+    if list.revision() != before {
+        bans.rounds.wanted.notify_one();
+    }
+}
+
+pub(crate) fn compare(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
+    let mut list = bans.list();
+    list.expire(wall_clock());
+    (list.digest() != request.digest).then(|| list.bucket_digests())
+}
+
+/// What all members have against banning these addresses, and which of them cannot enforce bans.
+async fn ask_all(agent: &AgentContext, view: &BanView, addresses: Vec<IpAddr>) -> BanChange {
+    let request = &CheckBans { addresses };
+    let asked = view.members.iter().map(|(node, name, status)| async move {
+        if matches!(status, Status::Failed | Status::Left) {
+            return (name, None);
+        }
+        (name, timeout(CHECK_TIMEOUT, agent.call(*node, request)).await.ok().and_then(Result::ok))
+    });
+    let (mut refused, mut problems) = (BTreeMap::new(), Vec::new());
+    for (name, answer) in join_all(asked).await {
+        let silent = || BanCheck { refused: BTreeMap::new(), problem: Some(SILENT.to_owned()) };
+        let answer = answer.unwrap_or_else(silent);
+        refused.extend(answer.refused);
+        problems.extend(answer.problem.map(|problem| (name.clone(), problem)));
+    }
+    BanChange { changed: Vec::new(), refused, warnings: warnings(problems) }
+}
+
+/// Starts a round. A person waits for it, and hears what went wrong.
+async fn settle(bans: &Bans, view: &BanView, is_person: bool, change: &mut BanChange) {
+    if !is_person {
+        return bans.rounds.wanted.notify_one();
+    }
+    let problem = if bans.rounds.run(ROUND_TIMEOUT).await {
+        lock(&bans.problem).clone()
+    } else {
+        Some("the change is neither enforced nor on disk yet".to_owned())
+    };
+    let is_new = |problem: &String| !change.warnings.iter().any(|known| known.ends_with(problem));
+    let problem = problem.filter(is_new).map(|problem| (view.own.name.clone(), problem));
+    change.warnings.extend(warnings(problem));
+}
+
+/// With a full disk the caller's own login may not be recorded.
+fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
+    let probe = tempfile::tempfile_in(bans.home.agent_folder());
+    probe.and_then(|mut file| file.write_all(b"\n")).map_err(|error| {
+        AgentError::Unavailable(format!(
+            "{} cannot write to its disk ({error}), so it may not know your own address; \
+             use another member with --connect",
+            view.own.name
+        ))
+    })
+}
+
+async fn commanding(agent: &AgentContext) -> Result<BanView, AgentError> {
+    let view = view(agent).await?;
+    if view.role != Role::Full {
+        let why = format!("{} is a worker; only full members change bans", view.own.name);
+        return Err(AgentError::Forbidden(why));
+    }
+    Ok(view)
+}
+
+fn program(view: &BanView, source: String) -> Origin {
+    Origin::Program { member: view.own.name.clone(), source }
+}
+
+fn canonical(mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+    for address in &mut addresses {
+        *address = address.to_canonical();
+    }
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}

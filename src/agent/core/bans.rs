@@ -1,0 +1,62 @@
+//! What bans need of the event loop: the members' addresses, and telling the others of a problem.
+
+use std::collections::BTreeMap;
+
+use raptor_api::AgentError;
+use raptor_model::{Name, Status};
+use raptor_store::bans::OwnAddresses;
+
+use crate::bans::{self, BanView};
+use crate::core::{Core, not_synced};
+
+/// Key in the facts: what is wrong with bans on this member.
+pub(super) const BAN_PROBLEM: &str = "ban_problem";
+
+impl Core {
+    pub(super) fn ban_view(&self) -> Result<BanView, AgentError> {
+        let (me, admissions) = (self.me(), &self.document_members().members);
+        let own = admissions.get(&me).ok_or_else(not_synced)?;
+        let bound = self.parts.socket.local_address();
+        let bound = bound.map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let links = self.parts.mesh.report().links;
+        let (mut addresses, mut members) = (BTreeMap::new(), Vec::new());
+        for (node, admission) in admissions {
+            // The facts also have the address of its NAT, as its neighbours see it.
+            let announced = self.parts.gossip.facts(*node).map(|facts| &facts.endpoints);
+            let known = [announced, self.parts.remembered.get(node), Some(&admission.endpoints)];
+            let linked = links.iter().filter(|link| link.peer == *node).map(|link| &link.endpoint);
+            for endpoint in known.into_iter().flatten().flatten().chain(linked) {
+                addresses.insert(endpoint.ip().to_canonical(), admission.name.clone());
+            }
+            let status = if *node == me { Some(Status::Alive) } else { self.status_of(*node) };
+            members.push((*node, admission.name.clone(), status.unwrap_or(Status::Booting)));
+        }
+        Ok(BanView {
+            cluster: self.parts.genesis.cluster_id(),
+            role: own.role,
+            shares_computer: self.parts.file.description.is_local()
+                || bound.ip().to_canonical().is_loopback(),
+            mesh_port: bound.port(),
+            own: OwnAddresses { name: own.name.clone(), members: addresses, networks: Vec::new() },
+            members,
+            neighbours: links.iter().map(|link| link.peer).collect(),
+        })
+    }
+
+    pub(super) fn set_ban_problem(&mut self, problem: Option<String>) {
+        if self.ban_problem != problem {
+            self.ban_problem = problem;
+            self.refresh_soon();
+        }
+    }
+
+    /// Those of all members that answer, because `raptor status` asks only one.
+    pub(super) fn ban_problems(&self) -> Vec<String> {
+        let of_other = |node| -> Option<(Name, String)> {
+            let facts = self.parts.gossip.facts(node)?;
+            Some((facts.name.clone(), facts.rest.get(BAN_PROBLEM)?.as_str()?.to_owned()))
+        };
+        let own = self.ban_problem.clone().map(|problem| (self.own_name(), problem));
+        bans::warnings(self.living().into_iter().filter_map(of_other).chain(own))
+    }
+}

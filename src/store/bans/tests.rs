@@ -1,0 +1,187 @@
+use std::net::Ipv4Addr;
+
+use proptest::prelude::*;
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3600);
+const START: Timestamp = Timestamp::from_millis(1_800_000_000_000);
+
+fn visitor(number: u32) -> IpAddr {
+    Ipv4Addr::from_bits(0x0b00_0000 + number).into()
+}
+
+fn jail(source: &str) -> Origin {
+    Origin::Program { member: "a".parse().unwrap(), source: source.to_owned() }
+}
+
+fn own() -> OwnAddresses {
+    let address = |text: &str| text.parse::<IpAddr>().unwrap();
+    OwnAddresses {
+        name: "a".parse().unwrap(),
+        members: BTreeMap::from([(address("198.51.100.2"), "b".parse().unwrap())]),
+        networks: vec![address("172.17.0.0")..=address("172.17.255.255")],
+    }
+}
+
+fn ban(list: &mut BanList, address: IpAddr, ttl: Duration, now: Timestamp) {
+    list.write((address, Origin::Person), ttl, "me", "", now);
+}
+
+/// Sends `to` what it lacks, as agents do. Returns the number of entries.
+fn repair(from: &mut BanList, clock: Timestamp, to: &mut BanList, now: Timestamp) -> usize {
+    from.expire(clock);
+    to.expire(now);
+    let entries = from.differing(&to.bucket_digests());
+    let count = entries.len();
+    to.merge(entries, clock, now);
+    count
+}
+
+#[test]
+fn protected_addresses_are_not_shut_out_although_they_are_listed() {
+    let mut list = BanList::default();
+    list.record_login("::ffff:203.0.113.9".parse().unwrap(), "b", START);
+    for (address, why) in [
+        ("127.0.0.2", "loopback"),
+        ("::1", "loopback"),
+        ("0.0.0.0", "unspecified"),
+        ("fe80::1", "link-local"),
+        ("fc12::1", "mesh"),
+        ("198.51.100.2", "member b"),
+        ("172.17.3.4", "containers"),
+        ("203.0.113.9", "logged in to b"),
+    ] {
+        let address = address.parse().unwrap();
+        ban(&mut list, address, HOUR, START);
+        assert!(list.protection(address, &own(), START).unwrap().contains(why), "{address}");
+    }
+    ban(&mut list, visitor(1), HOUR, START);
+    assert_eq!(list.enforced(&own(), START), BTreeMap::from([(visitor(1), START.after(HOUR))]));
+    let mut later = own();
+    later.members.insert(visitor(1), "c".parse().unwrap());
+    assert_eq!(list.enforced(&later, START), BTreeMap::new());
+}
+
+#[test]
+fn last_login_protects_for_30_days_and_logins_alone_need_no_exchange() {
+    let mut list = BanList::default();
+    let again = START.after(HOUR * 23);
+    list.record_login(visitor(1), "b", START);
+    list.record_login(visitor(1), "b", again);
+    assert_eq!(list.revision(), 1);
+    assert!(!list.is_in_use());
+    assert!(list.protection(visitor(1), &own(), again.after(DAY * 30)).is_some());
+    assert_eq!(list.protection(visitor(1), &own(), again.after(DAY * 31)), None);
+}
+
+#[test]
+fn program_neither_shortens_nor_ends_the_bans_of_others() {
+    let mut list = BanList::default();
+    list.write((visitor(1), jail("recidive")), DAY, "", "", START);
+    list.write((visitor(1), jail("sshd")), HOUR, "", "", START);
+    assert_eq!(list.enforced(&own(), START)[&visitor(1)], START.after(DAY));
+    list.write((visitor(1), jail("sshd")), Duration::ZERO, "", "", START);
+    assert_eq!(list.bans_of(visitor(1), START).count(), 1);
+}
+
+#[test]
+fn removal_wins_over_a_member_that_returns_with_a_ban_from_a_wrong_clock() {
+    let (mut away, mut here) = (BanList::default(), BanList::default());
+    let ahead = START.after(DAY * 400);
+    ban(&mut away, visitor(1), DAY, ahead);
+    repair(&mut away, ahead, &mut here, START);
+    assert_eq!(here.enforced(&own(), START)[&visitor(1)], START.after(DAY));
+    ban(&mut here, visitor(1), HOUR, START);
+    ban(&mut here, visitor(1), Duration::ZERO, START);
+    let (ahead, now) = (ahead.after(HOUR * 23), START.after(HOUR * 23));
+    repair(&mut away, ahead, &mut here, now);
+    repair(&mut here, now, &mut away, ahead);
+    assert_eq!((here.bans(now).count(), away.bans(ahead).count()), (0, 0));
+    here.expire(now.after(HOUR));
+    assert!(!here.is_in_use());
+}
+
+#[test]
+fn clock_that_is_set_back_prolongs_a_ban_by_its_ttl_at_most() {
+    let mut list = BanList::default();
+    ban(&mut list, visitor(1), HOUR, START.after(DAY * 400));
+    list.expire(START);
+    assert_eq!(list.enforced(&own(), START)[&visitor(1)], START.after(HOUR));
+}
+
+#[test]
+fn entries_beyond_the_limits_are_refused() {
+    let (mut hostile, mut list) = (BanList::default(), BanList::default());
+    ban(&mut hostile, visitor(1), TTL_MAX + HOUR, START);
+    hostile.write((visitor(2), Origin::Person), HOUR, "", &"x".repeat(1_000), START);
+    list.merge(hostile.take_unsent(), START, START);
+    assert!(!list.is_in_use());
+}
+
+#[test]
+fn ten_thousand_bans_are_sent_once_and_leave_nothing() {
+    let (mut one, mut other) = (BanList::default(), BanList::default());
+    for number in 0..10_000 {
+        one.write((visitor(number), jail("sshd")), HOUR, "", "", START);
+    }
+    other.merge(one.take_unsent(), START, START);
+    assert_eq!(other.enforced(&own(), START).len(), 10_000);
+    assert_eq!(repair(&mut one, START, &mut other, START), 0);
+    ban(&mut one, visitor(10_000), HOUR, START);
+    assert_eq!(one.take_unsent().len(), 1);
+    assert!((1..100).contains(&repair(&mut one, START, &mut other, START)));
+    assert_eq!(one.digest(), other.digest());
+    other.expire(START.after(HOUR));
+    assert!(other.entries.is_empty() && other.unsent.is_empty());
+}
+
+#[test]
+fn flood_pushes_out_only_the_oldest_bans_of_programs() {
+    let mut list = BanList::default();
+    list.record_login(visitor(0), "a", START);
+    ban(&mut list, visitor(1), HOUR, START);
+    for number in 2..60_000 {
+        let now = START.after(Duration::from_millis(number.into()));
+        list.write((visitor(number), jail("sshd")), HOUR, "", "", now);
+    }
+    assert!(list.entries().len() < 56_000);
+    let now = START.after(HOUR / 2);
+    list.expire(now);
+    assert_eq!(list.entries().len(), ENTRIES_MAX);
+    assert!(list.protection(visitor(0), &own(), now).is_some());
+    let is_banned = |number| list.bans_of(visitor(number), now).count() == 1;
+    assert!(is_banned(1) && is_banned(59_999) && !is_banned(2));
+}
+
+proptest! {
+    /// Each step is a member, an address, a ttl in hours (0 removes), and whom the member then tells.
+    #[test]
+    fn members_with_different_clocks_agree_after_any_history(
+        skews in prop::array::uniform3(0..100u32),
+        steps in prop::collection::vec((0..3usize, 0..3u32, 0..5u32, 0..6usize), 0..40),
+    ) {
+        let mut clocks = skews.map(|skew| START.after(HOUR * skew));
+        let mut lists: [BanList; 3] = Default::default();
+        let tell = |lists: &mut [BanList; 3], clocks: [Timestamp; 3], from: usize, to: usize| {
+            let mut sender = lists[from].clone();
+            repair(&mut sender, clocks[from], &mut lists[to], clocks[to]);
+        };
+        for (member, address, hours, told) in steps {
+            clocks = clocks.map(|clock| clock.after(HOUR / 3));
+            ban(&mut lists[member], visitor(address), HOUR * hours, clocks[member]);
+            if told < 3 {
+                tell(&mut lists, clocks, member, told);
+            }
+        }
+        for pair in 0..27 {
+            tell(&mut lists, clocks, pair % 3, pair / 3 % 3);
+        }
+        let left = |member: usize| -> Vec<_> {
+            let enforced = lists[member].enforced(&own(), clocks[member]).into_iter();
+            enforced.map(|(address, until)| (address, until.since(clocks[member]))).collect()
+        };
+        prop_assert_eq!(left(0), left(1));
+        prop_assert_eq!(left(0), left(2));
+    }
+}

@@ -1,0 +1,110 @@
+//! The real fail2ban and sshd feed the ban list.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::e2e::hosts::{Site, WORK_LIMIT, configure, wait_for_agreement};
+use crate::support::container::{Container, Sudo};
+use crate::support::wait::wait_until;
+
+const SSH: &str = "ssh -o BatchMode=yes -o StrictHostKeyChecking=no -o ConnectTimeout=60";
+
+/// Answers each connection with one word.
+const COMPOSE: &str = "services:
+  greeter:
+    provider:
+      type: process
+      options: {command: perl server.pl $$PORT, files: [server.pl]}
+    ports: ['7000:7000']
+";
+const SERVER: &str = r#"use IO::Socket::INET;
+$SIG{PIPE} = 'IGNORE';
+my $server = IO::Socket::INET->new(Listen => 128, LocalPort => $ARGV[0], ReuseAddr => 1) or die $!;
+while (my $client = $server->accept) { print $client "hello\n" }
+"#;
+
+fn wait_for_entry(visitor: &Container, host: &str, port: u16, is_let_in: bool) {
+    let knock = format!("exec 3<>/dev/tcp/{host}/{port} && read -r line <&3");
+    wait_until(WORK_LIMIT, &format!("let in at {host}:{port}: {is_let_in}"), || {
+        let output = visitor.try_input(&["timeout", "1", "bash", "-c", &knock], b"");
+        // 124: there was no answer.
+        let expected = if is_let_in { 0 } else { 124 };
+        if output.status.code() == Some(expected) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+fn bans(host: &Container) -> Vec<Value> {
+    let list: Value = serde_json::from_str(&host.sh("raptor net ban ls -o json")).unwrap();
+    assert_eq!(list["warnings"], json!([]));
+    list["bans"].as_array().unwrap().clone()
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn failed_logins_on_one_member_shut_the_visitor_out_of_the_other() {
+    let site = Site::new();
+    let variables = json!({"fail2ban": {"maxretry": 2, "bantime": "-1"}});
+    configure(&site.sandbox, &json!({"provision": {"variables": variables}}));
+    let (network, key, rights) = (&site.network, &site.key, ["--cap-add", "NET_ADMIN"]);
+    let guard = Container::start_systemd("guard", network, key);
+    let other = Container::start_with("other", network, key, &rights);
+    let visitor = Container::start_with("visitor", network, key, &rights);
+    let (at_guard, at_other) = (guard.address(network), other.address(network));
+    other.add_user("admin", Sudo::Free);
+    site.slave(&[&format!("admin@{at_other}")]).success();
+    // This sshd has no log, and sudo hides the connection.
+    let refused = site.sandbox.raptor(["net", "ban", "add", &network.address(1)]).run();
+    refused.status(1).stderr_contains("an operator logged in to other");
+    site.slave(&["--server-type", "fail2ban", &site.destination(&guard)]).success();
+    wait_for_agreement(&[&guard, &other], 2);
+    let app = site.sandbox.path().join("app");
+    fs::create_dir(&app).unwrap();
+    fs::write(app.join("compose.yaml"), COMPOSE).unwrap();
+    fs::write(app.join("server.pl"), SERVER).unwrap();
+    let deploy = site.sandbox.raptor(["deploy", "--yes", "-f"]).arg(app.join("compose.yaml"));
+    deploy.limit(WORK_LIMIT).success();
+    wait_for_entry(&visitor, &at_other, 7000, true);
+
+    // A colleague uses plain ssh on one member, and then the other one is asked to ban that address.
+    let colleague = network.address(200);
+    visitor.copy(&key.secret, "/key");
+    visitor.sh(&format!(
+        "chown root /key; chmod 600 /key; ip address add {colleague}/24 dev eth0
+         {SSH} -i /key -b {colleague} {at_guard} true"
+    ));
+    wait_until(WORK_LIMIT, "the refusal", || {
+        let output =
+            other.try_input(&["raptor", "net", "ban", "add", "--dry-run", &colleague], b"");
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        if said.contains("an operator logged in to guard") { Ok(()) } else { Err(said) }
+    });
+
+    visitor
+        .sh(&format!("for user in eve mallory; do {SSH} -n $user@{at_guard} true || true; done"));
+    let banned = wait_until(WORK_LIMIT, "the ban", || bans(&other).pop().ok_or("none"));
+    let address = visitor.address(network);
+    assert_eq!(
+        (&banned["address"], &banned["by"]),
+        (&json!(address), &json!("fail2ban/sshd on guard"))
+    );
+    assert!(banned["left_ms"].as_u64().unwrap() > 29 * 24 * 3_600_000, "{banned}");
+    for (host, port) in [(&at_other, 22), (&at_other, 7000), (&at_guard, 22)] {
+        wait_for_entry(&visitor, host, port, false);
+    }
+    visitor.sh(&format!("{SSH} -i /key -b {colleague} {at_other} true"));
+
+    // fail2ban's restart ends no ban, and its unban only its own.
+    guard.sh("systemctl stop fail2ban");
+    assert_eq!(bans(&guard).len(), 1);
+    guard.sh(&format!("systemctl start fail2ban; raptor net ban add {address} --reason mine"));
+    wait_until(WORK_LIMIT, "fail2ban's unban", || {
+        guard.try_input(&["fail2ban-client", "set", "sshd", "unbanip", &address], b"");
+        let reasons: Vec<Value> = bans(&guard).iter().map(|ban| ban["reason"].clone()).collect();
+        if reasons == ["mine"] { Ok(()) } else { Err(format!("{reasons:?}")) }
+    });
+    guard.sh(&format!("raptor net ban rm {address}"));
+    for port in [22, 7000] {
+        wait_for_entry(&visitor, &at_other, port, true);
+    }
+}
