@@ -130,7 +130,7 @@ fn net_entry(command: NetCommand) -> Entry {
         NetCommand::Links(it) => Entry::new(it, net::links),
         NetCommand::Ping(it) => Entry::interruptible(it, net::ping),
         NetCommand::Trace(it) => Entry::new(it, net::trace),
-        NetCommand::Ring(it) => Entry::blocking(it, ring::run),
+        NetCommand::Ring(it) => Entry::interruptible(it, ring::run),
         NetCommand::Simulate(it) => Entry::stateless(|style| simulate::run(it, style)),
         NetCommand::Forward(it) => Entry::new(it, ports::forward),
         NetCommand::Proxy(it) => Entry::new(it, ports::proxy),

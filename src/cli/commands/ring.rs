@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raptor_api::ring::EVERY_MS_RANGE;
-use raptor_api::{AgentStatus, ApiClient, ClientError, Lap, WatchRing};
+use raptor_api::{ApiClient, ClientError, Lap, WatchRing};
 use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::cli::commands::net::millis;
 use crate::cli::connect::{Connection, agent};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, parse_duration, print_line};
 
@@ -93,11 +94,20 @@ fn summary(lap: &Lap) -> String {
     parts.join("; ")
 }
 
-#[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value)] // All commands have this signature.
-pub fn run(globals: &GlobalOptions, arguments: RingArguments) -> CommandResult<'_> {
+#[allow(clippy::unused_async)] // All commands that handle Ctrl-C have this signature.
+pub async fn run(
+    globals: &GlobalOptions,
+    arguments: RingArguments,
+    mut interrupt: Interrupt,
+) -> CommandResult<'_> {
     let laps = Some(arguments.laps).filter(|laps| *laps > 0);
     let request = WatchRing { every_ms: Some(arguments.every_ms), laps };
-    Ok(Outcome::change(RingPlan(request), watch(globals, request)))
+    Ok(Outcome::change(RingPlan(request), async move {
+        tokio::select! {
+            ended = watch(globals, request) => ended,
+            () = interrupt.raised() => Ok(Outcome::Ended(ExitStatus::INTERRUPTED)),
+        }
+    }))
 }
 
 async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult<'_> {
@@ -111,7 +121,7 @@ async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult
         if request.laps == Some(0) {
             return Ok(Outcome::ENDED);
         }
-        connection = replace(globals, &connection.status).await?;
+        connection = replace(globals, &connection).await?;
     }
 }
 
@@ -154,26 +164,18 @@ async fn silence(globals: &GlobalOptions, client: &ApiClient, due: &Cell<Option<
     }
 }
 
-/// An agent of the same cluster: the lost one after its restart, or any other that this computer knows.
-async fn replace(globals: &GlobalOptions, lost: &AgentStatus) -> Result<Connection, CliError> {
-    let named = GlobalOptions { cluster: Some(lost.cluster.clone()), ..globals.clone() };
-    let any = GlobalOptions { connect: None, ..named.clone() };
+async fn replace(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CliError> {
     let began = Instant::now();
     loop {
         sleep(RETRY_INTERVAL).await;
-        for options in [&any, &named] {
-            match agent::open(options).await {
-                Ok(found) if found.status.cluster_id == lost.cluster_id => {
-                    let (name, through) = (&lost.name, &found.status.name);
-                    globals.note(&format!("lost the connection to {name}; using {through}"));
-                    return Ok(found);
-                }
-                _ => {}
+        match agent::reopen(globals, lost).await {
+            Ok(found) => {
+                let (name, through) = (&lost.status.name, &found.status.name);
+                globals.note(&format!("lost the connection to {name}; using {through}"));
+                return Ok(found);
             }
-        }
-        if began.elapsed() >= OUTAGE_MAX {
-            let error = format!("lost the connection to {}, and no member answers", lost.name);
-            return Err(CliError::remote(error).with_hint("`raptor status` says why"));
+            Err(error) if began.elapsed() >= OUTAGE_MAX => return Err(error),
+            Err(_) => {}
         }
     }
 }

@@ -112,6 +112,8 @@ pub struct Host {
     pub is_dead: bool,
     #[serde(skip)]
     address: Ipv6Addr,
+    #[serde(skip)]
+    position: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -202,6 +204,7 @@ struct Network {
     has_routers: bool,
     /// In the order of ring 0, with the removed ones.
     hosts: Vec<Host>,
+    indices: BTreeMap<Ipv6Addr, usize>,
 }
 
 impl Network {
@@ -230,50 +233,51 @@ impl Network {
                 let name = format!("{prefix}{number}");
                 let mut octets = [0; 16];
                 octets.copy_from_slice(&Sha256::digest(format!("{seed} {name}"))[..16]);
-                hosts.push(Host { name, is_hub, is_dead: false, address: octets.into() });
+                let address = Ipv6Addr::from(octets);
+                let position = position(0, address);
+                hosts.push(Host { name, is_hub, is_dead: false, address, position });
             }
         }
-        hosts.sort_by_cached_key(|host| (position(0, host.address), host.address));
-        Ok(Self { rule, k, p, seed, has_routers: scenario.hubs > 0, hosts })
+        hosts.sort_by_key(|host| (host.position, host.address));
+        let indices = hosts.iter().map(|host| host.address).zip(0..).collect();
+        Ok(Self { rule, k, p, seed, has_routers: scenario.hubs > 0, hosts, indices })
     }
 
     fn accepts_links(&self, host: usize) -> bool {
         !self.has_routers || self.hosts[host].is_hub
     }
 
+    /// As in `neighbour_selection`: a hub has the link mode `full`, and a host behind a router `outbound`.
+    fn rings(&self, present: &[usize]) -> RingTopology {
+        let full = present.iter().filter(|host| self.accepts_links(**host));
+        RingTopology::new(self.k, full.map(|host| self.hosts[*host].address))
+    }
+
+    /// The links that raptor chooses for `host` while `dead` does not answer.
+    fn choose(&self, rings: &RingTopology, host: usize, dead: Option<usize>) -> Links {
+        let answers = |address| Some(self.indices[&address]) != dead;
+        let neighbours = rings.neighbours(self.hosts[host].address, answers);
+        neighbours.iter().map(|address| link(host, self.indices[address])).collect()
+    }
+
     /// The links that the rule gives the hosts in `present`, which is sorted.
     fn links(&self, present: &[usize]) -> Links {
-        let mut links = Links::new();
-        let mut link = |a: usize, b: usize| {
-            if a != b {
-                links.insert([a.min(b), a.max(b)]);
-            }
-        };
-        let address = |host: &usize| self.hosts[*host].address;
         if self.rule == Rule::Raptor {
-            // As in `neighbour_selection`: a hub has the link mode `full`, a host behind a router `outbound`.
-            let full = present.iter().filter(|host| self.accepts_links(**host));
-            let full: BTreeMap<_, _> = full.map(|host| (address(host), *host)).collect();
-            let rings = RingTopology::new(self.k, full.keys().copied());
-            for host in present {
-                for neighbour in rings.neighbours(address(host), |_| true) {
-                    link(*host, full[&neighbour]);
-                }
-            }
-            return links;
+            let rings = self.rings(present);
+            return present.iter().flat_map(|host| self.choose(&rings, *host, None)).collect();
         }
         // The dice depend on who is there, so each change throws all of them anew.
-        let there = present.iter().map(|host| position(0, address(host)));
-        let mut dice = Dice(there.fold(self.seed, u64::wrapping_add));
+        let there = present.iter().map(|host| self.hosts[*host].position);
+        let (mut dice, mut links) = (Dice(there.fold(self.seed, u64::wrapping_add)), Vec::new());
         for (place, host) in present.iter().enumerate() {
             for step in 1..=usize::from(self.k) {
-                link(*host, present[(place + step) % present.len()]);
+                links.push(link(*host, present[(place + step) % present.len()]));
             }
             if self.p.is_some_and(|p| dice.fraction() < p) {
-                link(*host, present[dice.below(present.len())]);
+                links.push(link(*host, present[dice.below(present.len())]));
             }
         }
-        links
+        links.into_iter().filter(|[a, b]| a != b).collect()
     }
 
     fn removal(&self, host: usize, present: &[usize], after: &Links) -> Removal {
@@ -333,6 +337,7 @@ impl Network {
     /// Hubs and hosts are sampled apart: a few hubs may account for all changes.
     fn links_changed_by_one_death(&self, present: &[usize]) -> f64 {
         let before = self.links(present);
+        let rings = (self.rule == Rule::Raptor).then(|| self.rings(present));
         let (hubs, hosts): (Vec<usize>, Vec<usize>) =
             present.iter().partition(|host| self.hosts[**host].is_hub);
         let mut average = 0.0;
@@ -340,16 +345,26 @@ impl Network {
             let tried = &kind[..kind.len().min(DEATHS_TRIED)];
             let mut changed = 0;
             for dead in tried {
-                let rest: Vec<usize> =
-                    present.iter().copied().filter(|host| host != dead).collect();
-                let after = self.links(&rest);
-                changed +=
-                    before.symmetric_difference(&after).filter(|it| !it.contains(dead)).count();
+                let changes: Links = if let Some(rings) = &rings {
+                    // Only its neighbours choose anew, and they keep the links that they have.
+                    let ends = before.iter().filter(|link| link.contains(dead)).flatten();
+                    let neighbours = ends.filter(|end| *end != dead);
+                    let chosen = neighbours.flat_map(|host| self.choose(rings, *host, Some(*dead)));
+                    chosen.filter(|link| !before.contains(link)).collect()
+                } else {
+                    let rest: Vec<_> = present.iter().copied().filter(|it| it != dead).collect();
+                    &before ^ &self.links(&rest)
+                };
+                changed += changes.iter().filter(|link| !link.contains(dead)).count();
             }
             average += mean(changed * kind.len(), tried.len() * present.len());
         }
         average
     }
+}
+
+fn link(a: usize, b: usize) -> [usize; 2] {
+    [a.min(b), a.max(b)]
 }
 
 fn mass_failure(graph: &Graph, nodes: usize, dice: &mut Dice) -> MassFailure {

@@ -78,6 +78,21 @@ fn one_death_changes_few_of_raptors_links_and_most_of_a_small_worlds() {
 }
 
 #[test]
+fn links_changed_by_one_death_are_the_average_of_all_removals() {
+    for (rule, hubs) in Rule::ALL.into_iter().zip([0; 3]).chain([(Rule::Raptor, 7)]) {
+        let whole = Scenario { hubs, ..scenario(rule, 15) };
+        let Simulation { hosts, statistics, .. } = simulate(&whole).unwrap();
+        let mut changed = 0;
+        for host in &hosts {
+            let without = simulate(&Scenario { remove: names(&[&host.name]), ..whole.clone() });
+            let Removal { name, lost, made } = without.unwrap().last_removal.unwrap();
+            changed += lost.iter().chain(&made).filter(|link| !link.contains(&name)).count();
+        }
+        assert!((statistics.links_changed_by_one_death - mean(changed, hosts.len())).abs() < 1e-9);
+    }
+}
+
+#[test]
 fn new_host_moves_no_other_on_the_ring() {
     let order = |hosts| {
         let hosts = simulate(&scenario(Rule::Raptor, hosts)).unwrap().hosts.into_iter();

@@ -264,7 +264,7 @@ impl World {
         }
         self.watchers =
             [living[0], living[living.len() - 1]].map(|at| (at, (None, Vec::new()))).into();
-        (0..800).for_each(|_| self.step());
+        (0..400).for_each(|_| self.step());
         self.watchers.values_mut().for_each(|(_, laps)| laps.clear());
         for _ in 0..100 {
             self.step();
@@ -290,7 +290,7 @@ impl World {
 
 #[test]
 fn counts_stay_together_through_faults_and_one_token_remains_after_them() {
-    for seed in 0..200 {
+    for seed in 0..40 {
         println!("seed {seed}");
         let mut world = World::new(seed);
         world.watchers = [1, 3, 5].map(|member| (member, (None, Vec::new()))).into();

@@ -107,7 +107,11 @@ fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
     });
     // Two tokens would never take the same time for each hop.
     assert!(laps.iter().any(|lap| moved.contains(lap)), "{laps:?} and {moved:?}");
-    for name in visited(&last_lap(&sandbox, bystander)) {
+    let last = last_lap(&sandbox, bystander);
+    // Nine have had every lap, unless this computer was so slow that the token passed one of them over.
+    let in_step = hops(&last).iter().filter(|hop| hop["ticks"] == last["lap"]);
+    assert!(in_step.count() > MEMBERS / 2, "{last}");
+    for name in visited(&last) {
         let ticked = hook_laps(&sandbox, &name);
         assert!(ticked.is_sorted_by(|a, b| a < b), "{name}: {ticked:?}");
         for lap in laps.iter().filter(|lap| visited(lap).contains(&name)) {
