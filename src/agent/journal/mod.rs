@@ -251,9 +251,9 @@ impl JournalHandle {
                 store.expire(cutoff)?;
                 if has_failed {
                     store.probe()?;
-                    this.0.user_events.notify_one();
+                    this.update(|state| state.disk_problem = None);
                 }
-                this.update(|state| (state.cutoff, state.disk_problem) = (Some(cutoff), None));
+                this.update(|state| state.cutoff = Some(cutoff));
                 Ok(())
             });
             maintaining.await.or_else(|error| if has_failed { Ok(()) } else { Err(error) })

@@ -150,6 +150,10 @@ impl JournalHandle {
         is_pushed: bool,
     ) -> Result<Option<usize>, AgentError> {
         let view = self.view().await?;
+        if !view.members.contains_key(source.as_bytes()) {
+            // The events come with the next comparison of the documents.
+            return Err(crate::core::not_synced());
+        }
         // An evicted key can date its events as it likes, so only members are heard.
         if view.role(source) != Some(Role::Full) {
             return Err(self.refuse(EventError::Unauthorized));

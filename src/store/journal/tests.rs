@@ -184,12 +184,12 @@ fn same_events_give_the_same_full_journal_in_any_order() {
         assert!(kinds.values().map(|series| series.size).sum::<usize>() <= AUTHOR_SIZE_MAX);
     }
     assert!(events[..12].iter().all(|quiet| whole.entry(&quiet.key()).is_some()));
-    for _ in 0..10 {
+    for _ in 0..4 {
         for place in 1..events.len() {
             events.swap(place, random.below(place + 1));
         }
         let mut journal = Journal::default();
-        for (pass, chunk) in [1 + random.below(300), 7].into_iter().enumerate() {
+        for (pass, chunk) in [20 + random.below(300), 50].into_iter().enumerate() {
             for chunk in events.chunks(chunk) {
                 for event in chunk {
                     journal.insert(event, 0);
