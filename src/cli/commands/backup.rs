@@ -92,6 +92,9 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
         BackupPlan { write_backup_to: targets.iter().map(|target| target.title.clone()).collect() };
     let keep = arguments.keep.unwrap_or(config.backup.keep);
     Ok(Outcome::change(plan, async move {
+        if let Some(name) = &arguments.secret {
+            secrets::record_read(&connection, name, None).await;
+        }
         Ok(write(globals, &connection.status, &document, &secrets, &targets, keep).await?.into())
     }))
 }

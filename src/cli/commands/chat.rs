@@ -64,7 +64,6 @@ pub async fn run(globals: &GlobalOptions, arguments: ChatArguments) -> CommandRe
     let history = connection.client.call(&request).await?;
     let has_editor =
         io::stdin().is_terminal() && io::stdout().is_terminal() && !globals.format.is_json();
-    let mode = has_editor.then(TerminalModeGuard::hidden).transpose()?;
     let chat = Chat {
         globals,
         editor: has_editor.then(RefCell::default),
@@ -82,9 +81,8 @@ pub async fn run(globals: &GlobalOptions, arguments: ChatArguments) -> CommandRe
         activity: Some("chat".to_owned()),
         ..WatchRequest::default()
     };
-    let result = chat.run(history, ClusterWatch::new(globals, connection, request)).await;
-    drop((chat, mode));
-    result.map(Outcome::Ended)
+    let watch = ClusterWatch::new(globals, connection, request);
+    chat.run(history, watch).await.map(Outcome::Ended)
 }
 
 struct Chat<'a> {
@@ -104,9 +102,12 @@ struct Chat<'a> {
 
 impl Chat<'_> {
     async fn run(&self, history: Vec<Event>, watch: ClusterWatch) -> Result<ExitStatus, CliError> {
+        let mode = self.editor.is_some().then(TerminalModeGuard::hidden).transpose()?;
         self.show(history)?;
         let (queue, queued) = mpsc::channel(QUEUE);
-        let reading = async {
+        let reading = async move {
+            // The mode ends with the input, so that Ctrl-C works while the last notes are sent.
+            let _mode = mode;
             match &self.editor {
                 Some(editor) => self.read_keys(editor, queue).await,
                 None => self.read_lines(queue).await,

@@ -135,11 +135,14 @@ pub async fn read(
 ) -> Result<Result<zeroize::Zeroizing<String>, String>, CliError> {
     let value = open(globals, document, connection.status.cluster_id)?(name);
     if !globals.dry_run {
-        let deed = Deed::new(EventKind::Secret, name, &format!("read secret {name}"));
-        let error = value.as_ref().err().map(String::as_str);
-        journal::record(&connection.client, vec![deed.with_error(error)]).await;
+        record_read(connection, name, value.as_ref().err().map(String::as_str)).await;
     }
     Ok(value)
+}
+
+pub async fn record_read(connection: &Connection, name: &str, error: Option<&str>) {
+    let deed = Deed::new(EventKind::Secret, name, &format!("read secret {name}"));
+    journal::record(&connection.client, vec![deed.with_error(error)]).await;
 }
 
 /// Opens the secrets of `document` with the keys of this home.

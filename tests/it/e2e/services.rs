@@ -261,7 +261,8 @@ fn update_loses_no_request_and_a_rollback_brings_the_old_revision_back() {
         let found = planned.iter().filter(|planned| planned.starts_with(step)).count();
         assert_eq!(found, count, "{step}: {planned:?}");
     }
-    shop.deploy(&[]).success().stdout_contains("deployed in");
+    shop.sandbox.raptor(["chat", "hands off"]).env("USER", "ann").success();
+    shop.deploy(&[]).success().stdout_contains("deployed in").stderr_contains(": hands off\n");
     let after: BTreeSet<String> = (0..100).map(|_| get(shop.port).unwrap()).collect();
     assert!(after.iter().all(|body| body.starts_with("two ")), "{after:?}");
     let report = load.stop();
@@ -272,6 +273,10 @@ fn update_loses_no_request_and_a_rollback_brings_the_old_revision_back() {
     assert!(get(shop.port).unwrap().starts_with("one "));
     shop.sandbox.raptor(["service", "rollback", "shop"]).success();
     assert!(get(shop.port).unwrap().starts_with("two "));
+    shop.sandbox.raptor(["service", "stop", "shop/web"]).success();
+    let events = shop.sandbox.raptor(["events"]).success();
+    let counts = [" deployed shop ", " rolled shop back to ", " stopped shop/web\n"];
+    assert_eq!(counts.map(|part| events.stdout.matches(part).count()), [2, 2, 1], "{events:?}");
 }
 
 #[test]
