@@ -120,7 +120,7 @@ pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> 
     })
 }
 
-/// The coordinator's reports when they differ from `known`, or after [`HOLD_TIME`]; none if it does not answer.
+/// The coordinator's reports when they differ from `known`, or after [`HOLD_TIME`]; none if it is silent.
 async fn next_reports(
     agent: &AgentContext,
     known: Option<Versioned<Reports>>,
