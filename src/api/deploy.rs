@@ -169,6 +169,13 @@ pub enum DeployResult {
 }
 
 impl DeployResult {
+    /// True if the coordinator gave the revision up. It has written that to the journal.
+    pub fn is_given_up(self) -> bool {
+        matches!(self, Self::NotReady | Self::RolledBack)
+    }
+}
+
+impl DeployResult {
     pub fn is_success(self) -> bool {
         matches!(self, Self::Deployed | Self::AlreadyDeployed | Self::Started)
     }

@@ -156,6 +156,8 @@ async fn read_log(
 async fn read_journal(back_s: u64, logins: &mut Logins) -> io::Result<()> {
     let mut child = tokio::process::Command::new("journalctl")
         .args(["--quiet", "--no-pager", "--output=short-unix", &format!("--since=-{back_s}s")])
+        // The latest logins must be among those that are read in time.
+        .arg("--reverse")
         .args(["_UID=0", "SYSLOG_IDENTIFIER=sshd", "SYSLOG_IDENTIFIER=sshd-session"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

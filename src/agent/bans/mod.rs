@@ -145,15 +145,18 @@ impl Bans {
         let (is_in_use, is_full) = (list.is_in_use(), list.entries().len() >= ENTRIES_MAX);
         let unsaved = (progress.saved != Some(revision)).then(|| list.entries().cloned().collect());
         drop(list);
-        let mut problems: Vec<String> = enforce(filter, view, wanted, now).into_iter().collect();
-        if !is_in_use {
-            // A file that stays is tried again at the next start.
-            let _ = std::fs::remove_file(file_of(&self.home));
-        } else if let Some(entries) = unsaved {
+        // The file comes before the rules and goes after them: it tells the next agent to look for rules.
+        let mut problems = Vec::new();
+        if let Some(entries) = unsaved.filter(|_| is_in_use) {
             match save(&self.home, view.cluster, entries) {
                 Ok(()) => progress.saved = Some(revision),
                 Err(error) => problems.push(format!("not on disk: {}", chain(&error))),
             }
+        }
+        problems.extend(enforce(filter, view, wanted, now));
+        if !is_in_use && problems.is_empty() {
+            // A file that stays is tried again at the next start.
+            let _ = std::fs::remove_file(file_of(&self.home));
         }
         if is_full {
             problems.push(format!("the list is full ({ENTRIES_MAX}), so the oldest end early"));
@@ -212,7 +215,11 @@ async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<Stri
         unread = logins::refresh(&bans).await;
         progress.logins_read = unread.is_none().then(|| (revision, Instant::now()));
     }
-    let (view, mut moved) = (view(agent).await?, std::mem::take(progress));
+    let mut view = agent.handle().ask(Command::BanView).await?;
+    if let Err(error) = add_networks(&mut view) {
+        return Ok(vec![format!("not enforced: {error}")]);
+    }
+    let mut moved = std::mem::take(progress);
     let applied = spawn_blocking(move || (bans.apply(&view, &mut moved), moved)).await;
     let (mut problems, moved) = applied.map_err(|_| AgentError::stopping())?;
     *progress = moved;
@@ -222,12 +229,17 @@ async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<Stri
 
 async fn view(agent: &AgentContext) -> Result<BanView, AgentError> {
     let mut view = agent.handle().ask(Command::BanView).await?;
-    let networks = interfaces::own_networks();
-    view.own.networks = networks.map_err(|error| AgentError::Unavailable(chain(&error)))?;
+    add_networks(&mut view)?;
     Ok(view)
 }
 
-/// Returns why some address is not shut out.
+fn add_networks(view: &mut BanView) -> Result<(), AgentError> {
+    let networks = interfaces::own_networks();
+    view.own.networks = networks.map_err(|error| AgentError::Unavailable(chain(&error)))?;
+    Ok(())
+}
+
+/// Returns why some address is not shut out, or not let in again.
 fn enforce(
     filter: &mut BanFilter,
     view: &BanView,
@@ -239,7 +251,12 @@ fn enforce(
         return is_needed.then(|| SHARED.to_owned());
     }
     let error = filter.set(wanted, view.mesh_port, now).err()?;
-    is_needed.then(|| not_enforced(&error))
+    if is_needed {
+        return Some(not_enforced(&error));
+    }
+    let has_rules = filter.is_installed().unwrap_or(false);
+    has_rules
+        .then(|| format!("ended bans stay until they expire: nftables keeps the rules ({error})"))
 }
 
 fn not_enforced(error: &io::Error) -> String {

@@ -144,7 +144,11 @@ pub(crate) async fn check(agent: AgentContext, request: CheckBans) -> Result<Ban
         let probe = spawn_blocking(move || filter.is_installed()).await;
         probe.map_err(|_| AgentError::stopping())?.err().map(|error| not_enforced(&error))
     };
-    let problem = lock(&bans.problem).clone().or(unable).or(unread);
+    let known = lock(&bans.problem).clone().or(unable);
+    let unread =
+        unread.filter(|unread| !known.as_ref().is_some_and(|known| known.contains(unread)));
+    let problem =
+        known.into_iter().chain(unread).reduce(|known, unread| format!("{known}; {unread}"));
     let (list, now) = (bans.list(), wall_clock());
     let refusal = |address| Some((address, list.protection(address, &view.own, now)?));
     Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), problem })

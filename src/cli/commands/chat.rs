@@ -286,7 +286,9 @@ impl Chat<'_> {
             })
         })?;
         // As in `notes::show_new`: a script must not take the notes away from its owner.
-        if !(self.globals.quiet || self.globals.dry_run || self.globals.format.is_json()) {
+        let is_read = io::stdin().is_terminal() && io::stdout().is_terminal();
+        if is_read && !(self.globals.quiet || self.globals.dry_run || self.globals.format.is_json())
+        {
             self.shown.add(&events);
         }
         Ok(())

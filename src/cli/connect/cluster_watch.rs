@@ -23,9 +23,10 @@ const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(4);
 /// One line may have all members, or the whole journal.
 const LINE_LENGTH_MAX: usize = 64 * 1024 * 1024;
 
-/// Pause before a search for a member. It doubles while none answers.
+/// Pause before a search for a member. It doubles while none answers: an SSH server may ban those who fail
+/// to log in too often.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Each member is asked for at least so many of the latest events, so that those of an outage are among them.
 const EVENTS_ASKED_MIN: usize = 500;

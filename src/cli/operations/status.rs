@@ -49,6 +49,9 @@ pub fn service_problems(apps: &[AppStatus]) -> Vec<String> {
     let mut problems: Vec<String> = engines.into_iter().cloned().collect();
     for app in apps.iter().filter(|app| !matches!(app.state, AppState::Ready | AppState::Removing))
     {
+        if app.state == AppState::Unreachable {
+            problems.push(format!("{}: {}", app.app, app.error.as_deref().unwrap_or("unknown")));
+        }
         for ServiceReport { service, ready, replicas, note, .. } in &app.services {
             if ready < replicas {
                 let why = if note.is_empty() { String::new() } else { format!(": {note}") };
@@ -71,6 +74,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn app_whose_state_is_unknown_is_a_problem() {
+        let app = json!({
+            "app": "shop", "revision": "0123456789ab", "desired": "0123456789ab", "state": "unreachable",
+            "error": "no answer", "nodes": [], "log": [], "services": [],
+        });
+        assert_eq!(service_problems(&[serde_json::from_value(app).unwrap()]), ["shop: no answer"]);
+    }
 
     #[test]
     fn engine_that_hangs_is_named_once_although_its_tasks_seem_ready() {

@@ -31,6 +31,9 @@ use crate::stream::Stream;
 use crate::target::{Lease, Target};
 use crate::tcp;
 
+/// Further gRPC calls to one replica share a connection: all services share the streams between two members.
+const CHECKED_CALLS_MAX: u64 = 32;
+
 /// How often a request is sent again after a backend got it and closed the connection without an answer. A
 /// request that crashes its backend must not crash them all.
 const REPEATS_MAX: u32 = 2;
@@ -161,7 +164,8 @@ async fn send(
         let copy = if is_repeatable || target.is_member() { copy(&request) } else { None };
         // A member may have no ready task any more. A new connection shows that before the request is sent.
         // gRPC pays for that only if it asks for one replica, which is missing more often than all.
-        let may_reuse = copy.is_some() || !target.is_member() || (is_http2 && !picker.is_hashed());
+        let is_checked = picker.is_hashed() && target.open().0 <= CHECKED_CALLS_MAX;
+        let may_reuse = copy.is_some() || !target.is_member() || (is_http2 && !is_checked);
         let connected = lease.connect_http(is_http2, is_repeatable, may_reuse).await;
         let (mut sender, is_new) = match connected {
             Ok(connected) => connected,

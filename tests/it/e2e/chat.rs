@@ -101,15 +101,21 @@ fn chat_goes_on_when_its_member_dies_and_both_halves_of_a_split_merge() {
         let notes = run.stderr.lines().filter(|line| line.starts_with("note: "));
         notes.map(|line| line.rsplit(": ").next().unwrap().to_owned()).collect::<Vec<_>>()
     };
-    assert_eq!(notes_for("dee"), ["from before\u{fffd}[2J", "one", "late"]);
+    // A command does not wait long for the notes. Then it leaves them to the next one.
+    let new_notes_for = |user: &str| {
+        wait_until(CONVERGENCE_LIMIT, "notes", || {
+            Some(notes_for(user)).filter(|notes| !notes.is_empty()).ok_or("none")
+        })
+    };
+    assert_eq!(new_notes_for("dee"), ["from before\u{fffd}[2J", "one", "late"]);
     start(&sandbox, second);
     events_with(&sandbox, second, "late");
     for note in ["two", "half and whole", "early"] {
         events_with(&sandbox, &first, note);
     }
-    assert_eq!(notes_for("dee").len(), 3);
+    assert_eq!(new_notes_for("dee").len(), 3);
     assert!(notes_for("dee").is_empty());
-    assert_eq!(notes_for("ann"), ["early", "late"]);
+    assert_eq!(new_notes_for("ann"), ["early", "late"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The token that goes round the ring, and the simulator.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::e2e::text;
 use crate::support::run::Running;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
-use crate::support::wait::{pass, wait_until};
+use crate::support::wait::{pass, try_wait_until, wait_until};
 
 const MEMBERS: usize = 11;
 
@@ -30,11 +30,15 @@ fn wait_for_lap(
     what: &str,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Value {
-    wait_until(2 * CONVERGENCE_LIMIT, what, || {
+    let began = Instant::now();
+    loop {
         *read += 1;
         let lap: Value = serde_json::from_str(&watcher.lines(*read)[*read - 1]).unwrap();
-        if is_wanted(&lap) { Ok(lap) } else { Err(lap) }
-    })
+        if is_wanted(&lap) {
+            return lap;
+        }
+        assert!(began.elapsed() < 2 * CONVERGENCE_LIMIT, "{what}: {lap}");
+    }
 }
 
 fn passes_over(lap: &Value, name: &str) -> bool {
@@ -52,16 +56,17 @@ fn hook_laps(sandbox: &Sandbox, name: &str) -> Vec<u64> {
 fn last_lap(sandbox: &Sandbox, name: &str) -> Value {
     wait_until(CONVERGENCE_LIMIT, "a token that stops", || {
         let lap = sandbox.raptor_at(name, WATCH).args(["--laps", "1"]).success().stdout_json();
-        pass(Duration::from_millis(1_500));
         let is_last = |hop: &Value| {
             let laps = hook_laps(sandbox, &text(&hop["member"]));
             hop["ticks"] == laps.len() && lap["lap"].as_u64() == laps.last().copied()
         };
-        if hops(&lap).len() == MEMBERS && hops(&lap).iter().all(is_last) {
-            Ok(lap)
-        } else {
-            Err(lap)
-        }
+        let is_over = || {
+            let is_over = hops(&lap).len() == MEMBERS && hops(&lap).iter().all(is_last);
+            if is_over { Ok(()) } else { Err(lap.clone()) }
+        };
+        try_wait_until(CONVERGENCE_LIMIT / 4, is_over)?;
+        pass(Duration::from_millis(1_500));
+        is_over().map(|()| lap.clone())
     })
 }
 

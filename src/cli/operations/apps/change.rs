@@ -211,7 +211,9 @@ impl Rollback {
         let deed = self.deed("rolled");
         let Self { app, revision, attempt, .. } = self;
         let outcome = follow(client, &app, &attempt, progress, interrupt).await?;
-        journal::record(client, vec![deed.with_error(outcome.error.as_deref())]).await;
+        if !outcome.result.is_given_up() {
+            journal::record(client, vec![deed.with_error(outcome.error.as_deref())]).await;
+        }
         match outcome.error {
             Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
             None => Ok(RolledBack { app, result: outcome.result, revision }),

@@ -213,8 +213,7 @@ impl Deployment {
             ));
         }
         let outcome = follow(client, app, &self.attempt, progress, interrupt).await?;
-        let is_given_up =
-            matches!(outcome.result, DeployResult::NotReady | DeployResult::RolledBack);
+        let is_given_up = outcome.result.is_given_up();
         // A plan assumes that every task works, so it fails only if no member can run one.
         let has_no_member = is_given_up
             && self.plan().await.is_ok_and(|plan| {
@@ -222,7 +221,6 @@ impl Deployment {
             });
         let deployed = self.result(outcome, has_no_member);
         let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
-        // The coordinator writes that it gave up.
         if !is_given_up {
             journal::record(client, vec![deed("deployed").with_error(error)]).await;
         }

@@ -51,23 +51,33 @@ function addEvents(arrived) {
   events.value = [...events.value, ...fresh].sort(byTime).slice(-EVENTS_MAX);
 }
 
-function apply(updates) {
-  batch(() => {
-    for (const { type, data } of updates) {
-      if (type === "events") addEvents(data);
-      else if (Object.hasOwn(TOPICS, type)) TOPICS[type].value = data;
-    }
-  });
+function forgetCluster() {
+  overview.value = null;
+  for (const list of [members, apps, presence, events]) list.value = [];
+  graph.value = { ring: [], links: [] };
 }
+
+let lastHeardAt = Date.now();
 
 /** Reads the stream until it ends, falls silent or is aborted. */
 async function readStream(path, abort) {
   const silence = new AbortController();
   let timer = setTimeout(() => silence.abort(), SILENCE_MAX_MS);
+  let hasHistory = false;
+  function apply({ type, data }) {
+    if (type === "connection" && data.state === "no_cluster") forgetCluster();
+    if (Object.hasOwn(TOPICS, type)) TOPICS[type].value = data;
+    if (type !== "events") return;
+    // The events of an earlier stream may be those of another cluster.
+    if (!hasHistory) events.value = [];
+    hasHistory = true;
+    addEvents(data);
+  }
   await readLines(path, AbortSignal.any([abort, silence.signal]), (updates) => {
     clearTimeout(timer);
     timer = setTimeout(() => silence.abort(), SILENCE_MAX_MS);
-    apply(updates);
+    lastHeardAt = Date.now();
+    batch(() => updates.forEach(apply));
   }).catch(() => {});
   clearTimeout(timer);
 }
@@ -77,7 +87,8 @@ async function follow(isHidden, withLaps, stop) {
   while (!stop.aborted) {
     const abort = isHidden ? AbortSignal.any([stop, AbortSignal.timeout(HIDDEN_READ_MS)]) : stop;
     await readStream(path, abort);
-    if (!abort.aborted) {
+    // A hidden tab ends its stream itself, before the silence of a server that hangs would.
+    if (!abort.aborted || (!stop.aborted && Date.now() - lastHeardAt > SILENCE_MAX_MS)) {
       const message = "raptor ui does not answer. If it has ended, start it again and open its new link.";
       connection.value = { ...connection.peek(), state: "reconnecting", message };
     }

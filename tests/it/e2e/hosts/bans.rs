@@ -35,9 +35,14 @@ fn wait_for_entry(visitor: &Container, host: &str, port: u16, is_let_in: bool) {
 }
 
 fn bans(host: &Container) -> Vec<Value> {
-    let list: Value = serde_json::from_str(&host.sh("raptor net ban ls -o json")).unwrap();
-    assert_eq!(list["warnings"], json!([]));
-    list["bans"].as_array().unwrap().clone()
+    wait_until(WORK_LIMIT, "a list without warnings", || {
+        let list: Value = serde_json::from_str(&host.sh("raptor net ban ls -o json")).unwrap();
+        if list["warnings"] == json!([]) {
+            Ok(list["bans"].as_array().unwrap().clone())
+        } else {
+            Err(list)
+        }
+    })
 }
 
 #[test]

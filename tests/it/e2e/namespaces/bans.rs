@@ -99,6 +99,10 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
         }}"
     );
     nft(&sandbox, &b.namespace, &engine);
+    // A slow computer may need more than the 30 s after which a silent flow counts as new.
+    b.inside(|| {
+        std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "3600").unwrap()
+    });
     let doors = [(MEMBER, port), (MEMBER_6, port), (MEMBER, 80)];
     for (host, port) in doors {
         wait_for_entry(&visitor, host, port, true);
@@ -212,8 +216,10 @@ fn local_machine_leaves_the_firewall_of_its_computer_alone() {
         .stderr_contains(problem);
     sandbox.raptor(["status"]).run().stdout_contains(problem);
     sandbox.raptor(["net", "ban", "rm", VISITOR]).success();
-    let status = sandbox.raptor(["status"]).run().stdout;
-    assert!(!status.contains("bans on"), "{status}");
+    wait_until(CONVERGENCE_LIMIT, "a status without the problem", || {
+        let status = sandbox.raptor(["status"]).run().stdout;
+        if status.contains("bans on") { Err(status) } else { Ok(()) }
+    });
     sandbox.raptor(["net", "ban", "add", VISITOR_6, "--source", "jail"]).success();
     let events = sandbox.raptor(["events", "--kind", "ban"]).success().stdout;
     assert_eq!(
