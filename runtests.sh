@@ -33,9 +33,11 @@ ENGINE_WAS_THERE=yes # so it is not ours to stop
 
 # What the end-to-end tests run: PROGRAM PACKAGE TESTS...
 PROGRAMS=(
-    "ssh openssh-client e2e::loopback:: e2e::hosts::"
+    "ssh openssh-client e2e::loopback:: e2e::hosts:: e2e::browser::docker::"
     "sshd openssh-server e2e::loopback::"
     "git git e2e::modules::"
+    "chromium chromium e2e::browser::"
+    "chromedriver chromium-driver e2e::browser::"
     "ip iproute2 e2e::namespaces::"
     "yggdrasil yggdrasil e2e::namespaces::external::"
     "miniupnpd miniupnpd-nftables e2e::namespaces::port_mapping::"
@@ -149,6 +151,15 @@ prepare_moto() {
     fi
 }
 
+# The checker of the page's accessibility. npm is needed only to fetch it, and only once.
+prepare_axe() {
+    if RAPTOR_TEST_AXE=$(tests/support/axe.sh 2>/dev/null || { need npm npm && tests/support/axe.sh; }); then
+        export RAPTOR_TEST_AXE
+    else
+        leave_out "axe-core could not be fetched with npm (see above)" e2e::browser::accessibility::
+    fi
+}
+
 prepare_docker() {
     local image
     ENGINE_WAS_THERE=no
@@ -231,6 +242,7 @@ case $SCOPE in
 all)
     prepare_programs
     prepare_moto
+    prepare_axe
     prepare_docker
     leave_out "they emulate processors and take ten minutes: ./runtests.sh --hypervisors" \
         e2e::hosts::hypervisors::

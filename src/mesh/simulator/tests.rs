@@ -2,8 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// From networkx 3.6.1, for graphs that a program in Python built by the same rules. So the rows also pin what
-/// a seed means.
+/// From networkx 3.6.1, for graphs that a program in Python built by the same rules. So the rows also pin
+/// what a seed means.
 ///
 /// rule, hosts, hubs, k, p, seed, kill | edges, pieces, most hops, average, median, mode, spectral gap
 const NETWORKX: &str = "\

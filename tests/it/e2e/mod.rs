@@ -2,11 +2,12 @@
 //! test` does not.
 //!
 //! The module of a test shows its requirements, so that `./runtests.sh` can skip it by name. `hosts` needs
-//! Docker, `loopback` needs an sshd, `namespaces` needs root or user namespaces, and `secrets` needs age. The
-//! others need nothing.
+//! Docker, `loopback` needs an sshd, `namespaces` needs root or user namespaces, `secrets` needs age, and
+//! `browser` needs Chromium. The others need nothing.
 
 mod artefacts;
 mod backups;
+mod browser;
 mod chat;
 pub(crate) mod configuration;
 pub(crate) mod conflicting_writes;

@@ -2,6 +2,7 @@
 //! networks that the test creates and removes.
 #![allow(dead_code, reason = "not every test build uses all of the harness")]
 
+pub mod browser;
 pub mod container;
 pub mod docker;
 pub mod hypervisors;

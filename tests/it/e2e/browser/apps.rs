@@ -1,0 +1,156 @@
+//! An app with its tasks and its log, and the restart of the only agent.
+
+use std::fs;
+use std::io::Write as _;
+
+use serde_json::json;
+
+use crate::e2e::browser::{
+    MARKUP, Ui, agree, assert_not_reloaded, assert_silent_console, boot, journal, mark,
+    plan_of_dialog,
+};
+use crate::e2e::services::Shop;
+use crate::e2e::text;
+use crate::support::browser::Browser;
+use crate::support::load::get;
+use crate::support::sandbox::CONVERGENCE_LIMIT;
+use crate::support::wait::wait_until;
+
+/// A service that logs what the test appends to a file.
+const NEWS: &str = "  news:
+    provider: {type: process, options: {command: 'tail -f ${RAPTOR_TEST_SANDBOX}/shop/news'}}
+    environment: [RAPTOR_TEST_SANDBOX]
+";
+
+const TASKS: &str = "[aria-label=Tasks] tbody th";
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn app_is_watched_and_changed_from_the_page() {
+    let shop = Shop::new(1);
+    let browser = Browser::start();
+    let _ui = Ui::open(&shop.sandbox, &browser, &[]);
+    mark(&browser);
+    browser.click("Apps");
+    browser.wait_for("main", "No app runs yet.");
+    shop.write("news", "old news\n");
+    let first = deploy(&shop, "one");
+    browser.click("shop");
+    wait_for_tasks(&shop, &browser, 1);
+    log_is_live_and_plain_text(&shop, &browser);
+    restart_replaces_the_task(&shop, &browser);
+    scale_starts_another_task(&shop, &browser);
+    assert_silent_console(&browser);
+    rollback_says_why_not_and_then_brings_the_old_revision_back(&shop, &browser, &first);
+    restart_of_the_agent_doubles_nothing(&shop, &browser);
+    assert_not_reloaded(&browser);
+}
+
+/// Returns the revision.
+fn deploy(shop: &Shop, word: &str) -> String {
+    shop.write_web(word, 1, NEWS);
+    // A number in the file could not be changed by hand.
+    let file = fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml")).unwrap();
+    shop.write("compose.yaml", &file.replace("    deploy: {replicas: 1}\n", ""));
+    text(&shop.deploy(&["-o", "json"]).success().stdout_json()["revision"])
+}
+
+/// Waits until `web` has so many tasks, and the page lists all tasks as ready. Returns the ids of `web`.
+fn wait_for_tasks(shop: &Shop, browser: &Browser, count: usize) -> Vec<String> {
+    let ids = |service| -> Vec<String> {
+        shop.service(service)["tasks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| text(&it["id"]))
+            .collect()
+    };
+    wait_until(CONVERGENCE_LIMIT, &format!("{count} ready tasks of web"), || {
+        let (web, shown) = (ids("web"), browser.texts(TASKS));
+        let states = browser.texts("[aria-label=Tasks] .state");
+        let is_done = web.len() == count
+            && shown == [ids("news"), web.clone()].concat()
+            && states == ["ready"].repeat(count + 1);
+        if is_done { Ok(web) } else { Err(format!("{web:?}; {shown:?} {states:?}")) }
+    })
+}
+
+fn log_is_live_and_plain_text(shop: &Shop, browser: &Browser) {
+    browser.wait_for(".log div", "web.1 one listens");
+    browser.wait_for(".log div", "news.1 old news");
+    let file = fs::File::options().append(true).open(shop.sandbox.path().join("shop/news"));
+    writeln!(file.unwrap(), "\x1b[31m{MARKUP}\x1b[0m").unwrap();
+    browser.wait_for(".log div", &format!("news.1 {MARKUP}"));
+    browser.click("news");
+    browser.wait_for_all(".log .source", &["news.1"; 2]);
+    browser.wait_for(".command code", "raptor logs -f shop/news");
+    browser.click("All services");
+}
+
+fn restart_replaces_the_task(shop: &Shop, browser: &Browser) {
+    let old = wait_for_tasks(shop, browser, 1);
+    browser.click("Restart shop/web");
+    assert_eq!(plan_of_dialog(&shop.sandbox, browser), "restart shop/web");
+    agree(browser, "Restart");
+    wait_until(CONVERGENCE_LIMIT, "another task", || {
+        (wait_for_tasks(shop, browser, 1) != old).then_some(()).ok_or("the old one")
+    });
+}
+
+fn scale_starts_another_task(shop: &Shop, browser: &Browser) {
+    browser.click("Scale shop/web");
+    browser.fill("Tasks", "2");
+    browser.wait_for("dialog code", "=2");
+    assert_eq!(plan_of_dialog(&shop.sandbox, browser), "scale shop/web to 2 tasks");
+    agree(browser, "Scale");
+    wait_for_tasks(shop, browser, 2);
+    browser.wait_for(".ready", "2 of 2");
+    browser.wait_for(".log div", "web.2 one listens");
+}
+
+fn rollback_says_why_not_and_then_brings_the_old_revision_back(
+    shop: &Shop,
+    browser: &Browser,
+    first: &str,
+) {
+    browser.click("Roll back shop");
+    browser.click("Roll back");
+    browser.wait_for("dialog .failure", "only one revision");
+    browser.click("Cancel");
+    let second = deploy(shop, "two");
+    browser.wait_for(".app .card-head", &format!("ready revision {second}"));
+    browser.click("Roll back shop");
+    assert_eq!(plan_of_dialog(&shop.sandbox, browser), format!("roll shop back to {first}"));
+    agree(browser, "Roll back");
+    browser.wait_for(".app .card-head", &format!("ready revision {first}"));
+    wait_for_tasks(shop, browser, 2);
+    assert!(get(shop.port).unwrap().starts_with("one "));
+}
+
+// 9
+fn restart_of_the_agent_doubles_nothing(shop: &Shop, browser: &Browser) {
+    shop.sandbox.kill_machine("local-1");
+    browser.wait_for("[role=alert]", "Reconnecting.");
+    browser.wait_for_count("[aria-label='Restart shop/web']:disabled", 1);
+    browser.wait_for_value("document.title.startsWith('(?) ')", &json!(true));
+    boot(&shop.sandbox, "local-1");
+    shop.sandbox.wait_for_alive(1);
+    shop.sandbox.raptor(["chat", "back again"]).success();
+    browser.wait_for_count("[role=alert]", 0);
+    wait_for_tasks(shop, browser, 2);
+    browser.click("news");
+    wait_until(CONVERGENCE_LIMIT, "each line of the log once", || {
+        let lines = shop.sandbox.raptor(["logs", "shop/news"]).success().stdout;
+        let shown = browser.texts(".log div");
+        (shown.len() == lines.lines().count())
+            .then_some(())
+            .ok_or(format!("{shown:?}, not {lines}"))
+    });
+    browser.click("Activity");
+    let mut events = journal(&shop.sandbox, &[]);
+    for deed in ["restarted shop/web", "scaled shop/web to 2", "rolled shop back", "back again"] {
+        assert_eq!(events.iter().filter(|it| it.contains(deed)).count(), 1, "{deed}: {events:?}");
+    }
+    events.reverse();
+    browser.wait_for_all(".event .text", &events);
+}

@@ -1,0 +1,205 @@
+//! Who gets in, and what strangers and other tabs can do.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::e2e::browser::{
+    MARKUP, Ui, agree, assert_silent_console, boot, journal, member_names, plan_of_dialog, token,
+};
+use crate::support::browser::{Browser, ENTER};
+use crate::support::sandbox::Sandbox;
+use crate::support::service::Service;
+
+/// Tries every way from one page to another origin, and returns what came of each. It has the token, as if
+/// that had leaked, and the secret of a link that is not used yet.
+const ATTACKS: &str = r#"
+    const [origin, token, secret] = arguments;
+    const body = JSON.stringify({ action: "note", text: "intruder" });
+    const headers = { Authorization: `Bearer ${token}`, "Content-Type": "application/json" };
+    const send = (path, options) =>
+        fetch(origin + path, options).then(({ type }) => (type === "opaque" ? "no" : "read"), () => "no");
+    const add = (tag, properties) =>
+        document.body.appendChild(Object.assign(document.createElement(tag), properties));
+    const opens = (it) => new Promise((done) => {
+        it.onload = it.onopen = () => done("read");
+        it.onerror = () => done("no");
+    });
+    const [frame, action] = [add("iframe", { name: "frame" }), `${origin}/api/action`];
+    const form = add("form", { method: "POST", action, enctype: "text/plain", target: "frame" });
+    form.append(Object.assign(document.createElement("input"), { name: body.slice(0, -2), value: '"}' }));
+    const submitted = opens(frame);
+    form.submit();
+    await submitted;
+    return {
+        page: await send("/"),
+        watch: await send("/api/watch", { headers }),
+        action: await send("/api/action", { method: "POST", headers, body }),
+        blind: await send("/api/action", { method: "POST", mode: "no-cors", credentials: "include", body }),
+        login: await send("/login", { method: "POST", mode: "no-cors", body: JSON.stringify({ secret }) }),
+        image: await opens(add("img", { src: `${origin}/assets/icon.svg` })),
+        style: await opens(add("link", { rel: "stylesheet", href: `${origin}/assets/style.css` })),
+        socket: await opens(new WebSocket(`${origin.replace("http", "ws")}/api/watch`)),
+        storage: localStorage.length + document.cookie.length > 0 ? "read" : "no",
+    };"#;
+
+/// The server's types let no object through where text is due, so this puts one into the page's own state. It
+/// has the fields by which Preact knows an element (CVE-2026-22028).
+const FORGED_ELEMENT: &str = r#"
+    const { events } = await import("/assets/store.js");
+    const text = JSON.parse('{"type":"img","props":{"src":"x"},"__v":1,"__b":0}');
+    events.value = [...events.value, { ...events.value.at(-1), id: "forged", operator: "forger", text }];"#;
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn only_the_owner_of_a_link_commands_the_cluster() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(3);
+    let browser = Browser::start();
+    let mut ui = Ui::start(&sandbox, &[]);
+    link_leads_to_the_members(&browser, &ui);
+    link_works_once_and_enter_prints_another(&browser, &mut ui);
+    page_on_another_port_reads_and_changes_nothing(&sandbox, &browser, &mut ui);
+    markup_from_other_machines_is_shown_as_text(&sandbox, &browser);
+    eighth_tab_loads(&browser, &ui);
+    pause_shows_in_another_tab_and_in_the_plan(&sandbox, &browser, &ui);
+    assert_silent_console(&browser);
+    read_only_page_has_no_buttons_and_its_server_refuses(&sandbox, &browser);
+}
+
+// 1
+fn link_leads_to_the_members(browser: &Browser, ui: &Ui) {
+    browser.open(&ui.links[0]);
+    browser.wait_for("h1", "3 of 3 members answer.");
+    browser.wait_for(".verdict", "No problems");
+    browser.click("Members");
+    browser.wait_for_all("tbody th", &member_names(3));
+    browser.wait_for_all("tbody .state", &["alive"; 3]);
+    assert_silent_console(browser);
+}
+
+/// Opens a link as a browser does that has never seen the page.
+fn open_as_stranger(browser: &Browser, link: &str) {
+    browser.script("localStorage.clear();", &[]);
+    browser.open("about:blank");
+    browser.open(link);
+}
+
+// 2
+fn link_works_once_and_enter_prints_another(browser: &Browser, ui: &mut Ui) {
+    open_as_stranger(browser, &ui.links[0]);
+    browser.wait_for("h1", "This link was used already");
+    browser.wait_for("main", "Press Enter in the terminal where raptor ui runs");
+    assert_eq!(browser.texts("nav"), [""; 0]);
+    // The new link differs only behind `#`, so the browser does not load the page again.
+    browser.open(&ui.new_link());
+    browser.wait_for("h1", "3 of 3 members answer.");
+    assert_eq!(browser.address(), ui.page(""));
+    let history = browser.devtools("Page.getNavigationHistory", &json!({}));
+    for entry in history["entries"].as_array().unwrap() {
+        assert!(!ui.links.iter().any(|link| entry["url"] == *link), "{history}");
+    }
+}
+
+// 4
+fn page_on_another_port_reads_and_changes_nothing(
+    sandbox: &Sandbox,
+    browser: &Browser,
+    ui: &mut Ui,
+) {
+    let (link, token) = (ui.new_link(), token(browser));
+    let stranger = Service::http("<!doctype html><title>A forwarded page</title><body>");
+    browser.open(&format!("http://127.0.0.1:{}/", stranger.port));
+    let secret = link.split_once('#').unwrap().1;
+    let outcomes = browser.script(ATTACKS, &[json!(ui.origin), token, json!(secret)]);
+    assert!(outcomes.as_object().unwrap().values().all(|outcome| outcome == "no"), "{outcomes}");
+    assert_eq!(journal(sandbox, &["--kind", "note"]), [""; 0]);
+    assert_eq!(browser.devtools("Storage.getCookies", &json!({}))["cookies"], json!([]));
+    // The stranger has not even used the link up.
+    browser.open(&ui.page(""));
+    browser.wait_for("nav", "Overview");
+    open_as_stranger(browser, &link);
+    browser.wait_for("h1", "3 of 3 members answer.");
+    let _refusals = browser.console();
+}
+
+// 6
+fn markup_from_other_machines_is_shown_as_text(sandbox: &Sandbox, browser: &Browser) {
+    // No command accepts such a label, but a member can claim what it likes.
+    sandbox.kill_machine("local-3");
+    let file = sandbox.machine("local-3").join("agent/agent.json");
+    let mut machine: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    machine["labels"] = json!({ "zone": MARKUP });
+    fs::write(file, machine.to_string()).unwrap();
+    boot(sandbox, "local-3");
+    browser.click("Members");
+    browser.click("local-3");
+    browser.wait_for_all("main .chip", &[format!("zone={MARKUP}"), format!("zone={MARKUP}")]);
+    assert_eq!(browser.texts("main img"), [""; 0]);
+
+    let object = r#"{"type":"img","props":{"src":"x"}}"#;
+    sandbox.raptor(["chat", MARKUP]).env("USER", "<b>ann").success();
+    browser.click("Activity");
+    browser.wait_for(".event.note .text", MARKUP);
+    browser.wait_for(".event.note .who", "<b>ann");
+    browser.fill("Note to all operators", &format!("{object}{ENTER}"));
+    browser.wait_for(".event.note .text", object);
+    browser.script(FORGED_ELEMENT, &[]);
+    browser.wait_for(".event .who", "forger");
+    assert_eq!(browser.texts("main :is(img, b)"), [""; 0]);
+}
+
+// 10. A browser opens only six connections to one server.
+fn eighth_tab_loads(browser: &Browser, ui: &Ui) {
+    let first = browser.tab();
+    for _ in 2..=8 {
+        browser.open_tab(&ui.page("members"));
+        browser.wait_for_all("tbody th", &member_names(3));
+    }
+    browser.keep_only(&first);
+}
+
+// 18
+fn pause_shows_in_another_tab_and_in_the_plan(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
+    let first = browser.tab();
+    browser.click("Overview");
+    browser.wait_for("button", "Pause healing");
+    browser.open_tab(&ui.page("overview"));
+    browser.click("Pause healing");
+    assert_eq!(plan_of_dialog(sandbox, browser), "set fleet.paused to true");
+    agree(browser, "Pause healing");
+    browser.switch_to(&first);
+    browser.wait_for("main", "Healing is paused.");
+    sandbox.wait_for_value("local-2", "fleet.paused", &json!(true));
+    let plan = sandbox.raptor_at("local-2", ["plan"]).success().stdout_contains("paused");
+    browser.wait_for_all(".plan li", &plan.stdout.lines().collect::<Vec<_>>());
+
+    browser.click("Resume healing");
+    assert_eq!(plan_of_dialog(sandbox, browser), "set fleet.paused to false");
+    agree(browser, "Resume healing");
+    browser.wait_for("button", "Pause healing");
+    sandbox.wait_for_value("local-2", "fleet.paused", &json!(false));
+    browser.keep_only(&first);
+}
+
+// 17
+fn read_only_page_has_no_buttons_and_its_server_refuses(sandbox: &Sandbox, browser: &Browser) {
+    let ui = Ui::open(sandbox, browser, &["--read-only"]);
+    browser.wait_for("header .chip", "read-only");
+    for (page, sign) in [
+        ("overview", "Healing"),
+        ("members/local-2", "raptor ssh local-2"),
+        ("map", "raptor net ring"),
+        ("activity", "Who is here"),
+    ] {
+        browser.open(&ui.page(page));
+        browser.wait_for("main", sign);
+        let controls = "main :is(button:not(.command button), form, .card input)";
+        assert_eq!(browser.texts(controls), [""; 0], "{page}");
+    }
+    let by_hand = r#"
+        const headers = { Authorization: `Bearer ${arguments[0]}`, "Content-Type": "application/json" };
+        const body = JSON.stringify({ action: "pause" });
+        return (await fetch("/api/action", { method: "POST", headers, body })).status;"#;
+    assert_eq!(browser.script(by_hand, &[token(browser)]), 403);
+}

@@ -1,0 +1,180 @@
+//! The map, and what can be done to a member.
+
+use std::net::Ipv6Addr;
+
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+
+use crate::e2e::browser::{
+    Ui, agree, assert_not_reloaded, assert_silent_console, journal, mark, member_names, paste,
+    plan_of_dialog,
+};
+use crate::e2e::text;
+use crate::support::browser::{Browser, ENTER, ESCAPE, RIGHT, TAB};
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
+use crate::support::wait::wait_until;
+
+/// The members' names as they are drawn, clockwise from the top.
+const CLOCKWISE: &str = r#"[...document.querySelectorAll(".drawing .member")]
+    .map((it) => [it.dataset.name, it.transform.baseVal[0].matrix])
+    .map(([name, { e, f }]) => [name, (Math.atan2(e, -f) + 2 * Math.PI) % (2 * Math.PI)])
+    .sort((one, other) => one[1] - other[1])
+    .map(([name]) => name)"#;
+
+const FOCUS: &str =
+    "((it) => it.dataset.name ?? it.ariaLabel ?? it.textContent)(document.activeElement)";
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn map_shows_the_mesh_as_it_is() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(1);
+    // With one ring, four members are enough for routes through others.
+    sandbox.raptor(["config", "set", "mesh.rings", "1"]).success();
+    sandbox.raptor(["spawn", "--count", "2"]).success();
+    let browser = Browser::start();
+    let ui = Ui::open(&sandbox, &browser, &[]);
+    browser.click("Map");
+    newcomer_appears_between_its_neighbours(&sandbox, &browser);
+    token_goes_round_until_it_is_switched_off(&sandbox, &browser);
+    keyboard_alone_pings_a_member_and_returns(&sandbox, &browser);
+    hops_and_reasons_are_those_of_the_command(&sandbox, &browser, &ui);
+    trace_names_the_members_of_the_route(&sandbox, &browser, &ui);
+    assert_silent_console(&browser);
+    evict_needs_the_name_of_the_member(&sandbox, &browser, &ui);
+}
+
+/// The names in the order of ring 0, as the protocol defines it.
+fn ring_order(members: &[Value]) -> Vec<String> {
+    let mut members = members.to_vec();
+    members.sort_by_key(|member| {
+        let address: Ipv6Addr = text(&member["address"]).parse().unwrap();
+        let input = [b"raptor/1 ring\0\0".as_slice(), &address.octets()].concat();
+        digest(&SHA256, &input).as_ref().to_vec()
+    });
+    members.iter().map(|member| text(&member["name"])).collect()
+}
+
+// 8
+fn newcomer_appears_between_its_neighbours(sandbox: &Sandbox, browser: &Browser) {
+    browser.wait_for_value(CLOCKWISE, &json!(ring_order(&sandbox.wait_for_alive(3))));
+    mark(browser);
+    sandbox.raptor(["spawn"]).success();
+    browser.wait_for_value(CLOCKWISE, &json!(ring_order(&sandbox.wait_for_alive(4))));
+    browser.wait_for_count(".member.good", 4);
+    assert_not_reloaded(browser);
+}
+
+fn token_goes_round_until_it_is_switched_off(sandbox: &Sandbox, browser: &Browser) {
+    let ring = ring_order(&sandbox.members()).repeat(2);
+    wait_until(CONVERGENCE_LIMIT, "a lap through all members, in the ring's order", || {
+        let hops = browser.texts(".bars li > :first-child");
+        if ring.windows(4).any(|lap| lap == hops) { Ok(()) } else { Err(format!("{hops:?}")) }
+    });
+    let lap = || browser.wait_for(".lap", " for lap ").rsplit(' ').next().unwrap().to_owned();
+    let first = lap();
+    wait_until(CONVERGENCE_LIMIT, "another lap", || (lap() != first).then_some(()).ok_or(&first));
+    browser.wait_for_value(
+        "document.querySelector('.token')?.getAnimations().length > 0",
+        &json!(true),
+    );
+    browser.click("Send it round");
+    browser.wait_for_count(".token, .lap", 0);
+    browser.click("Send it round");
+    browser.wait_for_count(".token, .lap", 2);
+}
+
+// 11
+fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browser) {
+    let press = |keys: &str, focus: &str| {
+        browser.press(keys);
+        browser.wait_for_value(FOCUS, &json!(focus));
+    };
+    browser.click("Overview");
+    press("gp", "Map");
+    press("/", "Find a member or an app");
+    press(&format!("local-2{ENTER}"), "local-2");
+    browser.wait_for(".panel h2:focus", "local-2");
+    press(TAB, "Close the panel");
+    press(TAB, "Ping local-2");
+    browser.press(ENTER);
+    browser.wait_for("dialog .result", " answered");
+    let line = browser.wait_for("dialog .command code", "raptor ");
+    paste(sandbox, &format!("{line} -n 1 -t 20s"), "").stdout_contains("local-2: 1 of 1 answered");
+    press(ESCAPE, "Ping local-2");
+    browser.wait_for_count("dialog", 0);
+    press(ESCAPE, "local-2");
+    browser.wait_for_count(".panel", 0);
+    let ring = ring_order(&sandbox.members()).repeat(2);
+    let next = &ring[ring.iter().position(|name| name == "local-2").unwrap() + 1];
+    press(RIGHT, next);
+    browser.press(ENTER);
+    browser.wait_for(".panel h2:focus", next);
+}
+
+// 12
+fn hops_and_reasons_are_those_of_the_command(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
+    browser.open(&ui.page("map?view=table"));
+    let mut indirect = Vec::new();
+    for from in member_names(4) {
+        browser.open(&ui.page(&format!("map?view=table&from={from}")));
+        let line = browser.wait_for(".command code", &format!("--node {from}"));
+        // Routes may change between the two looks, and a reason may have times in it.
+        let routes = wait_until(CONVERGENCE_LIMIT, &format!("the routes of {from}"), || {
+            let mut view = paste(sandbox, &line, "-o json").stdout_json();
+            let routes: Vec<Value> = serde_json::from_value(view["routes"].take()).unwrap();
+            let cells =
+                |it: &Value| [text(&it["node"]), it["hops"].to_string(), text(&it["reason"])];
+            let expected: Vec<String> = routes.iter().flat_map(cells).collect();
+            let shown = browser.texts("tbody tr > :is(th, :nth-child(3), :last-child)");
+            let is_same = without_times(&shown) == without_times(&expected) && routes.len() == 3;
+            if is_same { Ok(routes) } else { Err(format!("{shown:?}, not {expected:?}")) }
+        });
+        indirect
+            .extend(routes.into_iter().filter(|it| it["hops"] == 2).map(|it| (from.clone(), it)));
+    }
+    let (from, route) = indirect.pop().expect("a ring of four has routes of two hops");
+    let to = text(&route["node"]);
+    browser.open(&ui.page(&format!("map?view=hops&from={from}")));
+    browser.click(&format!("{to}, alive, 2 hops"));
+    browser.wait_for(".panel h3", &format!("Route from {from}: 2 hops"));
+    wait_until(CONVERGENCE_LIMIT, "the path that the reason names", || {
+        let path = browser.texts(".path li, .reason");
+        match path.as_slice() {
+            [first, via, last, why] if (first, last) == (&from, &to) && why.contains(via) => Ok(()),
+            _ => Err(format!("{path:?}")),
+        }
+    });
+}
+
+fn without_times(cells: &[String]) -> Vec<&str> {
+    cells.iter().filter_map(|cell| cell.split(" (").next()).collect()
+}
+
+fn trace_names_the_members_of_the_route(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
+    browser.open(&ui.page("members/local-3"));
+    browser.click("Trace the route to local-3");
+    browser.wait_for("dialog .result pre", "local-3");
+    let line = browser.wait_for("dialog .command code", "raptor net trace ");
+    paste(sandbox, &line, "").stdout_contains("local-3");
+    browser.click("Close");
+}
+
+fn evict_needs_the_name_of_the_member(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
+    browser.open(&ui.page("members/local-4"));
+    browser.click("Evict local-4");
+    assert_eq!(plan_of_dialog(sandbox, browser), "evict local-4 from default");
+    browser.fill("Type local-4 to confirm", &format!("local-3{ENTER}"));
+    browser.wait_for_all("dialog button:disabled", &["Evict"]);
+    assert_eq!(browser.texts("dialog :is(.result p, .failure)"), [""; 0]);
+    browser.fill("Type local-4 to confirm", "local-4");
+    agree(browser, "Evict");
+    browser.wait_for_all("tbody th", &member_names(3));
+    browser.wait_for(".panel", "This cluster has no such member.");
+    sandbox.wait_for_alive(3);
+    assert!(sandbox.machine_if_any("local-4").is_some(), "its machine stays");
+    wait_until(CONVERGENCE_LIMIT, "the eviction in the journal", || {
+        let events = journal(sandbox, &["--kind", "machine"]);
+        events.contains(&"evicted local-4".to_owned()).then_some(()).ok_or(format!("{events:?}"))
+    });
+}

@@ -1,0 +1,25 @@
+#!/bin/sh
+# Prints the path of axe-core, which checks the accessibility of the web page. Unless it is there, npm fetches
+# it from the registry that it is set up for; none of the package's scripts is run.
+set -eu
+
+VERSION=4.14.1
+SHA256=29348999450cdf2849a8e70b7912fc2da85a849da39c0d0d5394f51d4a9ed95c
+
+is_right() { [ -f "$1" ] && [ "$(sha256sum <"$1")" = "$SHA256  -" ]; }
+
+folder=${RAPTOR_TEST_DATA_FOLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/raptor-tests}
+file=$folder/axe-$VERSION.min.js
+if ! is_right "$file"; then
+    mkdir -p "$folder"
+    work=$(mktemp -d -p "$folder")
+    trap 'rm -rf "$work"' EXIT
+    (cd "$work" && npm pack --ignore-scripts --loglevel error "axe-core@$VERSION" >/dev/null)
+    tar -xzOf "$work/axe-core-$VERSION.tgz" package/axe.min.js >"$work/axe.min.js"
+    if ! is_right "$work/axe.min.js"; then
+        echo "axe-core $VERSION does not have the expected SHA-256" >&2
+        exit 1
+    fi
+    mv "$work/axe.min.js" "$file"
+fi
+echo "$file"
