@@ -1,8 +1,8 @@
 //! The server of `raptor ui`: it gives the files of `page/` to a browser on this computer, and is the page's
 //! only way to the cluster.
 //!
-//! `listener` accepts requests, `guard` decides about each, and `routes` answers it from what `relay` follows,
-//! or with `actions`.
+//! `listener` accepts requests, `guard` decides about each, and `routes` answers it from what `relay`
+//! follows, or with `actions`.
 
 mod actions;
 mod board;
