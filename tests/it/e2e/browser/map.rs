@@ -66,7 +66,7 @@ fn newcomer_appears_between_its_neighbours(sandbox: &Sandbox, browser: &Browser)
 }
 
 fn token_goes_round_until_it_is_switched_off(sandbox: &Sandbox, browser: &Browser) {
-    let ring = ring_order(&sandbox.members()).repeat(2);
+    let ring = vec![ring_order(&sandbox.members()); 2].concat();
     wait_until(CONVERGENCE_LIMIT, "a lap through all members, in the ring's order", || {
         let hops = browser.texts(".bars li > :first-child");
         if ring.windows(4).any(|lap| lap == hops) { Ok(()) } else { Err(format!("{hops:?}")) }
@@ -105,7 +105,7 @@ fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browse
     browser.wait_for_count("dialog", 0);
     press(ESCAPE, "local-2");
     browser.wait_for_count(".panel", 0);
-    let ring = ring_order(&sandbox.members()).repeat(2);
+    let ring = vec![ring_order(&sandbox.members()); 2].concat();
     let next = &ring[ring.iter().position(|name| name == "local-2").unwrap() + 1];
     press(RIGHT, next);
     browser.press(ENTER);
