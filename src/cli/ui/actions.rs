@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raptor_api::{DocumentChange, WriteRequest};
-use raptor_model::{FieldChange, FieldPath};
+use raptor_model::{FieldChange, FieldPath, NoProgress};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -12,6 +12,7 @@ use crate::cli::connect::Connection;
 use crate::cli::connect::reconnect_members::cut_off_warning;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::interrupt;
 use crate::cli::operations::apps::change::{
     AppService, Rollback, ServiceWrite, checked_replicas, restart, scale,
 };
@@ -91,7 +92,13 @@ pub async fn perform(
             check_app(&connection.client.apps().await?, &app)?;
             let rollback = Rollback::prepare(&connection.client, app, None).await?;
             rollback.write(&connection.client).await?;
-            Ok(Done::written(connection, under_way(&rollback.request)))
+            let done = Done::written(connection, under_way(&rollback.request));
+            // The page follows the app by itself, but the journal needs the outcome.
+            let client = connection.client.clone();
+            tokio::spawn(
+                async move { rollback.finish(&client, &NoProgress, &interrupt().1).await },
+            );
+            Ok(done)
         }
     }
 }

@@ -46,7 +46,8 @@ const TEXTS: &str = r#"
 /// The enabled control with a name. While a dialog is open, nothing else can be used. The middle of a member
 /// on a map may be the gap between its shape and its name, so this gives the shape.
 const CONTROL: &str = r#"
-    const name = (it) => it.ariaLabel ?? (it.labels?.[0] ?? it).textContent.trim();
+    const name = (it) =>
+        it.ariaLabel ?? (it.labels?.[0] ?? it.querySelector("title") ?? it).textContent.trim();
     const controls = (document.querySelector("dialog[open]") ?? document)
         .querySelectorAll(":is(a, button, input, option):not(:disabled)");
     const found = [...controls].find((it) => name(it) === arguments[0]);

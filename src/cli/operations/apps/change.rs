@@ -208,6 +208,16 @@ impl Rollback {
         interrupt: &Interrupt,
     ) -> Result<RolledBack, CliError> {
         self.write(client).await?;
+        self.finish(client, progress, interrupt).await
+    }
+
+    /// Waits for what was written, and records the outcome.
+    pub async fn finish(
+        self,
+        client: &ApiClient,
+        progress: &dyn Progress,
+        interrupt: &Interrupt,
+    ) -> Result<RolledBack, CliError> {
         let deed = self.deed("rolled");
         let Self { app, revision, attempt, .. } = self;
         let outcome = follow(client, &app, &attempt, progress, interrupt).await?;

@@ -4,7 +4,7 @@ import { call } from "./api.js";
 import { quote } from "./format.js";
 import { canAct, isLive } from "./store.js";
 import { html, signal, useEffect, useState } from "./vendor/preact.js";
-import { CloseButton, Command, Dialog, Failure } from "./widgets.js";
+import { CloseButton, Command, Dialog, Failure, prose } from "./widgets.js";
 
 // An action has `label`, `title`, and `words` and `request` as functions of what was typed into its `field`.
 // One with an `effect` waits until the user has read that and agreed.
@@ -104,7 +104,7 @@ function ActionForm({ action }) {
     <label class="field">
       ${field.label}
       <input
-        type=${field.type ?? "text"} min=${field.type && 0} autocomplete="off" autofocus
+        type=${field.type ?? "text"} min=${field.type && 0} autocomplete="off"
         value=${text} readonly=${Boolean(answer)} onInput=${(event) => setText(event.target.value)}
       />
     </label>`;
@@ -119,7 +119,7 @@ function ActionForm({ action }) {
       <${Command} words=${action.words(text)} />
       <div role="status" class="result">
         ${isRunning && html`<p class="muted">Working…</p>`}
-        ${answer && html`<p>${answer.message}</p>`}
+        ${answer && html`<p>${prose(answer.message)}</p>`}
         ${answer?.lines.length > 0 && html`<pre>${answer.lines.join("\n")}</pre>`}
       </div>
       <${Failure} error=${error} />

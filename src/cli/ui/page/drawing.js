@@ -41,7 +41,7 @@ function mark({ name, tone, label, address, isSelected }, point, size, isTabStop
   const isRadial = size > LEVEL_LABELS_MAX;
   return html`
     <a
-      key=${name} href=${address} class="member ${tone}" data-name=${name} aria-label=${label}
+      key=${name} href=${address} class="member ${tone}" data-name=${name}
       aria-current=${isSelected ? "true" : null} tabindex=${isTabStop ? 0 : -1}
       transform="translate(${point.x} ${point.y})"
     >

@@ -12,7 +12,7 @@ import { Overview } from "./overview.js";
 import { Simulator } from "./simulator.js";
 import { apps, connection, followCluster, isLive, members, overview, session } from "./store.js";
 import { effect, html, render, useEffect, useRef, useState } from "./vendor/preact.js";
-import { Empty, PageHead, Shape } from "./widgets.js";
+import { Empty, PageHead, prose, Shape } from "./widgets.js";
 
 const PAGES = new Map([
   ["overview", ["Overview", Overview]],
@@ -110,7 +110,7 @@ function Main() {
         <p class="banner" role="alert">
           <${Shape} tone="warning" />
           <span>
-            <strong>Reconnecting.</strong> What you see may be out of date. ${connection.value.message}
+            <strong>Reconnecting.</strong> What you see may be out of date. ${prose(connection.value.message)}
           </span>
         </p>`}
       <div class=${isStale ? "stale" : null}>

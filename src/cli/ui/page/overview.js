@@ -7,7 +7,7 @@ import { count, milliseconds } from "./format.js";
 import { Ring } from "./map.js";
 import { apps, events, graph, isLive, members, overview, tasks } from "./store.js";
 import { html } from "./vendor/preact.js";
-import { Card, Command, Shape } from "./widgets.js";
+import { Card, Command, prose, Shape } from "./widgets.js";
 
 const EVENTS_SHOWN = 6;
 
@@ -32,8 +32,8 @@ function Problems({ problems }) {
     <li>
       <${Shape} tone="bad" />
       <div>
-        <p class="message">${message}</p>
-        <p class="muted">${remedy}</p>
+        <p class="message">${prose(message)}</p>
+        <p class="muted">${prose(remedy)}</p>
         ${command && html`<${Command} words=${command} />`}
       </div>
     </li>`;
@@ -44,7 +44,7 @@ function Healing({ plan, paused }) {
   return html`
     <${Card} title="Healing" aside=${html`<${ActionButton} action=${paused ? resume : pause} />`}>
       ${paused && html`<p class="state warning"><${Shape} tone="warning" />Healing is paused.</p>`}
-      <ul class="plan">${plan.map((line) => html`<li>${line}</li>`)}</ul>
+      <ul class="plan">${plan.map((line) => html`<li>${prose(line)}</li>`)}</ul>
       <${Command} words="plan" />
     <//>`;
 }

@@ -67,6 +67,11 @@ export function Command({ words, needsCluster = true }) {
     </div>`;
 }
 
+/** A message that was written for a terminal, where commands stand between backticks. */
+export function prose(text) {
+  return text?.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+}
+
 export function Card({ title, aside, kind = "", children }) {
   return html`
     <section class="card ${kind}">
@@ -80,11 +85,11 @@ export function PageHead({ title, children }) {
 }
 
 export function Empty({ text, words }) {
-  return html`<div class="empty"><p>${text}</p>${words && html`<${Command} words=${words} />`}</div>`;
+  return html`<div class="empty"><p>${prose(text)}</p>${words && html`<${Command} words=${words} />`}</div>`;
 }
 
 export function Failure({ error }) {
-  return error && html`<p class="failure" role="alert">${error.message} ${error.hint}</p>`;
+  return error && html`<p class="failure" role="alert">${prose(error.message)} ${prose(error.hint)}</p>`;
 }
 
 /** `columns` are headings, or `[heading, class]`. The keyboard can scroll a table that is too wide. */

@@ -58,7 +58,7 @@ fn pages_have_no_serious_faults_on_any_screen() {
 
     damage(&shop, &browser, &ui);
     tour.visit_all("damaged", OTHER_SCREENS);
-    assert_eq!(tour.faults, [""; 0]);
+    assert!(tour.faults.is_empty(), "{}", tour.faults.join("\n"));
     assert_silent_console(&browser);
     tour.commands.iter().for_each(|line| assert_parses(sandbox, line));
 }

@@ -125,6 +125,11 @@ fn rollback_says_why_not_and_then_brings_the_old_revision_back(
     browser.wait_for(".app .card-head", &format!("ready revision {first}"));
     wait_for_tasks(shop, browser, 2);
     assert!(get(shop.port).unwrap().starts_with("one "));
+    wait_until(CONVERGENCE_LIMIT, "its outcome in the journal", || {
+        let events = journal(&shop.sandbox, &["--kind", "rollback"]);
+        let outcome = format!("rolled shop back to {first}");
+        events.contains(&outcome).then_some(()).ok_or(format!("{events:?}"))
+    });
 }
 
 // 9

@@ -72,6 +72,7 @@ fn link_leads_to_the_members(browser: &Browser, ui: &Ui) {
     browser.open(&ui.links[0]);
     browser.wait_for("h1", "3 of 3 members answer.");
     browser.wait_for(".verdict", "No problems");
+    browser.wait_for_all(".plan code", &["raptor scale 3"]);
     browser.click("Members");
     browser.wait_for_all("tbody th", &member_names(3));
     browser.wait_for_all("tbody .state", &["alive"; 3]);
@@ -172,7 +173,7 @@ fn pause_shows_in_another_tab_and_in_the_plan(sandbox: &Sandbox, browser: &Brows
     browser.wait_for("main", "Healing is paused.");
     sandbox.wait_for_value("local-2", "fleet.paused", &json!(true));
     let plan = sandbox.raptor_at("local-2", ["plan"]).success().stdout_contains("paused");
-    browser.wait_for_all(".plan li", &plan.stdout.lines().collect::<Vec<_>>());
+    browser.wait_for_all(".plan li", &plan.stdout.replace('`', "").lines().collect::<Vec<_>>());
 
     browser.click("Resume healing");
     assert_eq!(plan_of_dialog(sandbox, browser), "set fleet.paused to false");

@@ -1,13 +1,14 @@
 //! The map, and what can be done to a member.
 
+use std::fs;
 use std::net::Ipv6Addr;
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use crate::e2e::browser::{
-    Ui, agree, assert_not_reloaded, assert_silent_console, journal, mark, member_names, paste,
-    plan_of_dialog,
+    Ui, agree, assert_not_reloaded, assert_silent_console, boot, journal, mark, member_names,
+    paste, plan_of_dialog,
 };
 use crate::e2e::text;
 use crate::support::browser::{Browser, ENTER, ESCAPE, RIGHT, TAB};
@@ -28,19 +29,16 @@ const FOCUS: &str =
 #[ignore = "end to end: run by ./runtests.sh"]
 fn map_shows_the_mesh_as_it_is() {
     let sandbox = Sandbox::new();
-    sandbox.spawn(1);
-    // With one ring, four members are enough for routes through others.
-    sandbox.raptor(["config", "set", "mesh.rings", "1"]).success();
-    sandbox.raptor(["spawn", "--count", "2"]).success();
+    sandbox.spawn(3);
     let browser = Browser::start();
     let ui = Ui::open(&sandbox, &browser, &[]);
     browser.click("Map");
     newcomer_appears_between_its_neighbours(&sandbox, &browser);
     token_goes_round_until_it_is_switched_off(&sandbox, &browser);
     keyboard_alone_pings_a_member_and_returns(&sandbox, &browser);
-    hops_and_reasons_are_those_of_the_command(&sandbox, &browser, &ui);
     trace_names_the_members_of_the_route(&sandbox, &browser, &ui);
     assert_silent_console(&browser);
+    hops_and_reasons_are_those_of_the_command(&sandbox, &browser, &ui);
     evict_needs_the_name_of_the_member(&sandbox, &browser, &ui);
 }
 
@@ -114,37 +112,37 @@ fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browse
 
 // 12
 fn hops_and_reasons_are_those_of_the_command(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
-    browser.open(&ui.page("map?view=table"));
-    let mut indirect = Vec::new();
+    // A leaf has only one link, so the others reach it through its parent.
+    sandbox.kill_machine("local-4");
+    let leaf = json!({"mesh": {"link_mode": "leaf", "parent": "local-1"}});
+    fs::write(sandbox.machine("local-4").join("mutable_config.json"), leaf.to_string()).unwrap();
+    boot(sandbox, "local-4");
+    browser.open(&ui.page("map?view=hops&from=local-2"));
+    browser.click("local-4, alive, 2 hops");
+    browser.wait_for(".panel h3", "Route from local-2: 2 hops");
+    browser.wait_for_all(".path li", &["local-2", "local-1", "local-4"]);
+    browser.wait_for(".reason", "Leaf: it only links to its parent");
+    let spoken = browser.devtools("Accessibility.getFullAXTree", &json!({}));
+    let is_link =
+        |it: &Value| it["role"]["value"] == "link" && it["name"]["value"] == "local-2, alive";
+    assert!(spoken["nodes"].as_array().unwrap().iter().any(is_link), "{spoken}");
+
     for from in member_names(4) {
+        sandbox.wait_for_view(&from, 4);
         browser.open(&ui.page(&format!("map?view=table&from={from}")));
         let line = browser.wait_for(".command code", &format!("--node {from}"));
         // Routes may change between the two looks, and a reason may have times in it.
-        let routes = wait_until(CONVERGENCE_LIMIT, &format!("the routes of {from}"), || {
-            let mut view = paste(sandbox, &line, "-o json").stdout_json();
-            let routes: Vec<Value> = serde_json::from_value(view["routes"].take()).unwrap();
+        wait_until(CONVERGENCE_LIMIT, &format!("the routes of {from}"), || {
+            let view = paste(sandbox, &line, "-o json").stdout_json();
             let cells =
                 |it: &Value| [text(&it["node"]), it["hops"].to_string(), text(&it["reason"])];
-            let expected: Vec<String> = routes.iter().flat_map(cells).collect();
+            let expected: Vec<String> =
+                view["routes"].as_array().unwrap().iter().flat_map(cells).collect();
             let shown = browser.texts("tbody tr > :is(th, :nth-child(3), :last-child)");
-            let is_same = without_times(&shown) == without_times(&expected) && routes.len() == 3;
-            if is_same { Ok(routes) } else { Err(format!("{shown:?}, not {expected:?}")) }
+            let is_same = without_times(&shown) == without_times(&expected);
+            is_same.then_some(()).ok_or(format!("{shown:?}, not {expected:?}"))
         });
-        indirect
-            .extend(routes.into_iter().filter(|it| it["hops"] == 2).map(|it| (from.clone(), it)));
     }
-    let (from, route) = indirect.pop().expect("a ring of four has routes of two hops");
-    let to = text(&route["node"]);
-    browser.open(&ui.page(&format!("map?view=hops&from={from}")));
-    browser.click(&format!("{to}, alive, 2 hops"));
-    browser.wait_for(".panel h3", &format!("Route from {from}: 2 hops"));
-    wait_until(CONVERGENCE_LIMIT, "the path that the reason names", || {
-        let path = browser.texts(".path li, .reason");
-        match path.as_slice() {
-            [first, via, last, why] if (first, last) == (&from, &to) && why.contains(via) => Ok(()),
-            _ => Err(format!("{path:?}")),
-        }
-    });
 }
 
 fn without_times(cells: &[String]) -> Vec<&str> {
@@ -164,7 +162,8 @@ fn evict_needs_the_name_of_the_member(sandbox: &Sandbox, browser: &Browser, ui: 
     browser.open(&ui.page("members/local-4"));
     browser.click("Evict local-4");
     assert_eq!(plan_of_dialog(sandbox, browser), "evict local-4 from default");
-    browser.fill("Type local-4 to confirm", &format!("local-3{ENTER}"));
+    browser.wait_for_count("dialog input:focus", 1);
+    browser.press(&format!("local-3{ENTER}"));
     browser.wait_for_all("dialog button:disabled", &["Evict"]);
     assert_eq!(browser.texts("dialog :is(.result p, .failure)"), [""; 0]);
     browser.fill("Type local-4 to confirm", "local-4");
