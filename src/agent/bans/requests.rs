@@ -12,7 +12,7 @@ use raptor_api::bans::{
     RemoveBans,
 };
 use raptor_mesh::tun::ban_filter::BanFilter;
-use raptor_model::{Role, Status};
+use raptor_model::{Name, Role, Status};
 use raptor_store::bans::{Origin, TEXT_SIZE_MAX, TTL_MAX};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
@@ -27,6 +27,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
 
 const SILENT: &str = "no answer, so its logins are unknown; it gets the list when it is back";
+const STAYS: &str = "no answer, so it may still have the ban; run this again when it is back";
 
 pub(crate) async fn list(agent: AgentContext, _: ListBans) -> Result<BanOverview, AgentError> {
     let (view, now) = (view(&agent).await?, wall_clock());
@@ -122,13 +123,14 @@ pub(crate) async fn remove(
             list.write((address, origin), Duration::ZERO, "", "", now);
         }
     }
-    if !change.changed.is_empty() {
-        let away = view.members.iter().filter(|(.., status)| *status != Status::Alive);
-        let stays = "no answer, so the ban stays there until it is back or the ban expires";
-        change.warnings = warnings(away.map(|(_, name, _)| (name.clone(), stays.to_owned())));
-        if !request.dry_run {
-            settle(bans, &view, only.is_none(), &mut change).await;
-        }
+    if !change.changed.is_empty() && !request.dry_run {
+        settle(bans, &view, only.is_none(), &mut change).await;
+    }
+    if only.is_none() {
+        // Also if nothing was banned here: a member that is away may know a ban that nobody else does.
+        let answers = check_all(&agent, &view, Vec::new()).await;
+        let silent = answers.into_iter().filter(|(_, answer)| answer.is_none());
+        change.warnings.extend(warnings(silent.map(|(name, _)| (name, STAYS.to_owned()))));
     }
     Ok(change)
 }
@@ -169,21 +171,31 @@ pub(crate) fn compare(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
     (list.digest() != request.digest).then(|| list.bucket_digests())
 }
 
-/// What all members have against banning these addresses, and which of them cannot enforce bans.
-async fn ask_all(agent: &AgentContext, view: &BanView, addresses: Vec<IpAddr>) -> BanChange {
+/// The answer of each member; none if it is silent.
+async fn check_all(
+    agent: &AgentContext,
+    view: &BanView,
+    addresses: Vec<IpAddr>,
+) -> Vec<(Name, Option<BanCheck>)> {
     let request = &CheckBans { addresses };
     let asked = view.members.iter().map(|(node, name, status)| async move {
         if matches!(status, Status::Failed | Status::Left) {
-            return (name, None);
+            return (name.clone(), None);
         }
-        (name, timeout(CHECK_TIMEOUT, agent.call(*node, request)).await.ok().and_then(Result::ok))
+        let answer = timeout(CHECK_TIMEOUT, agent.call(*node, request)).await;
+        (name.clone(), answer.ok().and_then(Result::ok))
     });
+    join_all(asked).await
+}
+
+/// What all members have against banning these addresses, and which of them cannot enforce bans.
+async fn ask_all(agent: &AgentContext, view: &BanView, addresses: Vec<IpAddr>) -> BanChange {
     let (mut refused, mut problems) = (BTreeMap::new(), Vec::new());
-    for (name, answer) in join_all(asked).await {
+    for (name, answer) in check_all(agent, view, addresses).await {
         let silent = || BanCheck { refused: BTreeMap::new(), problem: Some(SILENT.to_owned()) };
         let answer = answer.unwrap_or_else(silent);
         refused.extend(answer.refused);
-        problems.extend(answer.problem.map(|problem| (name.clone(), problem)));
+        problems.extend(answer.problem.map(|problem| (name, problem)));
     }
     BanChange { changed: Vec::new(), refused, warnings: warnings(problems) }
 }

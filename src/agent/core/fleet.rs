@@ -17,6 +17,7 @@ use crate::certificates;
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
 use crate::core::bans::BAN_PROBLEM;
+use crate::core::journal::JOURNAL_FAILS;
 use crate::core::membership::INSTANCE;
 use crate::core::{Core, not_synced, send_if_changed};
 
@@ -98,7 +99,7 @@ impl Core {
         let mut problems: Vec<String> = controller.backups.borrow().problems().collect();
         problems.extend(controller.faults.borrow().iter().cloned());
         problems.extend(certificates::problems(controller));
-        problems.extend(controller.journal.problems());
+        problems.extend(self.journal_problems());
         problems.extend(self.ban_problems());
         problems
     }
@@ -154,7 +155,8 @@ impl Core {
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         let bans = self.ban_problem.iter().map(|problem| (BAN_PROBLEM.to_owned(), json!(problem)));
-        drives.chain(restarts).chain(bans).chain([instance]).collect()
+        let journal = self.journal_fails.then(|| (JOURNAL_FAILS.to_owned(), json!(true)));
+        drives.chain(restarts).chain(bans).chain(journal).chain([instance]).collect()
     }
 
     /// Passes the wall clock to the mesh, because it may have been changed.

@@ -9,7 +9,35 @@ use crate::core::Core;
 use crate::core::document::DocumentMembers;
 use crate::journal::{JournalMember, JournalView};
 
+/// Key in the facts: this member's journal has a problem.
+pub(super) const JOURNAL_FAILS: &str = "journal_fails";
+
 impl Core {
+    pub(super) fn maintain_journal(&mut self) {
+        let journal = &self.parts.controller.journal;
+        journal.maintain(self.journal_cutoff());
+        let fails = !journal.problems().is_empty();
+        if self.journal_fails != fails {
+            self.journal_fails = fails;
+            self.refresh_soon();
+        }
+    }
+
+    /// Also those of the other members, because `raptor status` asks only one.
+    pub(super) fn journal_problems(&self) -> Vec<String> {
+        let mut problems = self.parts.controller.journal.problems();
+        for node in self.living().into_iter().filter(|node| *node != self.me()) {
+            let facts = self.parts.gossip.facts(node);
+            if let Some(facts) = facts.filter(|facts| facts.rest.contains_key(JOURNAL_FAILS)) {
+                let name = &facts.name;
+                problems.push(format!(
+                    "the journal of {name} may lack events; check its disk: `raptor ssh {name}`"
+                ));
+            }
+        }
+        problems
+    }
+
     pub(super) fn journal_view(&self) -> JournalView {
         let member = |(&node, record): (&NodeId, &MemberRecord)| {
             let MemberRecord { role, added_at, evicted: is_evicted, .. } = *record;
@@ -26,7 +54,7 @@ impl Core {
     }
 
     /// Events are old only if the own clock and those of the neighbours agree on that.
-    pub(super) fn journal_cutoff(&self) -> Timestamp {
+    fn journal_cutoff(&self) -> Timestamp {
         cutoff(self.document_clock().min(wall_clock()))
     }
 }

@@ -137,6 +137,7 @@ pub struct Core {
     is_copied: bool,
     facts_problem: Option<String>,
     ban_problem: Option<String>,
+    journal_fails: bool,
     document_members: OnceCell<DocumentMembers>,
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for a ping's answer.
@@ -212,6 +213,7 @@ impl Core {
             is_copied: false,
             facts_problem: None,
             ban_problem: None,
+            journal_fails: false,
             document_members: OnceCell::new(),
             fleet_records: OnceCell::new(),
             pending_pings: BTreeMap::new(),
@@ -304,7 +306,7 @@ impl Core {
             self.sync_at = now + SYNC_INTERVAL;
             self.sync_with_random_member();
             self.retry_storage();
-            self.parts.controller.journal.maintain(self.journal_cutoff());
+            self.maintain_journal();
             self.redate();
             self.refresh_interface();
             self.parts.interface.check();

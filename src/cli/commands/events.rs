@@ -12,6 +12,7 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::connect::{ClusterWatch, Connection, WatchItem, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
@@ -139,6 +140,7 @@ impl Report for Sent {
 
 pub(super) async fn send(globals: &GlobalOptions, event: NewEvent) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
+    warn_if_cut_off(globals, &connection);
     Ok(Outcome::change(event.clone(), async move {
         Ok(Sent(journal::send(globals, &connection, &event).await?).into())
     }))

@@ -289,6 +289,8 @@ impl Table {
 pub fn printable(text: &str) -> String {
     let shown = |character: char| match character {
         '\n' | '\t' => ' ',
+        // Separators of lines, and what changes the direction of the text (Unicode Standard Annex 9).
+        '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => '\u{fffd}',
         character if character.is_control() => '\u{fffd}',
         character => character,
     };
@@ -298,6 +300,14 @@ pub fn printable(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn foreign_text_cannot_break_or_reorder_a_line() {
+        assert_eq!(
+            printable("a\x1b\u{2028}\u{202e}\u{2067}é\nb"),
+            "a\u{fffd}\u{fffd}\u{fffd}\u{fffd}é b"
+        );
+    }
 
     #[derive(Serialize)]
     struct Partial {

@@ -343,7 +343,7 @@ impl Network {
         let mut average = 0.0;
         for kind in [hubs, hosts] {
             let tried = &kind[..kind.len().min(DEATHS_TRIED)];
-            let mut changed = 0;
+            let mut total = 0;
             for dead in tried {
                 let changes: Links = if let Some(rings) = &rings {
                     // Only its neighbours choose anew, and they keep the links that they have.
@@ -355,9 +355,9 @@ impl Network {
                     let rest: Vec<_> = present.iter().copied().filter(|it| it != dead).collect();
                     &before ^ &self.links(&rest)
                 };
-                changed += changes.iter().filter(|link| !link.contains(dead)).count();
+                total += changes.iter().filter(|link| !link.contains(dead)).count();
             }
-            average += mean(changed * kind.len(), tried.len() * present.len());
+            average += mean(total * kind.len(), tried.len() * present.len());
         }
         average
     }

@@ -17,8 +17,6 @@ use crate::journal::event::{SIGNED_SIZE_MAX, hash};
 use crate::journal::{Entry, EventKey, Journal, SIZE_MAX, SignedEvent};
 
 const EVENT: u8 = 1;
-/// The hash of the id of a user event whose hooks were started.
-const HANDLED: u8 = 2;
 
 /// The file is written anew when dropped events take this much, and a quarter of what the others take.
 const WASTE_MIN: usize = 64 * 1024;
@@ -27,6 +25,9 @@ const WASTE_MIN: usize = 64 * 1024;
 pub struct JournalStore {
     folder: PathBuf,
     path: PathBuf,
+    /// The hashes of the ids of the user events whose hooks were started. It is a file of its own: lost events
+    /// come back from other members, and their hooks must not run again.
+    handled_path: PathBuf,
     journal: Journal,
     /// Bytes up to the end of the last complete record.
     length: usize,
@@ -44,11 +45,11 @@ impl JournalStore {
             }
         }
         let path = folder.join(format!("events-{cluster}"));
-        let bytes = match read_bounded(&path, 16 * SIZE_MAX as u64) {
-            Err(error) if error.source.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read?,
-        };
+        let handled_path = folder.join(format!("handled-{cluster}"));
+        let bytes = read_or_empty(&path)?;
         let (mut journal, mut place, mut length) = (Journal::default(), 0, 0);
+        let handled = read_or_empty(&handled_path)?;
+        journal.handled.extend(handled.as_chunks().0.iter().map(|id| u64::from_le_bytes(*id)));
         let mut is_damaged = false;
         while place < bytes.len() {
             // Asking for a record at each byte of a hole would take very long.
@@ -60,8 +61,6 @@ impl JournalStore {
                 ScannedRecord::Record { kind, content, end } => {
                     if let (EVENT, Ok(event)) = (kind, SignedEvent::decode(content)) {
                         journal.insert(&event, offset(place));
-                    } else if let (HANDLED, Some(id)) = (kind, content.first_chunk()) {
-                        journal.handled.push(u64::from_le_bytes(*id));
                     }
                     is_damaged |= place > length;
                     (place, length) = (end, end);
@@ -72,7 +71,15 @@ impl JournalStore {
         }
         journal.trim();
         let (folder, must_rewrite) = (folder.to_owned(), is_damaged);
-        Ok(Self { folder, path, journal, length, must_rewrite, has_found_damage: is_damaged })
+        Ok(Self {
+            folder,
+            path,
+            handled_path,
+            journal,
+            length,
+            must_rewrite,
+            has_found_damage: is_damaged,
+        })
     }
 
     pub fn journal(&self) -> &Journal {
@@ -123,9 +130,11 @@ impl JournalStore {
 
     /// After this, [`Journal::next_unhandled`] never returns an event with that id again.
     pub fn mark_handled(&mut self, id: &str) -> Result<(), FileError> {
-        let (id, mut record) = (hash(id.as_bytes()), Vec::new());
-        put(&mut record, HANDLED, &id.to_le_bytes());
-        self.append(&record)?;
+        let id = hash(id.as_bytes());
+        self.journal.forget_handled();
+        let ids = self.journal.handled.iter().chain([&id]);
+        let bytes: Vec<u8> = ids.flat_map(|id| id.to_le_bytes()).collect();
+        write_atomic(&self.handled_path, &bytes)?;
         self.journal.handled.push(id);
         Ok(())
     }
@@ -173,8 +182,7 @@ impl JournalStore {
     }
 
     fn compact(&mut self) -> Result<(), FileError> {
-        let records = self.journal.count() + self.journal.handled.len();
-        let needed = self.journal.size() + records * FRAME_LENGTH + self.journal.handled.len() * 8;
+        let needed = self.journal.size() + self.journal.count() * FRAME_LENGTH;
         if !self.must_rewrite && self.length <= needed + WASTE_MIN.max(needed / 4) {
             return Ok(());
         }
@@ -188,10 +196,6 @@ impl JournalStore {
                 None => drop(damaged.insert(entry.hash)),
             }
         }
-        self.journal.forget_handled();
-        for id in &self.journal.handled {
-            put(&mut bytes, HANDLED, &id.to_le_bytes());
-        }
         // It may fail after the file was replaced. Then the old offsets count as damage.
         self.must_rewrite = true;
         write_atomic(&self.path, &bytes)?;
@@ -202,6 +206,13 @@ impl JournalStore {
         self.drop_damaged(&damaged);
         (self.length, self.must_rewrite) = (bytes.len(), false);
         Ok(())
+    }
+}
+
+fn read_or_empty(path: &Path) -> Result<Vec<u8>, FileError> {
+    match read_bounded(path, 16 * SIZE_MAX as u64) {
+        Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read,
     }
 }
 

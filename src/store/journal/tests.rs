@@ -357,9 +357,9 @@ fn user_event_is_due_once_in_order_and_for_a_day() {
     assert!(!journal_of([&a]).lacks_earlier(std::slice::from_ref(&b)));
     assert_eq!(member.store.journal().next_unhandled(NOW), Some(a.key()));
     member.store.mark_handled("a").unwrap();
-    // A clock that was far ahead for a while has dropped both.
+    // A clock that was far ahead for a while has dropped both, and then the file is lost.
     member.store.expire(NOW.after(days(1))).unwrap();
-    member.restart_with(&member.file());
+    member.restart_with(&[]);
     member.store.add(vec![a, b.clone()]).unwrap();
     assert_eq!(member.store.journal().next_unhandled(NOW.after(days(1))), Some(b.key()));
     assert_eq!(member.store.journal().next_unhandled(NOW.after(days(2))), None);

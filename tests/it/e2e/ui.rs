@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use rustix::process::Signal;
@@ -175,8 +176,8 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
     let (mut ui, mut keys) = sandbox.raptor(["ui", "--port", "0"]).start_for_typing();
     let link = ui.lines(1).remove(0);
     Client::log_in(&link);
-    let (visitor, used) = Client::of(&link);
-    visitor.json("POST /login", &json!({"secret": used}), 401);
+    let (visitor, secret) = Client::of(&link);
+    visitor.json("POST /login", &json!({"secret": secret}), 401);
     keys.write_all(b"\n").unwrap();
     let user = Client::log_in(&ui.lines(2)[1]);
     let tab = user.follow("/api/watch");
@@ -228,6 +229,19 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
         .stderr_contains(&format!("lost the connection to {first}"));
 }
 
+/// The file with which `raptor ui` starts a browser, and the link in it.
+fn browser_file(sandbox: &Sandbox) -> (PathBuf, String) {
+    let link = |path: PathBuf| {
+        let page = fs::read_to_string(&path).ok()?;
+        let (link, _) = page.split("href=\"").nth(1)?.split_once('"')?;
+        Some((path, link.to_owned()))
+    };
+    wait_until(CONVERGENCE_LIMIT, "the browser's file", || {
+        let mut files = fs::read_dir(sandbox.path().join("run")).unwrap();
+        files.find_map(|entry| link(entry.unwrap().path())).ok_or("none")
+    })
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
@@ -250,22 +264,7 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     // `true` stands for the browser, and the test reads its file.
     let mut reading =
         sandbox.raptor(["ui", "--port", "0", "--read-only"]).env("BROWSER", "true").start();
-    let (file, link) = wait_until(CONVERGENCE_LIMIT, "the browser's file", || {
-        let files = fs::read_dir(sandbox.path().join("run")).unwrap();
-        let link = |path| {
-            Some(
-                fs::read_to_string(path)
-                    .ok()?
-                    .split("href=\"")
-                    .nth(1)?
-                    .split_once('"')?
-                    .0
-                    .to_owned(),
-            )
-        };
-        let mut paths = files.map(|entry| entry.unwrap().path());
-        paths.find_map(|path| Some((path.clone(), link(path)?))).ok_or("none")
-    });
+    let (file, link) = browser_file(sandbox);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     Client::log_in(&reading.lines(1)[0]);
     let reader = Client::log_in(&link);

@@ -110,3 +110,17 @@ async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
     machine.journal().maintain(raptor_store::journal::cutoff(wall_clock()));
     until("the problem is gone", async || !is_reported().await).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_journal_is_in_the_status_of_the_other_members() {
+    let machines = cluster(2).await;
+    let folder = machines[1].home().journal_folder();
+    let _ = std::fs::remove_dir_all(&folder);
+    std::fs::write(&folder, "").unwrap();
+    machines[1].journal().append(note("a")).await.unwrap_err();
+    until("the first member names the second", async || {
+        let status = machines[0].handle().ask(Command::Status).await.unwrap();
+        status.problems.iter().any(|problem| problem.contains("may lack events"))
+    })
+    .await;
+}

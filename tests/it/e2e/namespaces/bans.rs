@@ -101,7 +101,7 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
     nft(&sandbox, &b.namespace, &engine);
     // A slow computer may need more than the 30 s after which a silent flow counts as new.
     b.inside(|| {
-        std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "3600").unwrap()
+        std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "3600").unwrap();
     });
     let doors = [(MEMBER, port), (MEMBER_6, port), (MEMBER, 80)];
     for (host, port) in doors {
