@@ -67,7 +67,7 @@ fn failed_logins_on_one_member_shut_the_visitor_out_of_the_other() {
     fs::create_dir(&app).unwrap();
     fs::write(app.join("compose.yaml"), COMPOSE).unwrap();
     fs::write(app.join("server.pl"), SERVER).unwrap();
-    let deploy = site.sandbox.raptor(["deploy", "--yes", "-f"]).arg(app.join("compose.yaml"));
+    let deploy = site.sandbox.raptor(["deploy", "--yes"]).arg(app.join("compose.yaml"));
     deploy.limit(WORK_LIMIT).success();
     wait_for_entry(&visitor, &at_other, 7000, true);
 
