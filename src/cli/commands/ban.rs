@@ -116,7 +116,7 @@ impl Report for Changed {
             }
         }
         for (address, why) in &self.change.refused {
-            text.message(format!("error: {address} is refused: {}", printable(why)));
+            text.message(format!("error: {address}: {}", printable(why)));
         }
         warn(text, &self.change.warnings);
     }

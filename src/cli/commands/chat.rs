@@ -104,6 +104,9 @@ impl Chat<'_> {
     async fn run(&self, history: Vec<Event>, watch: ClusterWatch) -> Result<ExitStatus, CliError> {
         let mode = self.editor.is_some().then(TerminalModeGuard::hidden).transpose()?;
         self.show(history)?;
+        if self.editor.is_some() {
+            self.remark("each line is a note for all; Ctrl-D ends the chat")?;
+        }
         let (queue, queued) = mpsc::channel(QUEUE);
         let reading = async move {
             // The mode ends with the input, so that Ctrl-C works while the last notes are sent.

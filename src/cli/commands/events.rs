@@ -130,12 +130,16 @@ impl Report for NewEvent {
     }
 }
 
-/// Programs get the event. People need no answer.
 #[derive(Debug, Serialize)]
 struct Sent(Event);
 
 impl Report for Sent {
-    fn text(&self, _: &mut Text) {}
+    fn text(&self, text: &mut Text) {
+        let NewEvent { kind, subject, id, .. } = &self.0.content;
+        if *kind == EventKind::User {
+            text.note(format!("sent {subject} ({id}); each member runs its hooks for user_event"));
+        }
+    }
 }
 
 pub(super) async fn send(globals: &GlobalOptions, event: NewEvent) -> CommandResult<'_> {

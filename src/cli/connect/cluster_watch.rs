@@ -147,7 +147,8 @@ fn explain(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError) ->
         ))
         .with_hint(format!("`raptor slave USER@HOST` installs this version, {BUILD}, on a member")),
         ClientError::Refused(AgentError::Stopping) => lost("its agent has stopped"),
-        ClientError::BrokenOff { why, .. } | ClientError::Unreachable { why, .. } => lost(&why),
+        ClientError::BrokenOff { .. } => lost("it broke off"),
+        ClientError::Unreachable { why, .. } => lost(&why),
         other => other.into(),
     }
 }

@@ -9,7 +9,7 @@ use crate::cli::operations::status::{plan_lines, service_problems};
 
 /// Remedies for problems that name none: a part of the problem, the remedy, and a command. `{}` stands for
 /// the first word of the problem.
-const REMEDIES: [(&str, &str, Option<&str>); 15] = [
+const REMEDIES: [(&str, &str, Option<&str>); 16] = [
     (" failed: no member", "A rule replaces it, unless it comes back first.", Some("plan")),
     (
         " does not answer; ",
@@ -29,6 +29,7 @@ const REMEDIES: [(&str, &str, Option<&str>); 15] = [
         Some("members"),
     ),
     ("its document is complete again", "Check that no copy of that machine runs.", Some("members")),
+    ("bans on ", "Remove the bans, or use members that can enforce them.", Some("net ban ls")),
     ("not on disk: ", "Free space on that member's disk; the agent tries again by itself.", None),
     ("the backup to ", "Check that target, then try again.", Some("backup")),
     ("old backups in ", "Allow raptor to delete files in that target.", Some("backup")),

@@ -69,12 +69,15 @@ export const scale = (app, service, replicas) => ({
 export const rollback = (app) => ({
   label: "Roll back",
   title: `Roll back ${app}`,
-  effect: "The app returns to the revision before this one. Its data stays as it is.",
+  effect:
+    "The app returns to the revision that ran before this one, so a second rollback undoes the first. " +
+    "Its data stays as it is.",
   words: () => `service rollback ${quote(app)}`,
   request: () => ({ action: "rollback", app }),
 });
 
 const openAction = signal(null);
+addEventListener("hashchange", () => (openAction.value = null));
 
 export function ActionButton({ action }) {
   if (!canAct.value) return null;
@@ -100,12 +103,12 @@ function ActionForm({ action }) {
     setProgress(await outcome.then((answer) => ({ answer }), (error) => ({ error })));
   }
   useEffect(() => void (effect || perform()), []);
-  const input = field && html`
+  const input = field && !answer && html`
     <label class="field">
       ${field.label}
       <input
         type=${field.type ?? "text"} min=${field.type && 0} autocomplete="off"
-        value=${text} readonly=${Boolean(answer)} onInput=${(event) => setText(event.target.value)}
+        value=${text} onInput=${(event) => setText(event.target.value)}
       />
     </label>`;
   const submit = effect && !answer && html`

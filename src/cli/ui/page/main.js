@@ -10,7 +10,7 @@ import { MapPage } from "./map.js";
 import { Members } from "./members.js";
 import { Overview } from "./overview.js";
 import { Simulator } from "./simulator.js";
-import { apps, connection, followCluster, isLive, members, overview, session } from "./store.js";
+import { apps, connection, followCluster, isLive, members, overview, session, tasks } from "./store.js";
 import { effect, html, render, useEffect, useRef, useState } from "./vendor/preact.js";
 import { Empty, PageHead, prose, Shape } from "./widgets.js";
 
@@ -35,6 +35,7 @@ function Find() {
     const targets = [
       ...members.value.map(({ name }) => [name, ofMember(name)]),
       ...apps.value.map(({ app }) => [app, href("apps", app)]),
+      ...tasks.value.map(({ app, service }) => [`${app}/${service}`, href("apps", app)]),
     ];
     const text = input.value.trim().toLowerCase();
     const found = targets.find(([name]) => name === text) ?? targets.find(([name]) => name.includes(text));

@@ -54,8 +54,9 @@ function Tasks({ name }) {
 
 function Details({ member, routes, addressOf }) {
   const { name, labels } = member;
+  const groups = member.address.split(/(?<=:)/).map((group) => html`${group}<wbr />`);
   const facts = [
-    ["Address", html`<code>${member.address}</code>`],
+    ["Address", html`<code>${groups}</code>`],
     ["Endpoints", member.endpoints.map((endpoint) => html`<div><code>${endpoint}</code></div>`)],
     ["Type", [member.type, member.compute_type].filter(Boolean).join(" on ")],
     ["Build", member.build],

@@ -53,7 +53,7 @@ export function Members() {
   const rows = shown.map((it) => row(it, tasksOf.get(it.name)?.length ?? 0, it.name === selected));
   return html`
     <${PageHead} title="Members">
-      <span class="muted" role="status">${shown.length} of ${members.value.length}</span>
+      <span class="muted" role="status">${filter && `${shown.length} of ${members.value.length} match`}</span>
       <input
         type="search" aria-label="Filter the members" placeholder="Filter: failed, zone=home"
         value=${filter} onInput=${(event) => setFilter(event.target.value)}

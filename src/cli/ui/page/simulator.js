@@ -19,7 +19,8 @@ const FIGURES = [
   ["Nodes", (it) => it.nodes],
   ["Edges", (it) => it.edges],
   ["Extra edges", (it) => it.extra_edges],
-  ["Links of a host, at most", (it) => it.degree_max],
+  ["Edges that routers would block", (it) => it.blocked_edges ?? "–"],
+  ["Links of a node, at most", (it) => it.degree_max],
   ["Hops, average", (it) => fixed(it.hops_average, 2)],
   ["Hops, median", (it) => it.hops_median ?? "–"],
   ["Hops, mode", (it) => it.hops_mode ?? "–"],
@@ -76,6 +77,7 @@ function Network({ simulation: { hosts, links, last_removal }, removalOf }) {
   }));
   const isDead = (link) => link.some((index) => hosts[index].is_dead);
   const draw = (some) => chords(some.map((link) => link.map((index) => hosts[index].name)), points, radius);
+  const hasHubs = hosts.some((host) => host.is_hub);
   const isSmall = hosts.length <= DETAILS_MAX;
   const legend = [["", "link"], ["made", "made after the last removal"], ["lost", "lost"]];
   return html`
@@ -87,8 +89,8 @@ function Network({ simulation: { hosts, links, last_removal }, removalOf }) {
       <path class="line made" d=${chords(last_removal?.made ?? [], points, radius)} />
     <//>
     <${Legend} entries=${legend}>
-      <span><${Shape} tone="good" />host, behind a router</span>
-      <span><${Shape} tone="busy" />hub, with a public address</span>
+      <span><${Shape} tone="good" />host${hasHubs && ", behind a router"}</span>
+      ${hasHubs && html`<span><${Shape} tone="busy" />hub, with a public address</span>`}
     <//>`;
 }
 
@@ -154,7 +156,13 @@ function Controls({ options, shown, changed }) {
     </div>`;
 }
 
-function caption(removal) {
+function caption({ hosts, statistics, last_removal: removal }) {
+  const dead = hosts.filter((host) => host.is_dead).length;
+  const pieces = count(statistics.pieces, "piece");
+  if (dead > 0) return `${dead} died at once. Before any repair, the rest is in ${pieces}.`;
+  if (!removal && hosts.some((host) => host.is_hub)) {
+    return "With hubs, all hosts are behind routers that let nothing in. raptor links them only to hubs.";
+  }
   if (!removal) return "Click a node to remove it. Your browser's Back undoes that.";
   const { name, made, lost } = removal;
   const dropped = lost.filter((link) => !link.includes(name)).length;
@@ -175,7 +183,7 @@ export function Simulator() {
       <div class="split wide">
         <div class="stack">
           <div class="card flush">
-            <p class="caption" role="status">${caption(shown.last_removal)}</p>
+            <p class="caption" role="status">${caption(shown)}</p>
             <${Network} simulation=${shown} removalOf=${removalOf} />
           </div>
           <${Command} words=${commandFor(options)} needsCluster=${false} />

@@ -8,11 +8,12 @@ use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
 /// The figures in the rows of the page, and the place of each in the command's statistics.
-const FIGURES: [(&str, &[&str]); 12] = [
+const FIGURES: [(&str, &[&str]); 13] = [
     ("Nodes", &["/nodes"]),
     ("Edges", &["/edges"]),
     ("Extra edges", &["/extra_edges"]),
-    ("Links of a host, at most", &["/degree_max"]),
+    ("Edges that routers would block", &["/blocked_edges"]),
+    ("Links of a node, at most", &["/degree_max"]),
     ("Hops, average", &["/hops_average"]),
     ("Hops, median", &["/hops_median"]),
     ("Hops, mode", &["/hops_mode"]),
