@@ -28,6 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Each idle connection may be a session on an SSH connection, and `sshd` allows ten.
 const IDLE_CONNECTIONS_MAX: usize = 3;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Size of the chunks in which a file is read, in bytes.
 const CHUNK_SIZE: usize = 64 * 1024;
@@ -172,6 +173,7 @@ impl SocketTransport {
             .unix_socket(path.as_path())
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build()
             .map_err(|error| unreachable(innermost(&error)))?;
         Ok(Self { http, socket: socket.to_owned(), _held: (path, tunnel) })

@@ -169,7 +169,9 @@ proptest! {
         };
         for (member, address, hours, told) in steps {
             clocks = clocks.map(|clock| clock.after(HOUR / 3));
-            ban(&mut lists[member], visitor(address), HOUR * hours, clocks[member]);
+            // Each has an operator of its own. Decision 23 says what happens with equal entries.
+            let (key, by) = ((visitor(address), Origin::Person), member.to_string());
+            lists[member].write(key, HOUR * hours, &by, "", clocks[member]);
             if told < 3 {
                 tell(&mut lists, clocks, member, told);
             }

@@ -25,8 +25,8 @@ const WASTE_MIN: usize = 64 * 1024;
 pub struct JournalStore {
     folder: PathBuf,
     path: PathBuf,
-    /// The hashes of the ids of the user events whose hooks were started. It is a file of its own: lost events
-    /// come back from other members, and their hooks must not run again.
+    /// Names the user events whose hooks were started. It is a file of its own: lost events come back from
+    /// other members, and their hooks must not run again.
     handled_path: PathBuf,
     journal: Journal,
     /// Bytes up to the end of the last complete record.

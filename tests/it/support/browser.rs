@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use reqwest::{Client, Method};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule,
+};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -64,10 +68,29 @@ pub struct Browser {
     sandbox: Sandbox,
 }
 
+/// Chromium aborts all requests, also those to loopback, when it hears that an interface of the computer has
+/// changed. That happens whenever another test starts a container. It works without the socket for such news.
+fn hide_network_changes() {
+    let is_netlink = libc::AF_NETLINK.unsigned_abs().into();
+    let is_netlink =
+        SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, is_netlink);
+    let rules = [(libc::SYS_socket, vec![SeccompRule::new(vec![is_netlink.unwrap()]).unwrap()])];
+    let refusal = SeccompAction::Errno(libc::EAFNOSUPPORT.unsigned_abs());
+    let architecture = std::env::consts::ARCH.try_into().unwrap();
+    let filter = SeccompFilter::new(rules.into(), SeccompAction::Allow, refusal, architecture);
+    seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
+}
+
 impl Browser {
     pub fn start() -> Self {
         let (sandbox, port) = (Sandbox::new(), free_port());
-        let driver = sandbox.program("chromedriver").arg(format!("--port={port}")).start();
+        let driver = sandbox.program("chromedriver").arg(format!("--port={port}"));
+        // The filter holds for one thread and for the programs that it starts.
+        let starting = std::thread::spawn(|| {
+            hide_network_changes();
+            driver.start()
+        });
+        let driver = starting.join().unwrap();
         let client = raptor_sys::http::client(true).unwrap().timeout(REQUEST_LIMIT);
         let mut browser = Self {
             runtime: Builder::new_current_thread().enable_all().build().unwrap(),

@@ -65,9 +65,12 @@ fn machine_without_udp_can_be_added_and_stays_linked_by_a_relay() {
     assert!(office.sh("raptor members").contains("web"));
     // The user's computer is not a member. It links the two through its own connections.
     let relay = site.sandbox.raptor(words).start();
+    // The members may call each other alive from before, and then failed, until the relay is up.
+    wait_until(CONVERGENCE_LIMIT, "a command through the relay", || {
+        let output = web.sh("raptor exec --on office hostname 2>&1 || true");
+        if output.contains("office: office") { Ok(()) } else { Err(output) }
+    });
     wait_for_agreement(&[&web, &office], 2);
-    let output = web.sh("raptor exec --on office hostname");
-    assert!(output.contains("office: office"), "{output}");
     drop(relay);
     assert_sound(&[&web, &office]);
 }
