@@ -155,7 +155,7 @@ impl Core {
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         let bans = self.ban_problem.iter().map(|problem| (BAN_PROBLEM.to_owned(), json!(problem)));
-        let journal = self.journal_fails.then(|| (JOURNAL_FAILS.to_owned(), json!(true)));
+        let journal = self.journal_problem.iter().map(|_| (JOURNAL_FAILS.to_owned(), json!(true)));
         drives.chain(restarts).chain(bans).chain(journal).chain([instance]).collect()
     }
 

@@ -16,9 +16,9 @@ impl Core {
     pub(super) fn maintain_journal(&mut self) {
         let journal = &self.parts.controller.journal;
         journal.maintain(self.journal_cutoff());
-        let fails = !journal.problems().is_empty();
-        if self.journal_fails != fails {
-            self.journal_fails = fails;
+        let problem = journal.problems().pop();
+        if self.journal_problem != problem {
+            self.journal_problem = problem;
             self.refresh_soon();
         }
     }

@@ -137,7 +137,7 @@ pub struct Core {
     is_copied: bool,
     facts_problem: Option<String>,
     ban_problem: Option<String>,
-    journal_fails: bool,
+    journal_problem: Option<String>,
     document_members: OnceCell<DocumentMembers>,
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for a ping's answer.
@@ -213,7 +213,7 @@ impl Core {
             is_copied: false,
             facts_problem: None,
             ban_problem: None,
-            journal_fails: false,
+            journal_problem: None,
             document_members: OnceCell::new(),
             fleet_records: OnceCell::new(),
             pending_pings: BTreeMap::new(),
