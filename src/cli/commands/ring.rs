@@ -1,6 +1,5 @@
 //! `raptor net ring`: watches the token go round ring 0.
 
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -16,9 +15,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, parse_duration, print_line};
-
-/// How often to ask whether the agent still answers.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A lap that is this late is worth a message.
 const OVERDUE: Duration = Duration::from_secs(30);
@@ -113,10 +109,9 @@ pub async fn run(
 async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult<'_> {
     let mut connection = agent::open(globals).await?;
     loop {
-        let due = Cell::new(Some(Instant::now()));
         tokio::select! {
-            printed = print_laps(globals, &connection.client, &mut request, &due) => printed?,
-            () = silence(globals, &connection.client, &due) => {}
+            printed = print_laps(globals, &connection.client, &mut request) => printed?,
+            _ = connection.gone() => {}
         }
         if request.laps == Some(0) {
             return Ok(Outcome::ENDED);
@@ -130,7 +125,6 @@ async fn print_laps(
     globals: &GlobalOptions,
     client: &ApiClient,
     request: &mut WatchRing,
-    due: &Cell<Option<Instant>>,
 ) -> Result<(), CliError> {
     let unless_gone =
         |error: ClientError| if error.is_agent_gone() { Ok(()) } else { Err(error.into()) };
@@ -139,28 +133,24 @@ async fn print_laps(
         Ok(laps) => laps,
         Err(error) => return unless_gone(error),
     };
+    let mut patience = OVERDUE;
     loop {
-        match laps.next().await {
+        let overdue = async move {
+            sleep(patience).await;
+            globals.note("the token is overdue; `raptor status` shows the problems");
+            std::future::pending().await
+        };
+        let next = tokio::select! {
+            next = laps.next() => next,
+            never = overdue => never,
+        };
+        match next {
             Ok(Some(lap)) => print_line(&lap, globals.style())?,
             Ok(None) => return Ok(()),
             Err(error) => return unless_gone(error),
         }
         request.laps = request.laps.map(|left| left.saturating_sub(1));
-        due.set(Some(Instant::now() + every));
-    }
-}
-
-/// Ends when the agent hangs.
-async fn silence(globals: &GlobalOptions, client: &ApiClient, due: &Cell<Option<Instant>>) {
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        if client.status().await.is_err_and(|error| error.is_agent_gone()) {
-            return;
-        }
-        if due.get().is_some_and(|due| due.elapsed() > OVERDUE) {
-            due.set(None);
-            globals.note("the token is overdue; `raptor status` shows the problems");
-        }
+        patience = every + OVERDUE;
     }
 }
 
@@ -169,13 +159,8 @@ async fn replace(globals: &GlobalOptions, lost: &Connection) -> Result<Connectio
     loop {
         sleep(RETRY_INTERVAL).await;
         match agent::reopen(globals, lost).await {
-            Ok(found) => {
-                let (name, through) = (&lost.status.name, &found.status.name);
-                globals.note(&format!("lost the connection to {name}; using {through}"));
-                return Ok(found);
-            }
-            Err(error) if began.elapsed() >= OUTAGE_MAX => return Err(error),
-            Err(_) => {}
+            Err(_) if began.elapsed() < OUTAGE_MAX => {}
+            result => return result,
         }
     }
 }

@@ -34,6 +34,9 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for an endpoint over SSH: a login over a slow line, and the agent's answer.
 const SSH_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How often a command that waits asks whether the agent still answers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Hint for a copied machine: how it becomes a member of its own.
 pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; then `raptor join` or \
                                  `raptor slave` adds this machine as a new member";
@@ -70,6 +73,18 @@ impl Connection {
         found.map_err(|error| {
             CliError::user(error.to_string()).with_hint("`raptor members` lists all members")
         })
+    }
+
+    /// Ends when the agent is gone or hangs. For requests that have no time limit of their own.
+    pub async fn gone(&self) -> ClientError {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Err(error) = self.client.status().await
+                && error.is_agent_gone()
+            {
+                return error;
+            }
+        }
     }
 }
 
@@ -131,9 +146,9 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
 }
 
 /// A connection in place of `lost`: to the same agent, or to any member of its cluster that this home knows,
-/// also if the user named one with `--connect`.
+/// also if the user named one with `--connect`. Tells the user which one, unless `globals` is quiet.
 pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CliError> {
-    let AgentStatus { cluster, cluster_id, genesis, .. } = &lost.status;
+    let AgentStatus { name, cluster, cluster_id, genesis, .. } = &lost.status;
     let everywhere = GlobalOptions { connect: None, ..globals.clone() };
     let mut contexts = read_contexts(globals)?;
     let context = contexts.contexts.get(cluster);
@@ -166,6 +181,7 @@ pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connec
     if globals.connect.is_none() && contexts.contexts.contains_key(cluster) {
         remember(globals, &mut contexts, &connection).await;
     }
+    globals.note(&format!("lost the connection to {name}; using {}", connection.status.name));
     Ok(connection)
 }
 

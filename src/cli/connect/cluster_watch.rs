@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, unfold};
 use raptor_api::watch::HEARTBEAT_INTERVAL;
 use raptor_api::{AgentError, AgentStatus, ClientError, JsonLines, Update, WatchRequest};
+use raptor_model::time::backoff;
 use raptor_model::{BUILD, Event};
 use tokio::time::{sleep, timeout};
 
@@ -62,7 +63,7 @@ impl ClusterWatch {
             lines: None,
             events,
             lost: None,
-            pause: PAUSE_MIN,
+            searches: 0,
         };
         let items = unfold(watcher, |mut watcher| async move {
             Some((Box::pin(watcher.next()).await, watcher))
@@ -88,7 +89,8 @@ struct Watcher {
     events: EventFilter,
     /// Why no member answers.
     lost: Option<CliError>,
-    pause: Duration,
+    /// Since the last heartbeat.
+    searches: u32,
 }
 
 impl Watcher {
@@ -104,7 +106,7 @@ impl Watcher {
                 },
                 Some(lines) => match lines.next().await {
                     Ok(Some(Update::Heartbeat)) => {
-                        self.pause = PAUSE_MIN;
+                        self.searches = 0;
                         continue;
                     }
                     Ok(Some(Update::Events(events))) => match self.events.unseen(events) {
@@ -125,8 +127,8 @@ impl Watcher {
 
     async fn open(&mut self) -> Result<JsonLines<Update>, CliError> {
         if self.lost.is_some() {
-            sleep(self.pause).await;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            sleep(backoff(PAUSE_MIN, PAUSE_MAX, self.searches)).await;
+            self.searches = self.searches.saturating_add(1);
             self.connection = Arc::new(agent::reopen(&self.globals, &self.connection).await?);
         }
         let Connection { client, status, .. } = self.connection.as_ref();

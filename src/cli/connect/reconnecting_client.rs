@@ -2,19 +2,15 @@
 //! hangs, the next stream goes through another one.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raptor_api::request::OpenPort;
-use raptor_api::{ApiClient, ClientError, UpgradedStream};
+use raptor_api::{ClientError, UpgradedStream};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::cli::connect::agent::{self, Connection};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::print_message;
-
-/// How often to ask whether the agent still answers while it opens a stream.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens streams, and finds another agent when the current one does not answer.
 pub struct ReconnectingClient {
@@ -32,20 +28,18 @@ impl ReconnectingClient {
     /// Starts with an open connection. Later ones lead to the same cluster, whatever the user selects in
     /// the meantime.
     pub fn new(globals: &GlobalOptions, connection: Connection) -> Self {
-        let cluster = Some(connection.status.cluster.clone());
-        let globals = GlobalOptions { cluster, ..globals.clone() };
         let current = Current { connection: Arc::new(connection), failed_at: None };
-        Self { globals, current: Mutex::new(current) }
+        Self { globals: globals.clone(), current: Mutex::new(current) }
     }
 
     pub async fn connect(&self, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
         let began = Instant::now();
         let connection = Arc::clone(&self.current.lock().await.connection);
-        match stream(&connection.client, node, port).await {
+        match stream(&connection, node, port).await {
             // No byte of the stream was sent, so another agent may open it.
             Err(error) if error.is_agent_gone() => {
                 let connection = self.replace(&connection, began).await.ok_or(error)?;
-                stream(&connection.client, node, port).await
+                stream(&connection, node, port).await
             }
             opened => opened,
         }
@@ -60,16 +54,13 @@ impl ReconnectingClient {
         if current.failed_at.is_some_and(|failed_at| failed_at > began) {
             return None;
         }
-        let name = &lost.status.name;
-        match agent::open(&self.globals).await {
+        match Box::pin(agent::reopen(&self.globals, lost)).await {
             Ok(found) => {
-                let through = &found.status.name;
-                self.globals.note(&format!("lost the connection to {name}; using {through}"));
                 current.connection = Arc::new(found);
                 Some(Arc::clone(&current.connection))
             }
             Err(error) => {
-                print_message(&format!("lost the connection to {name}"));
+                print_message(&format!("lost the connection to {}", lost.status.name));
                 print_message(error.render(false).trim_end());
                 current.failed_at = Some(Instant::now());
                 None
@@ -79,21 +70,15 @@ impl ReconnectingClient {
 }
 
 /// Opens a stream. The member at its end may take long to answer, the agent may not.
-async fn stream(client: &ApiClient, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
-    let silence = async {
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(error) = client.status().await
-                && error.is_agent_gone()
-            {
-                return error;
-            }
-        }
-    };
+async fn stream(
+    through: &Connection,
+    node: &str,
+    port: u16,
+) -> Result<UpgradedStream, ClientError> {
     let request = OpenPort { node: node.to_owned(), port };
     tokio::select! {
-        opened = client.upgrade(&request) => opened,
-        error = silence => Err(error),
+        opened = through.client.upgrade(&request) => opened,
+        error = through.gone() => Err(error),
     }
 }
 
