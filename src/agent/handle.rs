@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::bans::BanView;
 use crate::controller::FleetObservation;
+use crate::core::problems::Subsystem;
 use crate::journal::JournalView;
 
 /// Limit of queued requests. Further senders wait.
@@ -43,8 +44,8 @@ pub enum Command {
     /// Sets the compute types whose driver works on this machine, and the scope of each.
     Drives(BTreeMap<String, String>, ReplySender<()>),
     BanView(ReplySender<BanView>),
-    /// Sets what is wrong with bans on this machine.
-    BanProblem(Option<String>, ReplySender<()>),
+    /// Sets what is wrong with a subsystem on this machine.
+    Problem(Subsystem, Option<String>, ReplySender<()>),
     /// The document's latest changes, newest first.
     Log(usize, ReplySender<Vec<DocumentLogLine>>),
     /// One change of the document, by its id or the unique start of it.

@@ -30,6 +30,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
+use crate::core::problems::Subsystem;
 use crate::handle::Command;
 
 /// How often the rules are checked, and the list is compared with another member's.
@@ -186,7 +187,8 @@ async fn keep(agent: &AgentContext, members_changed: &Notify) {
         if is_awake && let Ok(problems) = Box::pin(round(agent, &mut progress)).await {
             let problem = (!problems.is_empty()).then(|| problems.join("; ")).or(lost.clone());
             lock(&bans.problem).clone_from(&problem);
-            let _ = agent.handle().ask(|reply| Command::BanProblem(problem, reply)).await;
+            let _ =
+                agent.handle().ask(|reply| Command::Problem(Subsystem::Bans, problem, reply)).await;
             is_awake = bans.list().is_in_use();
             bans.has_unsent.notify_one();
         }

@@ -1,16 +1,13 @@
-//! What bans need of the event loop: the members' addresses, and telling the others of a problem.
+//! What bans need of the event loop: the members' addresses.
 
 use std::collections::BTreeMap;
 
 use raptor_api::AgentError;
-use raptor_model::{Name, Status};
+use raptor_model::Status;
 use raptor_store::bans::OwnAddresses;
 
-use crate::bans::{self, BanView};
+use crate::bans::BanView;
 use crate::core::{Core, not_synced};
-
-/// Key in the facts: what is wrong with bans on this member.
-pub(super) const BAN_PROBLEM: &str = "ban_problem";
 
 impl Core {
     pub(super) fn ban_view(&self) -> Result<BanView, AgentError> {
@@ -41,22 +38,5 @@ impl Core {
             members,
             neighbours: links.iter().map(|link| link.peer).collect(),
         })
-    }
-
-    pub(super) fn set_ban_problem(&mut self, problem: Option<String>) {
-        if self.ban_problem != problem {
-            self.ban_problem = problem;
-            self.refresh_soon();
-        }
-    }
-
-    /// Those of all members that answer, because `raptor status` asks only one.
-    pub(super) fn ban_problems(&self) -> Vec<String> {
-        let of_other = |node| -> Option<(Name, String)> {
-            let facts = self.parts.gossip.facts(node)?;
-            Some((facts.name.clone(), facts.rest.get(BAN_PROBLEM)?.as_str()?.to_owned()))
-        };
-        let own = self.ban_problem.clone().map(|problem| (self.own_name(), problem));
-        bans::warnings(self.living().into_iter().filter_map(of_other).chain(own))
     }
 }

@@ -73,8 +73,8 @@ impl Core {
                 answer(reply, Ok(()));
             }
             Command::BanView(reply) => answer(reply, self.ban_view()),
-            Command::BanProblem(problem, reply) => {
-                self.set_ban_problem(problem);
+            Command::Problem(subsystem, problem, reply) => {
+                self.set_problem(subsystem, problem);
                 answer(reply, Ok(()));
             }
             Command::DocumentText(reply) => {

@@ -16,9 +16,8 @@ use serde_json::{Value, json};
 use crate::certificates;
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
-use crate::core::bans::BAN_PROBLEM;
-use crate::core::journal::JOURNAL_FAILS;
 use crate::core::membership::INSTANCE;
+use crate::core::problems::PROBLEMS;
 use crate::core::{Core, not_synced, send_if_changed};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
@@ -99,8 +98,7 @@ impl Core {
         let mut problems: Vec<String> = controller.backups.borrow().problems().collect();
         problems.extend(controller.faults.borrow().iter().cloned());
         problems.extend(certificates::problems(controller));
-        problems.extend(self.journal_problems());
-        problems.extend(self.ban_problems());
+        problems.extend(self.subsystem_problems());
         problems
     }
 
@@ -154,9 +152,9 @@ impl Core {
         let drives = self.drives.iter().map(|drives| (DRIVES.to_owned(), json!(drives)));
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
-        let bans = self.ban_problem.iter().map(|problem| (BAN_PROBLEM.to_owned(), json!(problem)));
-        let journal = self.journal_problem.iter().map(|_| (JOURNAL_FAILS.to_owned(), json!(true)));
-        drives.chain(restarts).chain(bans).chain(journal).chain([instance]).collect()
+        let problems =
+            (!self.problems.is_empty()).then(|| (PROBLEMS.to_owned(), json!(self.problems)));
+        drives.chain(restarts).chain(problems).chain([instance]).collect()
     }
 
     /// Passes the wall clock to the mesh, because it may have been changed.

@@ -7,35 +7,16 @@ use raptor_sys::clock::wall_clock;
 
 use crate::core::Core;
 use crate::core::document::DocumentMembers;
+use crate::core::problems::Subsystem;
 use crate::journal::{JournalMember, JournalView};
-
-/// Key in the facts: this member's journal has a problem.
-pub(super) const JOURNAL_FAILS: &str = "journal_fails";
 
 impl Core {
     pub(super) fn maintain_journal(&mut self) {
         let journal = &self.parts.controller.journal;
         journal.maintain(self.journal_cutoff());
-        let problem = journal.problems().pop();
-        if self.journal_problem != problem {
-            self.journal_problem = problem;
-            self.refresh_soon();
-        }
-    }
-
-    /// Also those of the other members, because `raptor status` asks only one.
-    pub(super) fn journal_problems(&self) -> Vec<String> {
-        let mut problems = self.parts.controller.journal.problems();
-        for node in self.living().into_iter().filter(|node| *node != self.me()) {
-            let facts = self.parts.gossip.facts(node);
-            if let Some(facts) = facts.filter(|facts| facts.rest.contains_key(JOURNAL_FAILS)) {
-                let name = &facts.name;
-                problems.push(format!(
-                    "the journal of {name} may lack events; check its disk: `raptor ssh {name}`"
-                ));
-            }
-        }
-        problems
+        // Always the same words: the disk's error may differ each time, and new facts go to all members.
+        let problem = (!journal.problems().is_empty()).then(|| "it may lack events".to_owned());
+        self.set_problem(Subsystem::Journal, problem);
     }
 
     pub(super) fn journal_view(&self) -> JournalView {

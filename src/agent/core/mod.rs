@@ -11,6 +11,7 @@ pub(crate) mod fleet;
 mod journal;
 pub mod membership;
 mod packet_dispatch;
+pub(crate) mod problems;
 pub(crate) mod secret_recipients;
 
 use std::cell::OnceCell;
@@ -36,6 +37,7 @@ use crate::controller::{ControllerHandle, InitialSync};
 use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentUpdates};
 use crate::core::endpoints::EndpointTracker;
 use crate::core::membership::{AgentInstance, LeaveState};
+use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
@@ -136,8 +138,8 @@ pub struct Core {
     /// True if another machine with the same key was seen.
     is_copied: bool,
     facts_problem: Option<String>,
-    ban_problem: Option<String>,
-    journal_problem: Option<String>,
+    /// What this member tells the others in its facts.
+    problems: BTreeMap<Subsystem, String>,
     document_members: OnceCell<DocumentMembers>,
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for a ping's answer.
@@ -212,8 +214,7 @@ impl Core {
             instance: parts.instance.clone(),
             is_copied: false,
             facts_problem: None,
-            ban_problem: None,
-            journal_problem: None,
+            problems: BTreeMap::new(),
             document_members: OnceCell::new(),
             fleet_records: OnceCell::new(),
             pending_pings: BTreeMap::new(),
