@@ -15,7 +15,7 @@ use raptor_api::{AgentError, Lap, MetricFamily, MetricKind, Request, WatchRing};
 use raptor_machines::config::{Home, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_mesh::token_ring::{
-    Challenge, HOP_TIMEOUT, Handover, MonitorStep, Refusal, Ring, RingMember, Station, Tick,
+    HOP_TIMEOUT, Handover, MonitorStep, Ring, RingMember, Station, Tick, TokenChallenge, TokenError,
 };
 use raptor_model::{HookEvent, Hooks, Moment, NodeId, Role, SecretKey, Status};
 use raptor_sys::clock::{self, Clock, wall_clock};
@@ -65,7 +65,7 @@ impl RingState {
         }
     }
 
-    pub fn challenge(&self) -> Challenge {
+    pub fn challenge(&self) -> TokenChallenge {
         lock(&self.station).challenge(self.clock.now())
     }
 
@@ -201,9 +201,9 @@ pub async fn receive(agent: AgentContext, request: PassToken) -> Result<(), Agen
     // What is not base64 counts as forged.
     let token = BASE64.decode(request.token.as_bytes()).unwrap_or_default();
     let arrival = lock(&state.station).receive(state.clock.now(), &ring, &token);
-    let arrival = arrival.map_err(|refusal| match refusal {
-        Refusal::Duplicate => AgentError::Conflict(refusal.to_string()),
-        Refusal::Forged | Refusal::Replayed => AgentError::Invalid(refusal.to_string()),
+    let arrival = arrival.map_err(|error| match error {
+        TokenError::Duplicate => AgentError::Conflict(error.to_string()),
+        TokenError::Forged | TokenError::Replayed => AgentError::Invalid(error.to_string()),
     })?;
     match arrival.onward {
         Some(handover) => drop(tokio::spawn(pass_on(agent.clone(), handover))),

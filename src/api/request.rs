@@ -21,7 +21,7 @@ use crate::bans::{
     AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
-use crate::ring::{Challenge, Lap, NextLap, NextLapAnswer, OfferToken, PassToken, WatchRing};
+use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
     CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
@@ -141,7 +141,7 @@ routes! {
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
     POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
-    GET    "/v1/ring/token"                   OfferToken => Challenge, QUICK;
+    GET    "/v1/ring/token"                   OfferToken => TokenChallenge, QUICK;
     POST   "/v1/ring/token"                   PassToken => (), QUICK;
     POST   "/v1/bans/check"                   CheckBans => BanCheck, SLOW;
     POST   "/v1/bans/compare"                 CompareBans => Option<Vec<u64>>, QUICK;

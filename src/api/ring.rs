@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-pub use raptor_mesh::token_ring::{Challenge, Hop, Lap};
+pub use raptor_mesh::token_ring::{Hop, Lap, TokenChallenge};
 
 pub const EVERY_MS_DEFAULT: u64 = 1_000;
 pub const EVERY_MS_RANGE: RangeInclusive<u64> = 100..=3_600_000;

@@ -234,7 +234,7 @@ impl BanList {
     pub fn protection(
         &self,
         address: IpAddr,
-        own: &OwnAddresses,
+        own: &ProtectedAddresses,
         now: Timestamp,
     ) -> Option<String> {
         let login = self.entries.get(&(address, Origin::Login)).map(|(_, login)| login);
@@ -251,7 +251,11 @@ impl BanList {
     }
 
     /// The addresses that this member shuts out, and until when.
-    pub fn enforced(&self, own: &OwnAddresses, now: Timestamp) -> BTreeMap<IpAddr, Timestamp> {
+    pub fn enforced(
+        &self,
+        own: &ProtectedAddresses,
+        now: Timestamp,
+    ) -> BTreeMap<IpAddr, Timestamp> {
         let mut enforced = BTreeMap::<IpAddr, Timestamp>::new();
         for ban in self.bans(now).filter(|ban| self.protection(ban.address, own, now).is_none()) {
             let until = enforced.entry(ban.address).or_default();
@@ -263,7 +267,7 @@ impl BanList {
 
 /// The cluster's own addresses, as the member `name` knows them.
 #[derive(Debug, Clone)]
-pub struct OwnAddresses {
+pub struct ProtectedAddresses {
     pub name: Name,
     pub members: BTreeMap<IpAddr, Name>,
     /// Its addresses, and the networks of its containers.

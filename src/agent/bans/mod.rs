@@ -20,7 +20,7 @@ use raptor_machines::initialise;
 use raptor_mesh::interfaces;
 use raptor_mesh::tun::ban_filter::BanFilter;
 use raptor_model::{ClusterId, Name, NodeId, Role, Status, Timestamp};
-use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX, OwnAddresses};
+use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX, ProtectedAddresses};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use raptor_sys::sync::lock;
@@ -60,7 +60,7 @@ pub struct BanView {
     /// The packet filter is not this member's alone.
     pub shares_computer: bool,
     pub mesh_port: u16,
-    pub own: OwnAddresses,
+    pub own: ProtectedAddresses,
     /// With this one.
     pub members: Vec<(NodeId, Name, Status)>,
     pub neighbours: Vec<NodeId>,

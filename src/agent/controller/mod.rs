@@ -3,10 +3,10 @@
 //! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
 
 pub(crate) mod backup_scheduler;
-mod deeds;
 pub(crate) mod fingerprint;
 pub(crate) mod hooks;
 pub mod observer;
+mod step_events;
 pub(crate) mod step_runner;
 
 use std::sync::Arc;
@@ -25,10 +25,10 @@ use crate::artefact_fetcher::RequiredArtefacts;
 use crate::certificates::CertificatesHandle;
 use crate::configuration_problems::{is_of_absent_module, to_text};
 use crate::controller::backup_scheduler::{BackupScheduler, BackupState};
-use crate::controller::deeds::Deeds;
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::observer::FleetObserver;
+use crate::controller::step_events::StepEvents;
 use crate::controller::step_runner::{StepResult, StepRunner};
 use crate::handle::{AgentHandle, Command};
 use crate::journal::JournalHandle;
@@ -91,7 +91,7 @@ impl FleetController {
             fingerprints: DriverFingerprints::new(),
             membership: MembershipWatcher::default(),
             hook_queue: Arc::default(),
-            deeds: Deeds::default(),
+            step_events: StepEvents::default(),
             journal: self.controller.journal,
             reports,
             interrupt,
@@ -138,7 +138,7 @@ struct ControllerState {
     fingerprints: DriverFingerprints,
     membership: MembershipWatcher,
     hook_queue: Arc<HookQueue>,
-    deeds: Deeds,
+    step_events: StepEvents,
     journal: JournalHandle,
     reports: mpsc::Sender<(OperationId, StepResult)>,
     interrupt: watch::Receiver<bool>,
@@ -159,7 +159,7 @@ impl ControllerState {
             self.fingerprints.poll(now, &shared.handle, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
-                self.deeds.started(order.id, &order.step, &view);
+                self.step_events.started(order.id, &order.step, &view);
                 let (runner, reports) = (runner.clone(), self.reports.clone());
                 tokio::spawn(async move {
                     let done = runner.perform(order.step).await;
@@ -237,7 +237,7 @@ impl ControllerState {
         if let StepOutcome::Failed(why) = &done.outcome {
             tracing::warn!(%why, "fleet: step failed");
         }
-        let event = self.deeds.finished(now, id, &done.outcome, done.was_needless);
+        let event = self.step_events.finished(now, id, &done.outcome, done.was_needless);
         if let Some((machine, text, error)) = event {
             self.journal.record(EventKind::Machine, &machine, text, error);
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raptor_api::AgentError;
 use raptor_model::Status;
-use raptor_store::bans::OwnAddresses;
+use raptor_store::bans::ProtectedAddresses;
 
 use crate::bans::BanView;
 use crate::core::{Core, not_synced};
@@ -34,7 +34,11 @@ impl Core {
             shares_computer: self.parts.file.description.is_local()
                 || bound.ip().to_canonical().is_loopback(),
             mesh_port: bound.port(),
-            own: OwnAddresses { name: own.name.clone(), members: addresses, networks: Vec::new() },
+            own: ProtectedAddresses {
+                name: own.name.clone(),
+                members: addresses,
+                networks: Vec::new(),
+            },
             members,
             neighbours: links.iter().map(|link| link.peer).collect(),
         })

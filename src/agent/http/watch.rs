@@ -34,10 +34,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, Update> {
     let sampled = [
-        (request.members, Topic::Members),
-        (request.status, Topic::Status),
-        (request.status, Topic::Plan),
-        (request.graph, Topic::Graph),
+        (request.members, SampledTopic::Members),
+        (request.status, SampledTopic::Status),
+        (request.status, SampledTopic::Plan),
+        (request.graph, SampledTopic::Graph),
     ];
     let sampled = sampled.into_iter().filter(|(is_wanted, _)| *is_wanted);
     let mut topics: Vec<_> = sampled.map(|(_, topic)| sample(agent.clone(), topic)).collect();
@@ -66,14 +66,14 @@ fn with_heartbeats(updates: impl Stream<Item = Update> + Unpin) -> impl Stream<I
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Topic {
+enum SampledTopic {
     Members,
     Status,
     Plan,
     Graph,
 }
 
-impl Topic {
+impl SampledTopic {
     async fn read(self, agent: &AgentContext) -> Result<Update, AgentError> {
         Ok(match self {
             Self::Members => Update::Members(agent.handle().ask(Command::Members).await?),
@@ -84,7 +84,7 @@ impl Topic {
     }
 }
 
-fn sample(agent: AgentContext, topic: Topic) -> BoxStream<'static, Update> {
+fn sample(agent: AgentContext, topic: SampledTopic) -> BoxStream<'static, Update> {
     let mut changes = agent.changes();
     changes.mark_changed();
     let start = (agent, changes, Throttle::default(), Duration::ZERO);

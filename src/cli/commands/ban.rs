@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, format_duration, parse_duration, printable};
 
@@ -207,5 +207,5 @@ async fn record(client: &ApiClient, addresses: &[IpAddr], verb: &str, rest: &str
     let more =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let text = format!("{verb} {first}{more}{rest}");
-    journal::record(client, vec![Deed::new(EventKind::Ban, &first.to_string(), &text)]).await;
+    journal::record(client, vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)]).await;
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{Session, program_name};
+use crate::cli::operations::journal::{AuditedSession, program_name};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, ExecPrinter, OutputText, Report, Text, unless_closed};
 
@@ -122,7 +122,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
         .map_err(|_| CliError::usage("--timeout is too long"))?;
     check_order(&arguments.argv)?;
     let program = program_name(arguments.argv.first().map_or("", String::as_str));
-    let session = Session { kind: EventKind::Exec, place: place(&on), program };
+    let session = AuditedSession { kind: EventKind::Exec, place: place(&on), program };
     let argv = in_shell(arguments.argv);
     let connection = agent::open(globals).await?;
     Ok(Outcome::change(ExecPlan { argv: argv.clone(), on: on.clone() }, async move {

@@ -10,7 +10,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::join::{self, JoinOptions};
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::machines::{self, RunReport};
 use crate::cli::outcome::CommandResult;
 use crate::cli::terminal;
@@ -51,8 +51,11 @@ pub async fn run(
         if let (Ok(client), [joined]) = (ApiClient::new(&globals.agent_socket()), &*report.outcomes)
         {
             let text = format!("took over {} with `raptor join`", joined.machine);
-            journal::record(&client, vec![Deed::new(EventKind::Machine, &joined.machine, &text)])
-                .await;
+            journal::record(
+                &client,
+                vec![AuditEvent::new(EventKind::Machine, &joined.machine, &text)],
+            )
+            .await;
         }
         Ok(report.with_members(globals, None).await.into())
     }))

@@ -24,7 +24,7 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print};
@@ -525,8 +525,8 @@ async fn replace_recovery_key(
         changes
             .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
         let note = "replace the recovery key".to_owned();
-        let deed = Deed::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
-        journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(deed))
+        let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
+        journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(event))
             .await?;
         Ok(RecoveryKey { path: Some(path), public: Some(public) }.into())
     }))

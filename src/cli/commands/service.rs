@@ -30,7 +30,7 @@ use crate::cli::operations::apps::{
     CHANGE_TIMEOUT, ServiceSelector, Waited, check_app, wait_until,
 };
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, Deed, Session, program_name};
+use crate::cli::operations::journal::{self, AuditEvent, AuditedSession, program_name};
 use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{describe, own_volumes};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -272,7 +272,7 @@ fn exec<'a>(
 ) -> CommandResult<'a> {
     let target @ (app, service) = arguments.target.find_service(apps)?;
     let program = program_name(arguments.argv.first().map_or("", String::as_str));
-    let session = Session { kind: EventKind::Exec, place: name_of(target), program };
+    let session = AuditedSession { kind: EventKind::Exec, place: name_of(target), program };
     let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     let request = CommandRequest {
         app: app.app.clone(),
@@ -443,8 +443,8 @@ impl Changer {
                 confirm(globals, &question).await?;
             }
             let data = if deleted.is_empty() { "" } else { " with its data" };
-            let deed = Deed::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
-            journal::write_document(&client, &request, Some(deed)).await?;
+            let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
+            journal::write_document(&client, &request, Some(event)).await?;
             let mut warned = BTreeSet::new();
             let is_gone = |apps: &[AppStatus]| {
                 let Some(left) = apps.iter().find(|known| known.app == app) else {

@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use crate::cli::connect::{Connection, Endpoint, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{Session, program_name};
+use crate::cli::operations::journal::{AuditedSession, program_name};
 use crate::cli::operations::{notes, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
@@ -124,7 +124,7 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandRes
     Ok(Outcome::change_with(async move { Ok(planned.plan(globals).await?.into()) }, async move {
         let (place, program) =
             (login.info.name.to_string(), program_name(&login.arguments.argv.join(" ")));
-        let session = Session { kind: EventKind::Ssh, place, program };
+        let session = AuditedSession { kind: EventKind::Ssh, place, program };
         session
             .run(&login.connection.client, Box::pin(login.open(globals, &node)))
             .await

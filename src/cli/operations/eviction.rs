@@ -7,7 +7,7 @@ use raptor_model::{EventKind, Member, Name};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::journal::{self, AuditEvent};
 
 pub struct Eviction {
     member: SshInfo,
@@ -50,13 +50,14 @@ impl Eviction {
         });
         let Connection { client, status, .. } = other.as_ref().unwrap_or(connection);
         let name = member.name.as_str();
-        let deed = |verb| vec![Deed::new(EventKind::Machine, name, &format!("{verb} {name}"))];
+        let event =
+            |verb| vec![AuditEvent::new(EventKind::Machine, name, &format!("{verb} {name}"))];
         if member.node == status.node {
-            journal::record(client, deed("started to evict")).await;
+            journal::record(client, event("started to evict")).await;
             client.evict(&member.node.to_string()).await?;
         } else {
             client.evict(&member.node.to_string()).await?;
-            journal::record(client, deed("evicted")).await;
+            journal::record(client, event("evicted")).await;
         }
         Ok(())
     }

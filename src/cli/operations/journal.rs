@@ -23,7 +23,7 @@ pub const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX - 96 - OPERATOR_SIZE_MAX;
 
 const OPERATOR_SIZE_MAX: usize = 100;
 
-/// Longer parts of a [`Deed`] are cut, in bytes.
+/// Longer parts of an [`AuditEvent`] are cut, in bytes.
 const PART_SIZE_MAX: usize = 1_000;
 
 const SUBJECT_SIZE_MAX: usize = 128;
@@ -86,14 +86,14 @@ pub async fn send(
 
 /// Something that this person has done.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deed {
+pub struct AuditEvent {
     kind: EventKind,
     subject: String,
     text: String,
     error: Option<String>,
 }
 
-impl Deed {
+impl AuditEvent {
     /// `text` follows the person's name: "evicted web-3".
     pub fn new(kind: EventKind, subject: &str, text: &str) -> Self {
         let (subject, text) = (cut(subject, SUBJECT_SIZE_MAX), cut(text, PART_SIZE_MAX));
@@ -118,37 +118,37 @@ impl Deed {
 }
 
 /// Writes the events. After a failure it warns and gives up.
-pub async fn record(client: &ApiClient, deeds: Vec<Deed>) {
-    let writes: Vec<_> = deeds.into_iter().map(|deed| deed.write(client)).collect();
+pub async fn record(client: &ApiClient, events: Vec<AuditEvent>) {
+    let writes: Vec<_> = events.into_iter().map(|event| event.write(client)).collect();
     let written = stream::iter(writes).buffered(RECORD_CONCURRENT).try_collect::<()>().await;
     if let Err(warning) = written {
         print_message(&format!("warning: {warning}"));
     }
 }
 
-/// Changes the document, and records that as `deed`. Each secret that it sets or removes gets an event, too.
+/// Changes the document, and records that as `event`. Each secret that it sets or removes gets an event, too.
 pub async fn write_document(
     client: &ApiClient,
     request: &WriteRequest,
-    deed: Option<Deed>,
+    event: Option<AuditEvent>,
 ) -> Result<(), ClientError> {
     client.write(request).await?;
-    record(client, request.changes.iter().filter_map(secret_change).chain(deed).collect()).await;
+    record(client, request.changes.iter().filter_map(secret_change).chain(event).collect()).await;
     Ok(())
 }
 
-fn secret_change(change: &DocumentChange) -> Option<Deed> {
+fn secret_change(change: &DocumentChange) -> Option<AuditEvent> {
     let (path, verb) = match change {
         DocumentChange::Set { path, .. } => (path, "set"),
         DocumentChange::Unset { path } => (path, "removed"),
         DocumentChange::SetExact { .. } => return None,
     };
     let name: Name = path.strip_prefix(SECRETS)?.strip_prefix('.')?.parse().ok()?;
-    Some(Deed::new(EventKind::Secret, name.as_str(), &format!("{verb} secret {name}")))
+    Some(AuditEvent::new(EventKind::Secret, name.as_str(), &format!("{verb} secret {name}")))
 }
 
 /// A program or a shell that this person runs on members.
-pub struct Session {
+pub struct AuditedSession {
     /// `Exec` or `Ssh`.
     pub kind: EventKind,
     /// A member, a selector or a service.
@@ -157,7 +157,7 @@ pub struct Session {
     pub program: String,
 }
 
-impl Session {
+impl AuditedSession {
     /// Records the start, so that a command that is killed leaves a trace, and then the outcome. The person
     /// is present in between.
     pub async fn run(
@@ -182,8 +182,8 @@ impl Session {
         work: impl Future<Output = Result<(ExitStatus, Option<String>), CliError>>,
     ) -> Result<ExitStatus, CliError> {
         let Self { kind, place, program } = self;
-        let deed = |verb| Deed::new(*kind, place, &format!("{verb} {program} on {place}"));
-        record(client, vec![deed("started")]).await;
+        let event = |verb| AuditEvent::new(*kind, place, &format!("{verb} {program} on {place}"));
+        record(client, vec![event("started")]).await;
         let result = self.while_present(client, Box::pin(work)).await;
         // The text of an error may repeat the arguments.
         let error = match &result {
@@ -191,7 +191,7 @@ impl Session {
             Err(error) if error.kind() == ErrorKind::Stopped => Some("interrupted"),
             Err(_) => Some("it did not start, or the connection broke"),
         };
-        record(client, vec![deed("finished").with_error(error)]).await;
+        record(client, vec![event("finished").with_error(error)]).await;
         result.map(|(status, _)| status)
     }
 
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn changes_of_whole_secrets_become_events_without_the_value() {
         let set = |path: &str| DocumentChange::Set { path: path.to_owned(), value: json!("x") };
-        let text = |change| secret_change(&change).map(|deed| deed.text);
+        let text = |change| secret_change(&change).map(|event| event.text);
         assert_eq!(text(set("secrets.db-1")).unwrap(), "set secret db-1");
         let unset = DocumentChange::Unset { path: "secrets.9a".to_owned() };
         assert_eq!(text(unset).unwrap(), "removed secret 9a");

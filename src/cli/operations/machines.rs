@@ -16,7 +16,7 @@ use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::progress::progress;
@@ -42,7 +42,7 @@ pub async fn record_start(client: Option<&ApiClient>, command: &str, plan: &Plan
     let Some(client) = client else { return };
     let steps: Vec<String> = plan.steps.iter().map(|step| step.action.to_string()).collect();
     let text = format!("started to {command} machines: {}", steps.join(", "));
-    journal::record(client, vec![Deed::new(EventKind::Machine, "", &text)]).await;
+    journal::record(client, vec![AuditEvent::new(EventKind::Machine, "", &text)]).await;
 }
 
 /// Records for each machine what was done. `verbs` are for one that raptor creates, and for an existing one.
@@ -52,13 +52,13 @@ pub async fn record_outcomes(
     outcomes: &[MachineOutcome],
 ) {
     let Some(client) = client else { return };
-    let deed = |MachineOutcome { machine, is_adopted, failure, .. }: &MachineOutcome| {
+    let event = |MachineOutcome { machine, is_adopted, failure, .. }: &MachineOutcome| {
         let text = format!("{} {machine}", verbs[usize::from(*is_adopted)]);
         // Only the step: the output of a module may contain a secret.
         let step = failure.as_ref().map(|failure| executor::failed_step(&failure.error));
-        Deed::new(EventKind::Machine, machine, &text).with_error(step.as_deref())
+        AuditEvent::new(EventKind::Machine, machine, &text).with_error(step.as_deref())
     };
-    journal::record(client, outcomes.iter().map(deed).collect()).await;
+    journal::record(client, outcomes.iter().map(event).collect()).await;
 }
 
 impl Report for Plan {

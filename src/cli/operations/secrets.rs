@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{self, Deed};
+use crate::cli::operations::journal::{self, AuditEvent};
 
 /// The change that stores `text` as the only value of the secret `record`.
 pub async fn sealed(
@@ -141,8 +141,8 @@ pub async fn read(
 }
 
 pub async fn record_read(connection: &Connection, name: &str, error: Option<&str>) {
-    let deed = Deed::new(EventKind::Secret, name, &format!("read secret {name}"));
-    journal::record(&connection.client, vec![deed.with_error(error)]).await;
+    let event = AuditEvent::new(EventKind::Secret, name, &format!("read secret {name}"));
+    journal::record(&connection.client, vec![event.with_error(error)]).await;
 }
 
 /// Opens the secrets of `document` with the keys of this home.

@@ -4,8 +4,8 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
 
+use crate::cli::ui::error_response::ErrorResponse;
 use crate::cli::ui::login::is_same_secret;
-use crate::cli::ui::refusal::Refusal;
 
 /// The headers of every answer.
 pub const HEADERS: [(&str, &str); 6] = [
@@ -62,13 +62,13 @@ pub struct Guard {
 }
 
 impl Guard {
-    pub fn check(&self, request: &Parts) -> Result<Route, Refusal> {
+    pub fn check(&self, request: &Parts) -> Result<Route, ErrorResponse> {
         let header = |name: &str| request.headers.get(name).map(text);
         let mut hosts = request.headers.get_all(HOST).iter().map(text);
         let host = hosts.next().filter(|host| is_loopback(host) && hosts.next().is_none());
         let Some(host) = host else {
             let address = format!("http://127.0.0.1:{}/", self.port);
-            return Err(Refusal::forbidden(format!("this page answers only at {address}"))
+            return Err(ErrorResponse::forbidden(format!("this page answers only at {address}"))
                 .with_hint("from another computer, forward the port with `ssh -L`"));
         };
         let route = Route::find(request.method.as_str(), request.uri.path());
@@ -81,25 +81,29 @@ impl Guard {
                 .is_none_or(|origin| origin.strip_prefix("http://") == Some(host)),
         };
         if !is_own {
-            return Err(Refusal::forbidden("the request comes from another page"));
+            return Err(ErrorResponse::forbidden("the request comes from another page"));
         }
         let Some(route) = route else {
-            return Err(Refusal::not_found());
+            return Err(ErrorResponse::not_found());
         };
         let token = header(AUTHORIZATION.as_str()).and_then(|value| value.strip_prefix("Bearer "));
         if route.needs_token() && !token.is_some_and(|token| is_same_secret(token, &self.token)) {
             return Err(unauthorized("this browser is not logged in"));
         }
         if route == Route::Action && self.is_read_only {
-            return Err(Refusal::new(StatusCode::FORBIDDEN, "read_only", "this page is read-only")
-                .with_hint("start `raptor ui` without --read-only"));
+            return Err(ErrorResponse::new(
+                StatusCode::FORBIDDEN,
+                "read_only",
+                "this page is read-only",
+            )
+            .with_hint("start `raptor ui` without --read-only"));
         }
         Ok(route)
     }
 }
 
-pub fn unauthorized(message: &str) -> Refusal {
-    Refusal::new(StatusCode::UNAUTHORIZED, "unauthorized", message)
+pub fn unauthorized(message: &str) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::UNAUTHORIZED, "unauthorized", message)
         .with_hint("press Enter where `raptor ui` runs, and open the link that it prints")
 }
 

@@ -7,11 +7,11 @@
 mod actions;
 mod board;
 pub mod browser;
+mod error_response;
 mod guard;
 pub mod listener;
 mod login;
 mod overview;
-mod refusal;
 mod relay;
 mod routes;
 

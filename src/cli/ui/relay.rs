@@ -22,8 +22,8 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::journal::operator;
 use crate::cli::output::printable;
 use crate::cli::ui::board::{Board, EVENTS_KEPT, Topic, line};
+use crate::cli::ui::error_response::ErrorResponse;
 use crate::cli::ui::overview::Overview;
-use crate::cli::ui::refusal::Refusal;
 
 const HEARTBEAT: &str = "{\"type\":\"heartbeat\"}\n";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -73,9 +73,9 @@ impl Relay {
         relay
     }
 
-    pub fn connection(&self) -> Result<Arc<Connection>, Refusal> {
+    pub fn connection(&self) -> Result<Arc<Connection>, ErrorResponse> {
         self.connection.borrow().clone().ok_or_else(|| {
-            Refusal::unavailable("no member answers").with_hint("`raptor status` says why")
+            ErrorResponse::unavailable("no member answers").with_hint("`raptor status` says why")
         })
     }
 

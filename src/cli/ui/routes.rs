@@ -25,8 +25,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::cli::error::CliError;
+use crate::cli::ui::error_response::ErrorResponse;
 use crate::cli::ui::guard::{Route, unauthorized};
-use crate::cli::ui::refusal::Refusal;
 use crate::cli::ui::{Server, actions};
 
 static PAGE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/src/cli/ui/page");
@@ -72,11 +72,11 @@ struct Limit {
 }
 
 impl Limit {
-    async fn turn(&self) -> Result<OwnedSemaphorePermit, Refusal> {
+    async fn turn(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
         let permit = timeout(TURN_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let message = format!("there are too many {}", self.what);
-            Refusal::new(StatusCode::TOO_MANY_REQUESTS, "busy", message)
+            ErrorResponse::new(StatusCode::TOO_MANY_REQUESTS, "busy", message)
                 .with_hint("close another tab, or try again")
         })
     }
@@ -109,7 +109,7 @@ pub async fn answer(
     route: Route,
     uri: Uri,
     body: Body,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ErrorResponse> {
     match route {
         Route::Page => file("index.html"),
         Route::Asset => file(uri.path().strip_prefix("/assets/").unwrap_or_default()),
@@ -133,7 +133,8 @@ pub async fn answer(
             let permit = server.limits.simulations.turn().await?;
             let running = tokio::task::spawn_blocking(move || (simulate(&scenario), permit));
             let (done, _) = running.await.map_err(|error| CliError::bug(error.to_string()))?;
-            Ok(Json(done.map_err(|error| Refusal::invalid(error.to_string()))?).into_response())
+            Ok(Json(done.map_err(|error| ErrorResponse::invalid(error.to_string()))?)
+                .into_response())
         }
         Route::Action => {
             let action = read(body).await?;
@@ -149,8 +150,8 @@ pub async fn answer(
     }
 }
 
-fn file(path: &str) -> Result<Response, Refusal> {
-    let file = PAGE.get_file(path).ok_or_else(Refusal::not_found)?;
+fn file(path: &str) -> Result<Response, ErrorResponse> {
+    let file = PAGE.get_file(path).ok_or_else(ErrorResponse::not_found)?;
     let content_type = match path.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
@@ -161,17 +162,23 @@ fn file(path: &str) -> Result<Response, Refusal> {
     Ok(([(CONTENT_TYPE, content_type)], file.contents()).into_response())
 }
 
-async fn routes(server: &Server, RoutesQuery { from }: RoutesQuery) -> Result<Response, Refusal> {
+async fn routes(
+    server: &Server,
+    RoutesQuery { from }: RoutesQuery,
+) -> Result<Response, ErrorResponse> {
     let _permit = server.limits.routes.turn().await?;
     let connection = server.relay.connection()?;
     let name = from.clone().unwrap_or_else(|| connection.status.name.to_string());
     match timeout(ROUTES_TIMEOUT, connection.client.call(&GetMesh { node: from })).await {
         Ok(view) => Ok(Json(view?).into_response()),
-        Err(_) => Err(Refusal::unavailable(format!("{name} does not answer"))),
+        Err(_) => Err(ErrorResponse::unavailable(format!("{name} does not answer"))),
     }
 }
 
-async fn logs(server: &Server, LogsQuery { app, service }: LogsQuery) -> Result<Response, Refusal> {
+async fn logs(
+    server: &Server,
+    LogsQuery { app, service }: LogsQuery,
+) -> Result<Response, ErrorResponse> {
     let permit = server.limits.logs.turn().await?;
     let connection = server.relay.connection()?;
     // A log has no heartbeats, so only the watch notices a member that hangs.
@@ -180,7 +187,7 @@ async fn logs(server: &Server, LogsQuery { app, service }: LogsQuery) -> Result<
         LogsRequest { app, service, tail: Some(LOG_TAIL), follow: true, ..LogsRequest::default() };
     let records = tokio::select! {
         records = connection.client.lines(&request) => records?,
-        () = &mut lost => return Err(Refusal::unavailable("the connection to the cluster is lost")),
+        () = &mut lost => return Err(ErrorResponse::unavailable("the connection to the cluster is lost")),
     };
     let records = unfold(records, |mut records| async move {
         let record = records.next().await.ok()??;
@@ -201,14 +208,14 @@ fn lines(
     ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
-fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
+fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, ErrorResponse> {
     let query = Query::try_from_uri(uri).map(|Query(query)| query);
-    query.map_err(|error| Refusal::invalid(format!("the request's query: {error}")))
+    query.map_err(|error| ErrorResponse::invalid(format!("the request's query: {error}")))
 }
 
-async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Refusal> {
+async fn read<T: DeserializeOwned>(body: Body) -> Result<T, ErrorResponse> {
     let invalid =
-        |why: &dyn std::fmt::Display| Refusal::invalid(format!("the request's body: {why}"));
+        |why: &dyn std::fmt::Display| ErrorResponse::invalid(format!("the request's body: {why}"));
     let bytes = timeout(BODY_TIMEOUT, to_bytes(body, BODY_SIZE_MAX)).await;
     let bytes = bytes.map_err(|error| invalid(&error))?.map_err(|error| invalid(&error))?;
     serde_json::from_slice(&bytes).map_err(|error| invalid(&error))

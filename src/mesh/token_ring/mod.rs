@@ -97,7 +97,7 @@ fn place(id: NodeId) -> (u64, Ipv6Addr) {
 /// What a member answers when it is offered the token. A token is signed with it, and so is good only for
 /// this run of this agent, and only for [`HOP_TIMEOUT`] by its own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Challenge {
+pub struct TokenChallenge {
     run: u64,
     elapsed: Duration,
 }
@@ -117,7 +117,7 @@ struct Token {
 #[derive(Serialize, Deserialize)]
 struct Delivery {
     token: Token,
-    challenge: Challenge,
+    challenge: TokenChallenge,
     /// From the arrival at the sender until it had the challenge.
     held: Duration,
 }
@@ -148,7 +148,7 @@ impl Handover {
 
 /// Why a token was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum TokenError {
     #[error("the token is not signed by a member of the ring")]
     Forged,
     #[error("the token is too old, or was meant for another member")]
@@ -281,13 +281,13 @@ impl Station {
         MonitorStep::Start(self.hold(now, ring, token))
     }
 
-    pub fn challenge(&self, now: Moment) -> Challenge {
-        Challenge { run: self.run, elapsed: now.elapsed() }
+    pub fn challenge(&self, now: Moment) -> TokenChallenge {
+        TokenChallenge { run: self.run, elapsed: now.elapsed() }
     }
 
     /// The token for the member that answered with `challenge`: version (1), sender (32), signature (64), and
     /// the signed rest.
-    pub fn sign(&self, now: Moment, handover: &Handover, challenge: Challenge) -> Vec<u8> {
+    pub fn sign(&self, now: Moment, handover: &Handover, challenge: TokenChallenge) -> Vec<u8> {
         let held = now.since(handover.arrived_at);
         let delivery = Delivery { token: handover.token.clone(), challenge, held };
         // Encoding cannot fail; the receiver would refuse an empty rest.
@@ -296,13 +296,18 @@ impl Station {
         [&[VERSION][..], self.key.node_id().as_bytes(), &signature, &signed].concat()
     }
 
-    pub fn receive(&mut self, now: Moment, ring: &Ring, bytes: &[u8]) -> Result<Arrival, Refusal> {
+    pub fn receive(
+        &mut self,
+        now: Moment,
+        ring: &Ring,
+        bytes: &[u8],
+    ) -> Result<Arrival, TokenError> {
         let arrival = self.accept(now, ring, bytes);
         match arrival {
             Ok(_) => {}
-            Err(Refusal::Forged) => self.counts.forged += 1,
-            Err(Refusal::Replayed) => self.counts.replayed += 1,
-            Err(Refusal::Duplicate) => self.counts.duplicate += 1,
+            Err(TokenError::Forged) => self.counts.forged += 1,
+            Err(TokenError::Replayed) => self.counts.replayed += 1,
+            Err(TokenError::Duplicate) => self.counts.duplicate += 1,
         }
         arrival
     }
@@ -313,15 +318,16 @@ impl Station {
         self.backlog.front().copied()
     }
 
-    fn accept(&mut self, now: Moment, ring: &Ring, bytes: &[u8]) -> Result<Arrival, Refusal> {
-        let me = ring.member(self.key.node_id()).ok_or(Refusal::Replayed)?;
-        let Delivery { mut token, challenge, held } = open(ring, bytes).ok_or(Refusal::Forged)?;
+    fn accept(&mut self, now: Moment, ring: &Ring, bytes: &[u8]) -> Result<Arrival, TokenError> {
+        let me = ring.member(self.key.node_id()).ok_or(TokenError::Replayed)?;
+        let Delivery { mut token, challenge, held } =
+            open(ring, bytes).ok_or(TokenError::Forged)?;
         let age = now.elapsed().checked_sub(challenge.elapsed);
         let age = age.filter(|age| challenge.run == self.run && *age <= HOP_TIMEOUT);
-        let age = age.ok_or(Refusal::Replayed)?;
+        let age = age.ok_or(TokenError::Replayed)?;
         let trip = if token.monitor == me.id {
             let is_awaited = (token.run, token.serial) == (self.run, self.serial);
-            Some(self.trip.take_if(|_| is_awaited).ok_or(Refusal::Duplicate)?)
+            Some(self.trip.take_if(|_| is_awaited).ok_or(TokenError::Duplicate)?)
         } else {
             self.remember(&token)?;
             None
@@ -343,9 +349,9 @@ impl Station {
         Ok(Arrival { tick, onward: None })
     }
 
-    fn remember(&mut self, token: &Token) -> Result<(), Refusal> {
+    fn remember(&mut self, token: &Token) -> Result<(), TokenError> {
         if self.seen.iter().any(|(run, serial)| *run == token.run && *serial >= token.serial) {
-            return Err(Refusal::Duplicate);
+            return Err(TokenError::Duplicate);
         }
         self.seen.retain(|(run, _)| *run != token.run);
         self.seen.push_front((token.run, token.serial));

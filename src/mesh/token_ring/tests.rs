@@ -53,21 +53,21 @@ fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
     for length in 0..token.len() {
         let mut changed = token.clone();
         changed[length] ^= 1;
-        assert_eq!(refusal(now, &changed), Some(Refusal::Forged));
-        assert_eq!(refusal(now, &token[..length]), Some(Refusal::Forged));
+        assert_eq!(refusal(now, &changed), Some(TokenError::Forged));
+        assert_eq!(refusal(now, &token[..length]), Some(TokenError::Forged));
     }
     let stranger = station(MEMBERS).sign(now, &handover, station(1).challenge(now));
-    assert_eq!(refusal(now, &stranger), Some(Refusal::Forged));
-    assert_eq!(refusal(now + HOP_TIMEOUT + STEP, &token), Some(Refusal::Replayed));
+    assert_eq!(refusal(now, &stranger), Some(TokenError::Forged));
+    assert_eq!(refusal(now + HOP_TIMEOUT + STEP, &token), Some(TokenError::Replayed));
     assert_eq!(refusal(now, &token), None);
-    assert_eq!(refusal(now, &token), Some(Refusal::Duplicate));
+    assert_eq!(refusal(now, &token), Some(TokenError::Duplicate));
     let forged = 2 * token.len() as u64 + 1;
     let counts = TokenCounts { ticks: 1, ticks_dropped: 0, forged, replayed: 1, duplicate: 1 };
     assert_eq!(next.counts(), counts);
 
     let restarted = Station::new(KEYS[1].clone(), 99);
     for mut other in [station(2), restarted] {
-        assert_eq!(other.receive(now, &ring, &token).err(), Some(Refusal::Replayed));
+        assert_eq!(other.receive(now, &ring, &token).err(), Some(TokenError::Replayed));
     }
 }
 
@@ -240,7 +240,7 @@ impl World {
                 self.held.extend(onward.map(held));
                 None
             }
-            Err(Refusal::Duplicate) => None,
+            Err(TokenError::Duplicate) => None,
             Err(_) => Some(Held { offer: None, ..held }),
         }
     }

@@ -15,9 +15,9 @@ fn jail(source: &str) -> Origin {
     Origin::Program { member: "a".parse().unwrap(), source: source.to_owned() }
 }
 
-fn own() -> OwnAddresses {
+fn own() -> ProtectedAddresses {
     let address = |text: &str| text.parse::<IpAddr>().unwrap();
-    OwnAddresses {
+    ProtectedAddresses {
         name: "a".parse().unwrap(),
         members: BTreeMap::from([(address("198.51.100.2"), "b".parse().unwrap())]),
         networks: vec![address("172.17.0.0")..=address("172.17.255.255")],

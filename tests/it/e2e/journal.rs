@@ -1,4 +1,4 @@
-//! The journal as agents keep it: hooks of user events, and what members write about their own deeds.
+//! The journal as agents keep it: hooks of user events, and the events that members write themselves.
 
 use std::fs;
 use std::time::Duration;
@@ -91,15 +91,15 @@ fn members_write_which_machines_their_rule_creates_and_removes() {
     sandbox.spawn(1);
     let wait_for = |verbs: &[&str]| {
         wait_until(LIMIT, &format!("{verbs:?}"), || {
-            let mut deeds = events(&sandbox, "local-1", EventKind::Machine)?;
-            deeds.retain(|event| event.content.operator.is_none());
+            let mut written = events(&sandbox, "local-1", EventKind::Machine)?;
+            written.retain(|event| event.content.operator.is_none());
             let is_so = |(event, verb): (&Event, &&str)| {
                 let NewEvent { subject, text, error, .. } = &event.content;
                 error.is_none()
                     && text.starts_with(&format!("{verb} {subject} (local, rule default)"))
             };
-            let are_so = deeds.len() == verbs.len() && deeds.iter().zip(verbs).all(is_so);
-            if are_so { Ok(()) } else { Err(format!("{deeds:?}")) }
+            let are_so = written.len() == verbs.len() && written.iter().zip(verbs).all(is_so);
+            if are_so { Ok(()) } else { Err(format!("{written:?}")) }
         });
     };
     sandbox.raptor(["scale", "2"]).success();

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, wait_until};
-use crate::cli::operations::journal::{self, Deed, operator};
+use crate::cli::operations::journal::{self, AuditEvent, operator};
 
 const REPLICAS_MAX: u32 = 1_000;
 
@@ -30,7 +30,7 @@ pub struct ServiceWrite {
     app: String,
     service: String,
     pub request: WriteRequest,
-    deed: Deed,
+    event: AuditEvent,
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
 
@@ -54,13 +54,13 @@ impl ServiceWrite {
             app: app.app.clone(),
             service: service.service.clone(),
             request,
-            deed: Deed::new(EventKind::Deploy, &app.app, &format!("{past} {name}{rest}")),
+            event: AuditEvent::new(EventKind::Deploy, &app.app, &format!("{past} {name}{rest}")),
             is_done: Box::new(is_done),
         }
     }
 
     pub async fn write(&self, client: &ApiClient) -> Result<(), CliError> {
-        Ok(journal::write_document(client, &self.request, Some(self.deed.clone())).await?)
+        Ok(journal::write_document(client, &self.request, Some(self.event.clone())).await?)
     }
 
     /// Writes, and waits for the effect.
@@ -87,7 +87,7 @@ impl ServiceWrite {
             Waited::Interrupted => Err(interrupted()),
             Waited::TimedOut => {
                 let why = format!("{name} is not ready: {note}");
-                journal::record(client, vec![self.deed.clone().with_error(Some(&why))]).await;
+                journal::record(client, vec![self.event.clone().with_error(Some(&why))]).await;
                 Err(CliError::user(why)
                     .with_hint(format!("`raptor logs {name}` shows what it writes")))
             }
@@ -190,13 +190,13 @@ impl Rollback {
         Ok(Self { app, revision, attempt, request })
     }
 
-    fn deed(&self, verb: &str) -> Deed {
+    fn event(&self, verb: &str) -> AuditEvent {
         let Self { app, revision, .. } = self;
-        Deed::new(EventKind::Rollback, app, &format!("{verb} {app} back to {revision}"))
+        AuditEvent::new(EventKind::Rollback, app, &format!("{verb} {app} back to {revision}"))
     }
 
     pub async fn write(&self, client: &ApiClient) -> Result<(), CliError> {
-        Ok(journal::write_document(client, &self.request, Some(self.deed("started to roll")))
+        Ok(journal::write_document(client, &self.request, Some(self.event("started to roll")))
             .await?)
     }
 
@@ -218,11 +218,11 @@ impl Rollback {
         progress: &dyn Progress,
         interrupt: &Interrupt,
     ) -> Result<RolledBack, CliError> {
-        let deed = self.deed("rolled");
+        let event = self.event("rolled");
         let Self { app, revision, attempt, .. } = self;
         let outcome = follow(client, &app, &attempt, progress, interrupt).await?;
         if !outcome.result.is_given_up() {
-            journal::record(client, vec![deed.with_error(outcome.error.as_deref())]).await;
+            journal::record(client, vec![event.with_error(outcome.error.as_deref())]).await;
         }
         match outcome.error {
             Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),

@@ -29,7 +29,7 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
-use crate::cli::operations::journal::{self, Deed, operator};
+use crate::cli::operations::journal::{self, AuditEvent, operator};
 use crate::cli::operations::secrets;
 
 /// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
@@ -204,8 +204,9 @@ impl Deployment {
         let note = format!("deploy {app} {}", self.attempt.revision());
         let request = WriteRequest { note, changes: [self.writes.clone(), volumes].concat() };
         let revision = self.attempt.revision();
-        let deed = |verb| Deed::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
-        journal::write_document(client, &request, Some(deed("started to deploy"))).await?;
+        let event =
+            |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
+        journal::write_document(client, &request, Some(event("started to deploy"))).await?;
         if detach {
             return Ok(self.result(
                 DeployOutcome { result: DeployResult::Started, status: None, error: None },
@@ -222,7 +223,7 @@ impl Deployment {
         let deployed = self.result(outcome, has_no_member);
         let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
         if !is_given_up {
-            journal::record(client, vec![deed("deployed").with_error(error)]).await;
+            journal::record(client, vec![event("deployed").with_error(error)]).await;
         }
         Ok(deployed)
     }

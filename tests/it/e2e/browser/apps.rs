@@ -153,8 +153,8 @@ fn restart_of_the_agent_doubles_nothing(shop: &Shop, browser: &Browser) {
     });
     browser.click("Activity");
     let mut events = journal(&shop.sandbox, &[]);
-    for deed in ["restarted shop/web", "scaled shop/web to 2", "rolled shop back", "back again"] {
-        assert_eq!(events.iter().filter(|it| it.contains(deed)).count(), 1, "{deed}: {events:?}");
+    for text in ["restarted shop/web", "scaled shop/web to 2", "rolled shop back", "back again"] {
+        assert_eq!(events.iter().filter(|it| it.contains(text)).count(), 1, "{text}: {events:?}");
     }
     events.reverse();
     browser.wait_for_all(".event .text", &events);

@@ -10,7 +10,7 @@ use raptor_planner::machines::{FleetStep, FleetView, OperationId, StepOutcome};
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug)]
-struct Deed {
+struct StepSummary {
     machine: String,
     compute_type: String,
     /// As in "could not create", and as in "created". None: its success is not worth an event.
@@ -20,18 +20,18 @@ struct Deed {
 }
 
 /// The subject, text and error of an event.
-pub(super) type DeedEvent = (String, String, Option<String>);
+pub(super) type StepEvent = (String, String, Option<String>);
 
 #[derive(Debug, Default)]
-pub(super) struct Deeds {
-    running: BTreeMap<OperationId, Deed>,
+pub(super) struct StepEvents {
+    running: BTreeMap<OperationId, StepSummary>,
     /// When a failure was last written, by verb and compute type: each attempt may have another name.
     failures: BTreeMap<(&'static str, String), Moment>,
 }
 
-impl Deeds {
+impl StepEvents {
     pub(super) fn started(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
-        self.running.extend(deed(step, view).map(|deed| (id, deed)));
+        self.running.extend(summarise(step, view).map(|summary| (id, summary)));
     }
 
     /// `was_needless`: somebody else had done it before.
@@ -41,8 +41,8 @@ impl Deeds {
         id: OperationId,
         outcome: &StepOutcome,
         was_needless: bool,
-    ) -> Option<DeedEvent> {
-        let Deed { machine, compute_type, verbs: (verb, done), details } =
+    ) -> Option<StepEvent> {
+        let StepSummary { machine, compute_type, verbs: (verb, done), details } =
             self.running.remove(&id)?;
         let StepOutcome::Failed(why) = outcome else {
             let text = format!("{} {machine}{details}", done.filter(|_| !was_needless)?);
@@ -59,15 +59,15 @@ impl Deeds {
     }
 }
 
-fn deed(step: &FleetStep, view: &FleetView) -> Option<Deed> {
+fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
     let of = |record: &MachineRecord, verbs| {
         let (compute_type, lifecycle) = (record.compute_type.clone(), &record.lifecycle);
         let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
         let reason = lifecycle.ending().map(|it| format!(": {}", it.reason)).unwrap_or_default();
         let details = format!(" ({compute_type}{rule}){reason}");
-        Deed { machine: record.name.to_string(), compute_type, verbs, details }
+        StepSummary { machine: record.name.to_string(), compute_type, verbs, details }
     };
-    let unrecorded = |machine: String, compute_type: &str, verbs| Deed {
+    let unrecorded = |machine: String, compute_type: &str, verbs| StepSummary {
         machine,
         compute_type: compute_type.to_owned(),
         verbs,
@@ -102,22 +102,25 @@ fn deed(step: &FleetStep, view: &FleetView) -> Option<Deed> {
 mod tests {
     use super::*;
 
-    fn finish(deeds: &mut Deeds, minute: u64, outcome: &StepOutcome) -> Option<DeedEvent> {
+    fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<StepEvent> {
         let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
         let verbs = ("create", Some("created"));
-        deeds.running.insert(1, Deed { machine, compute_type, verbs, details: String::new() });
-        deeds.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
+        events
+            .running
+            .insert(1, StepSummary { machine, compute_type, verbs, details: String::new() });
+        events.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
     }
 
     #[test]
     fn step_that_keeps_failing_is_written_once_in_a_while_and_each_success_at_once() {
-        let (mut deeds, failed) = (Deeds::default(), StepOutcome::Failed("no quota".to_owned()));
-        let written: Vec<DeedEvent> =
-            (0..20).filter_map(|minute| finish(&mut deeds, minute, &failed)).collect();
+        let (mut events, failed) =
+            (StepEvents::default(), StepOutcome::Failed("no quota".to_owned()));
+        let written: Vec<StepEvent> =
+            (0..20).filter_map(|minute| finish(&mut events, minute, &failed)).collect();
         let texts: Vec<&str> = written.iter().map(|(_, text, _)| text.as_str()).collect();
         assert_eq!(texts, ["could not create web-0", "could not create web-15"]);
         assert_eq!(written[0].2.as_deref(), Some("no quota"));
-        let done = finish(&mut deeds, 20, &StepOutcome::Done);
+        let done = finish(&mut events, 20, &StepOutcome::Done);
         assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
     }
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::cli::error::{CliError, ErrorKind};
 
 #[derive(Debug, Serialize)]
-pub struct Refusal {
+pub struct ErrorResponse {
     #[serde(skip)]
     pub status: StatusCode,
     code: &'static str,
@@ -17,7 +17,7 @@ pub struct Refusal {
     hint: Option<String>,
 }
 
-impl Refusal {
+impl ErrorResponse {
     pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
         Self { status, code, message: message.into(), hint: None }
     }
@@ -43,25 +43,25 @@ impl Refusal {
     }
 }
 
-impl From<CliError> for Refusal {
+impl From<CliError> for ErrorResponse {
     fn from(error: CliError) -> Self {
         let message = error.on_one_line();
-        let refusal = match error.kind() {
+        let response = match error.kind() {
             ErrorKind::User | ErrorKind::Config => Self::invalid(message),
             ErrorKind::Bug => Self::new(StatusCode::INTERNAL_SERVER_ERROR, "bug", message),
             _ => Self::unavailable(message),
         };
-        Self { hint: error.hint().map(str::to_owned), ..refusal }
+        Self { hint: error.hint().map(str::to_owned), ..response }
     }
 }
 
-impl From<ClientError> for Refusal {
+impl From<ClientError> for ErrorResponse {
     fn from(error: ClientError) -> Self {
         CliError::from(error).into()
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         (self.status, Json(self)).into_response()
     }
