@@ -56,6 +56,9 @@ pub struct AgentStatus {
     pub members: MemberCount,
     /// Links to neighbours.
     pub links: Vec<LinkStatus>,
+    /// True if its journal is damaged or cannot be written.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_journal_incomplete: bool,
     /// Current problems, as sentences; empty if all is well.
     pub problems: Vec<String>,
 }

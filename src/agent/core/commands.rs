@@ -216,6 +216,7 @@ impl Core {
                 .unwrap_or_default(),
             members: self.member_count(),
             links,
+            is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
             problems,
         }
     }

@@ -60,6 +60,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ChatArguments) -> CommandRe
         return events::send(globals, new_note(&arguments.text.join(" "))?).await;
     }
     let connection = agent::open(globals).await?;
+    events::warn_if_incomplete(globals, &connection.status);
     let request = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(HISTORY) };
     let history = connection.client.call(&request).await?;
     let has_editor =

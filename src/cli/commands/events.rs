@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use raptor_api::request::ListEvents;
-use raptor_api::{AppStatus, Update, WatchRequest};
+use raptor_api::{AgentStatus, AppStatus, Update, WatchRequest};
 use raptor_model::{Event, EventKind, Member, Name, NewEvent, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -116,9 +116,22 @@ pub async fn run(globals: &GlobalOptions, arguments: EventsArguments) -> Command
         return send(globals, journal::new_event(EventKind::User, name.as_str(), &payload)?).await;
     }
     let connection = agent::open(globals).await?;
+    warn_if_incomplete(globals, &connection.status);
     let filter = ListEvents { kind, since, limit: None };
     let events = connection.client.call(&filter).await?;
     if follows { follow(globals, connection, &filter, events).await } else { Ok(events.into()) }
+}
+
+pub(super) fn warn_if_incomplete(globals: &GlobalOptions, status: &AgentStatus) {
+    if let Some(warning) = incomplete_warning(status) {
+        globals.note(&warning);
+    }
+}
+
+fn incomplete_warning(status: &AgentStatus) -> Option<String> {
+    status.is_journal_incomplete.then(|| {
+        format!("warning: the journal of {} may lack events; see `raptor status`", status.name)
+    })
 }
 
 impl Report for NewEvent {
@@ -187,6 +200,7 @@ async fn follow<'a>(
             }
             WatchItem::Connected(connection) if is_lost => {
                 globals.note(&format!("connected to {}", connection.status.name));
+                warn_if_incomplete(globals, &connection.status);
             }
             WatchItem::Lost(error) => {
                 is_lost = true;
@@ -253,6 +267,14 @@ fn compare(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::connect::cluster_watch::tests::status;
+
+    #[test]
+    fn only_an_incomplete_journal_is_worth_a_warning() {
+        assert_eq!(incomplete_warning(&status()), None);
+        let warning = incomplete_warning(&AgentStatus { is_journal_incomplete: true, ..status() });
+        assert!(warning.unwrap().contains("the journal of web-1 may lack events"));
+    }
 
     #[test]
     fn since_is_a_duration_or_a_time() {
