@@ -133,10 +133,10 @@ async fn print_laps(
         Ok(laps) => laps,
         Err(error) => return unless_gone(error),
     };
-    let mut patience = OVERDUE;
+    let mut due_in = OVERDUE;
     loop {
         let overdue = async move {
-            sleep(patience).await;
+            sleep(due_in).await;
             globals.note("the token is overdue; `raptor status` shows the problems");
             std::future::pending().await
         };
@@ -150,7 +150,7 @@ async fn print_laps(
             Err(error) => return unless_gone(error),
         }
         request.laps = request.laps.map(|left| left.saturating_sub(1));
-        patience = every + OVERDUE;
+        due_in = every + OVERDUE;
     }
 }
 
