@@ -25,6 +25,7 @@ use crate::executor::batch::{
     BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
     MachineSource, MachineToAdd, request_changes, tombstone_changes, write, write_joined,
 };
+use crate::executor::batching_client::batching;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
 use crate::executor::existing_host::Membership;
 use crate::executor::pending_cluster::PendingCluster;
@@ -45,6 +46,8 @@ pub(super) struct RollbackState {
     pub(super) has_begun: bool,
     /// True if this machine bootstraps the cluster, either as the first choice or after another one failed.
     pub(super) founds: bool,
+    /// True once the others may join the cluster that it has bootstrapped.
+    has_founded: bool,
     /// Its membership, if it joined through SSH.
     pub(super) entry: Option<Membership>,
     /// Locked while a blocking thread writes into the machine's home.
@@ -99,6 +102,8 @@ impl BatchContext {
         let progress = self.executor.progress();
         let failure = match made {
             Ok(()) => None,
+            // The others need its agent to roll themselves back.
+            Err(error) if reached.has_founded && is_interrupted(&error) => None,
             Err(mut error) => {
                 self.undo(&job, &mut reached).await;
                 if is_interrupted(&error)
@@ -258,6 +263,14 @@ impl BatchContext {
         founder_client: Option<ApiClient>,
         reached: &mut RollbackState,
     ) -> Result<()> {
+        let mut record = job.record.clone();
+        record.node = Some(node);
+        record.machine = reached.machine.as_ref().map(|machine| machine.id.clone());
+        record.access.clone_from(&reached.access);
+        if let Some(name) = &reached.name {
+            record.name = name.clone();
+        }
+        let news = format!("machine {} joined", record.name);
         if let Some(founder) = founder_client {
             if let Some(founding) = &self.founding {
                 let requests = founding.machines.iter();
@@ -268,22 +281,23 @@ impl BatchContext {
                     write(&founder, "request the first machines", changes).await?;
                 }
             }
+            // Before the others may join: from then on an interruption leaves this machine as it is.
+            write_joined(&batching(founder.clone()), &news, job, &record).await?;
             self.gate.open(founder);
+            reached.has_founded = true;
         }
         let Some(cluster) = self.gate.client() else {
             return Err(anyhow!("there is no cluster").context("join the cluster"));
         };
-        let mut record = job.record.clone();
-        record.node = Some(node);
-        record.machine = reached.machine.as_ref().map(|machine| machine.id.clone());
-        record.access.clone_from(&reached.access);
-        if let Some(name) = &reached.name {
-            record.name = name.clone();
-        }
-        let news = format!("machine {} joined", record.name);
         self.executor.progress().stage(&job.title(), "waiting for the members to see it");
         reached.slot = None;
-        let written = write_joined(&cluster, &news, job, &record);
+        let written = async {
+            if reached.has_founded {
+                Ok(())
+            } else {
+                write_joined(&cluster, &news, job, &record).await
+            }
+        };
         let seen = async {
             let are_coming = || self.in_flight.is_working();
             match wait_while_others_come(&cluster, node, are_coming).await {

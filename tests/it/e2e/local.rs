@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::e2e::text;
+use crate::support::run::Running;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
@@ -206,8 +207,23 @@ fn ctrl_c_during_spawn_leaves_no_incomplete_machine() {
     wait_until(Duration::from_secs(20), "a first agent", || {
         sandbox.processes_with(&["agent run"]).pop().ok_or("none runs")
     });
+    interrupt_spawn(&sandbox, run);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn ctrl_c_keeps_the_first_machine_once_the_others_may_join_it() {
+    let sandbox = Sandbox::new();
+    let mut run = sandbox.raptor(["spawn", "--count", "20"]).start();
+    run.wait_for_stderr("waiting for the members to see it");
+    assert_ne!(interrupt_spawn(&sandbox, run), BTreeSet::new());
+}
+
+/// Presses Ctrl-C during a `spawn` of 20 machines. Returns the members that are left.
+fn interrupt_spawn(sandbox: &Sandbox, run: Running) -> BTreeSet<String> {
     run.signal(Signal::INT);
     let run = run.finish(Duration::from_secs(60)).status(130);
+    assert!(!run.stderr.contains("no agent answers"), "{run:?}");
     let members = sandbox.raptor(["members", "-o", "json"]).run();
     let members: Vec<Value> = serde_json::from_str(&members.stdout).unwrap_or_default();
     assert!(members.len() < 20, "nothing was interrupted: {run:?}");
@@ -223,6 +239,7 @@ fn ctrl_c_during_spawn_leaves_no_incomplete_machine() {
     assert_eq!(homes, kept, "{run:?}");
     let agents = sandbox.processes_with(&["agent run"]);
     assert_eq!(agents.len(), kept.len(), "{agents:?}");
+    kept
 }
 
 #[test]

@@ -102,7 +102,8 @@ impl Invocation {
         let stdin = child.stdin.take().unwrap();
         let stdout = collect(child.stdout.take().unwrap());
         let stderr = collect(child.stderr.take().unwrap());
-        (Running { child, line, started, stdout, stderr, seen: String::new() }, stdin)
+        let (seen, seen_errors) = (String::new(), String::new());
+        (Running { child, line, started, stdout, stderr, seen, seen_errors }, stdin)
     }
 }
 
@@ -150,6 +151,8 @@ pub struct Running {
     stderr: mpsc::Receiver<Vec<u8>>,
     /// Standard output that was already checked.
     seen: String,
+    /// The same for standard error.
+    seen_errors: String,
 }
 
 impl Running {
@@ -170,6 +173,16 @@ impl Running {
             assert!(lines.len() == count || self.is_running(), "ended: {}", self.line);
             if lines.len() == count { Ok(lines) } else { Err(self.seen.clone()) }
         })
+    }
+
+    /// Returns the moment that it has written `part` to standard error.
+    pub fn wait_for_stderr(&mut self, part: &str) {
+        while !self.seen_errors.contains(part) {
+            let Ok(piece) = self.stderr.recv_timeout(DEFAULT_LIMIT) else {
+                panic!("no {part:?} in the errors of {}:\n{}", self.line, self.seen_errors)
+            };
+            self.seen_errors.push_str(&String::from_utf8_lossy(&piece));
+        }
     }
 
     /// Its process id.
@@ -205,7 +218,8 @@ impl Running {
         let deadline = Instant::now() + OUTPUT_LIMIT;
         let (rest, stdout_closed) = drain(&self.stdout, deadline);
         let stdout = std::mem::take(&mut self.seen) + &rest;
-        let (stderr, stderr_closed) = drain(&self.stderr, deadline);
+        let (rest, stderr_closed) = drain(&self.stderr, deadline);
+        let stderr = std::mem::take(&mut self.seen_errors) + &rest;
         let line = std::mem::take(&mut self.line);
         let text = format!("{line}\n--- stdout\n{stdout}\n--- stderr\n{stderr}");
         match ended {
