@@ -22,6 +22,9 @@ esac
 
 RAPTOR_TEST_RUN=run-$$-$(date +%s)
 export RAPTOR_TEST_RUN
+# The tests write here which of their waits took over half of the timeout.
+RAPTOR_TEST_CLOSE_CALLS=$(mktemp)
+export RAPTOR_TEST_CLOSE_CALLS
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-auto}
 
 LEFT_OUT=()          # one line each: what, and why
@@ -91,6 +94,7 @@ need() { have "$1" || { install "$2" && have "$1"; }; }
 stop_what_we_started() {
     local status=$? id
     trap - EXIT INT TERM
+    rm -f "$RAPTOR_TEST_CLOSE_CALLS"
     [ -z "$BUILD_PID" ] || kill "$BUILD_PID" 2>/dev/null || true
     if have docker && [ -n "$STATE_FILE" ]; then
         # A test that was killed could not take its hosts away.
@@ -212,13 +216,17 @@ prepare_advisories() {
     fi
 }
 
-# Puts a list before the runner's closing lines, which end the output.
+# Puts a list and the close calls before the runner's closing lines, which end the output.
 insert_list() {
     awk -v list="$1" '
         /^ *Summary \[/ || /^test result:/ { printf "%s", held; held = ""; holding = 1 }
         holding { held = held $0 "\n"; next }
         { print; fflush() }
-        END { if (list != "") print list; printf "%s", held }'
+        END {
+            while ((getline line <ENVIRON["RAPTOR_TEST_CLOSE_CALLS"]) > 0) print line
+            if (list != "") print list
+            printf "%s", held
+        }'
 }
 
 run_tests() {

@@ -10,7 +10,7 @@ set -eu
 PATH=$PATH:/usr/sbin:/sbin
 umask 022
 
-PACKAGES=openssh-server,iproute2,iptables,ca-certificates,sudo,systemd-sysv,dbus,systemd-resolved
+PACKAGES=openssh-server,iproute2,iptables,ca-certificates,curl,sudo,systemd-sysv,dbus,systemd-resolved
 WANTED_SUITE=trixie
 
 say() { echo "base-image.sh: $*" >&2; }
@@ -45,7 +45,8 @@ install_builder() {
         fail "apt-get could not install mmdebstrap"
 }
 
-# Host keys are left out: each container makes its own when it first boots.
+# Host keys are left out: each container makes its own when it first boots. The tests log in a thousand
+# times and copy gigabytes, so sshd offers only a key exchange and a cipher that cost little processor time.
 build() {
     folder=$(mktemp -d)
     trap 'rm -rf "$folder"' EXIT INT TERM
@@ -57,7 +58,10 @@ build() {
         --dpkgopt='path-exclude=/usr/share/man/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
         --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-include=/usr/share/doc/*/copyright' \
         --customize-hook='rm -f "$1"/etc/ssh/ssh_host_*' \
+        --dpkgopt=force-unsafe-io \
         --customize-hook='mkdir -p "$1/run/sshd"' \
+        --customize-hook='printf "KexAlgorithms curve25519-sha256\nCiphers aes128-gcm@openssh.com\n" \
+            >"$1/etc/ssh/sshd_config.d/90-tests.conf"' \
         --customize-hook='chroot "$1" systemctl --quiet mask systemd-modules-load.service \
             systemd-udevd.service systemd-networkd.service console-getty.service getty.target &&
             chroot "$1" systemctl --quiet disable systemd-resolved.service &&

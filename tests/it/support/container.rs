@@ -9,21 +9,19 @@ use crate::support::docker::{LABEL, Network, docker, image, run_name, try_docker
 use crate::support::keys::KeyPair;
 use crate::support::wait::wait_until;
 
-/// Creates host keys and starts sshd. Otherwise all hosts of an image would have the same keys. The shell
-/// stays as process 1 and waits, so that orphaned processes are reaped.
-const BOOT: &str = "mkdir -p /run/sshd /root/.ssh
+/// Runs at each boot. Each host creates keys of its own; an RSA key is left out, because it takes a second.
+const CREATE_KEYS: &str = r#"mkdir -p /run/sshd /root/.ssh
 chmod 0700 /root/.ssh
-printf '%s\\n' \"$AUTHORIZED_KEY\" >/root/.ssh/authorized_keys
-ssh-keygen -A >/dev/null
-/usr/sbin/sshd -D -e &
-wait";
+printf '%s\n' "$AUTHORIZED_KEY" >/root/.ssh/authorized_keys
+for kind in ecdsa ed25519; do
+    key=/etc/ssh/ssh_host_${kind}_key
+    [ -e "$key" ] || ssh-keygen -q -t "$kind" -N '' -f "$key"
+done"#;
 
-/// The same as [`BOOT`] for a host with systemd as process 1.
-const BOOT_SYSTEMD: &str = "mkdir -p /root/.ssh
-chmod 0700 /root/.ssh
-printf '%s\\n' \"$AUTHORIZED_KEY\" >/root/.ssh/authorized_keys
-ssh-keygen -A >/dev/null
-exec /sbin/init";
+/// The shell stays as process 1 and waits, so that orphaned processes are reaped.
+const BOOT: &str = "/usr/sbin/sshd -D -e & wait";
+
+const BOOT_SYSTEMD: &str = "exec /sbin/init";
 
 /// The permissions that systemd needs from Docker.
 pub const SYSTEMD_RIGHTS: [&str; 14] = [
@@ -88,7 +86,18 @@ impl Container {
 
     /// The same as [`Self::start`], with further arguments for `docker run`.
     pub fn start_with(name: &str, network: &Network, key: &KeyPair, extra: &[&str]) -> Self {
-        let container = Self::run(name, network, key, extra, BOOT);
+        Self::start_from(&image(), name, network, key, extra)
+    }
+
+    /// The same as [`Self::start_with`], from an image that is based on the tests' own.
+    pub fn start_from(
+        image: &str,
+        name: &str,
+        network: &Network,
+        key: &KeyPair,
+        extra: &[&str],
+    ) -> Self {
+        let container = Self::run(image, name, network, key, extra, BOOT);
         container.wait_for_sshd();
         container
     }
@@ -106,7 +115,7 @@ impl Container {
         extra: &[&str],
     ) -> Self {
         let arguments = [&SYSTEMD_RIGHTS[..], extra].concat();
-        let container = Self::run(name, network, key, &arguments, BOOT_SYSTEMD);
+        let container = Self::run(&image(), name, network, key, &arguments, BOOT_SYSTEMD);
         wait_until(Duration::from_secs(60), "systemd with its sshd", || {
             let state = container.try_input(&["systemctl", "is-active", "ssh.service"], b"");
             let state = String::from_utf8_lossy(&state.stdout).into_owned();
@@ -115,15 +124,22 @@ impl Container {
         container
     }
 
-    fn run(name: &str, network: &Network, key: &KeyPair, extra: &[&str], boot: &str) -> Self {
+    fn run(
+        image: &str,
+        name: &str,
+        network: &Network,
+        key: &KeyPair,
+        extra: &[&str],
+        boot: &str,
+    ) -> Self {
         let label = format!("{LABEL}={}", run_name());
         let authorized = format!("AUTHORIZED_KEY={}", key.public);
-        let image = image();
+        let boot = format!("{CREATE_KEYS}\n{boot}");
         let mut arguments = vec!["run", "--detach", "--hostname", name, "--label", &label];
         arguments.extend(["--network", &network.id, "--env", &authorized]);
         arguments.extend(["--sysctl", "net.ipv6.conf.all.disable_ipv6=0"]);
         arguments.extend(extra);
-        arguments.extend([image.as_str(), "/bin/sh", "-c", boot]);
+        arguments.extend([image, "/bin/sh", "-c", &boot]);
         Self { id: docker(&arguments), name: name.to_owned(), key: key.clone() }
     }
 

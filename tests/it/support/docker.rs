@@ -1,6 +1,8 @@
 //! The Docker command line, and networks for tests.
 
 use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -19,6 +21,17 @@ pub fn image() -> String {
     std::env::var("RAPTOR_TEST_IMAGE").unwrap_or_else(|_| {
         panic!("RAPTOR_TEST_IMAGE is not set: run ./runtests.sh, which starts Docker and builds it")
     })
+}
+
+/// The id of the tests' image with further `steps` of a Dockerfile. The engine keeps it for other tests and
+/// later runs.
+pub fn image_with(steps: &str) -> String {
+    // Otherwise two tests that start at the same time would both build it.
+    let lock = File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("images.lock")).unwrap();
+    lock.lock().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{steps}", image())).unwrap();
+    docker(&["build", "--quiet", folder.path().to_str().unwrap()])
 }
 
 /// Runs `docker`. Returns its standard output without the last line break.

@@ -1,6 +1,8 @@
 //! Waits until a condition is true. Only this file of the tests sleeps.
 
 use std::fmt::Display;
+use std::fs::OpenOptions;
+use std::io::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,6 +15,17 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 fn rest(wait_began: Instant, check_began: Instant) {
     let interval = (check_began.elapsed() * 3).min(wait_began.elapsed() / 5);
     thread::sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+}
+
+/// Adds a line to the file in `RAPTOR_TEST_CLOSE_CALLS` if a wait took over half of its `limit`. Such a test
+/// fails on a slower computer, or raptor has stalled.
+fn record_close_call(took: Duration, limit: Duration) {
+    let is_close = took * 2 > limit && limit >= Duration::from_secs(5);
+    if let Some(path) = std::env::var_os("RAPTOR_TEST_CLOSE_CALLS").filter(|_| is_close) {
+        let test = thread::current().name().unwrap_or("a thread of a test").to_owned();
+        let line = format!("close to its timeout: {test}: {took:.0?} of {limit:?}\n");
+        OpenOptions::new().append(true).open(path).unwrap().write_all(line.as_bytes()).unwrap();
+    }
 }
 
 /// Repeats `check` until it returns a value. The last `Err` describes what is wrong if `limit` has passed.
@@ -36,7 +49,10 @@ pub fn try_wait_until<T, E>(
     loop {
         let check_began = Instant::now();
         match check() {
-            Ok(value) => return Ok(value),
+            Ok(value) => {
+                record_close_call(began.elapsed(), limit);
+                return Ok(value);
+            }
             Err(last) if began.elapsed() >= limit => return Err(last),
             Err(_) => rest(began, check_began),
         }

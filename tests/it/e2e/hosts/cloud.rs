@@ -14,7 +14,7 @@ use crate::cloud::{ACCESS_KEY_ID, Boot, Dialect, Stub, TOKEN};
 use crate::e2e::hosts::crash_recovery::{kill_spawn_at, made, wait_until_settled};
 use crate::e2e::hosts::{WORK_LIMIT, configure, names};
 use crate::support::container::SYSTEMD_RIGHTS;
-use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
+use crate::support::docker::{LABEL, docker, image, image_with, run_name, try_docker};
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
@@ -69,11 +69,7 @@ impl Containers {
 
     /// Containers with the real cloud-init.
     fn with_cloud_init() -> Arc<Self> {
-        let dockerfile = format!("FROM {}\n{DOCKERFILE}", image());
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("Dockerfile"), dockerfile).unwrap();
-        // The image is kept for the next run.
-        let image = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
+        let image = image_with(DOCKERFILE);
         let (script, rights) = (REAL_CLOUD_INIT, &SYSTEMD_RIGHTS);
         Arc::new(Self { script, image, rights, made: Mutex::default() })
     }

@@ -8,9 +8,6 @@ use crate::e2e::hosts::{Site, configure};
 use crate::support::container::Container;
 use crate::support::wait::wait_until;
 
-/// Longest time to install from the distribution's archive on a busy computer.
-const INSTALL_LIMIT: Duration = Duration::from_secs(240);
-
 /// Longest time for Consul to elect a leader.
 const AGREED: Duration = Duration::from_secs(90);
 
@@ -41,16 +38,18 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     configure(&site.sandbox, &json!({"provision": {"variables": {"consul": variables}}}));
     let servers = ["one", "two", "three"].map(|name| host(&site, name));
     let (plain, spare) = (host(&site, "plain"), host(&site, "spare"));
-    // Prepare the later machines in the meantime.
+    // One machine gets the package. The others have the program already, as one that its owner installed.
     let spare_address = site.destination(&spare);
-    let prepare = ["--server-type", "consul", "--no-join", &spare_address];
-    let preparing = site.slave(&prepare).start();
+    site.slave(&["--server-type", "consul", "--no-join", &spare_address]).success();
+    let program = spare.try_input(&["cat", "/usr/bin/consul"], b"").stdout;
+    for host in &servers {
+        host.input(&["install", "/dev/stdin", "/usr/local/bin/consul"], &program);
+    }
     let addresses = servers.each_ref().map(|host| site.destination(host));
     let mut arguments = vec!["--server-type", "consul"];
     arguments.extend(addresses.iter().map(String::as_str));
-    site.slave(&arguments).limit(INSTALL_LIMIT).success();
+    site.slave(&arguments).success();
     site.slave(&[&site.destination(&plain)]).success();
-    preparing.finish(INSTALL_LIMIT).success();
 
     let [one, two, three] = &servers;
     wait_for_servers(three, 3);
@@ -73,7 +72,7 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     assert_eq!(one.sh("consul kv get motto"), "one for all\n");
 
     // A new server joins them.
-    site.slave(&["--server-type", "consul", &spare_address]).limit(INSTALL_LIMIT).success();
+    site.slave(&["--server-type", "consul", &spare_address]).success();
     wait_for_servers(&spare, 2);
     assert_eq!(spare.sh("consul kv get -stale motto"), "one for all\n");
     let members = one.sh("consul members");
@@ -89,11 +88,7 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
         if seen.contains(text) { Ok(()) } else { Err(seen) }
     });
     let kept = plain.sh("grep -raF 'kept by all' /var/lib/raptor/artefacts || echo sealed");
-    assert_eq!(
-        kept,
-        "sealed
-"
-    );
+    assert_eq!(kept, "sealed\n");
 
     // All servers are killed, and new machines without any data replace them.
     one.kill();
@@ -102,19 +97,10 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
         host.boot();
         host.sh("rm -rf /var/lib/raptor /var/lib/raptor-consul /usr/local/lib/raptor*");
     }
-    site.slave(&arguments).limit(INSTALL_LIMIT).success();
+    site.slave(&arguments).success();
     wait_for_servers(three, 3);
     wait_until(AGREED, "what the servers held before", || {
         let value = output_of(one, "consul kv get motto");
-        if value
-            == format!(
-                "{text}
-"
-            )
-        {
-            Ok(())
-        } else {
-            Err(value)
-        }
+        if value == format!("{text}\n") { Ok(()) } else { Err(value) }
     });
 }

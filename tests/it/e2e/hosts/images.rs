@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::hosts::{Site, WORK_LIMIT, configure, text};
 use crate::support::container::{Container, NESTING_RIGHTS};
-use crate::support::docker::{docker, image, try_docker};
+use crate::support::docker::{docker, image, image_with, try_docker};
 use crate::support::wait::wait_until;
 
 /// What else the interface may carry meanwhile, in bytes: also the agents talk. On a calm machine it is less
@@ -37,7 +37,15 @@ print $answer;
 exit($answer =~ m{^HTTP/1.1 2} ? 0 : 1);
 "#;
 
-/// A user, and hosts that get an engine when they are added.
+/// The packages of an engine and a registry, installed once for all hosts. `modules.rs` tests that raptor
+/// installs an engine.
+const PACKAGES: &str = "RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \\
+ && apt-get -qq install -y --no-install-recommends docker.io iptables docker-registry apache2-utils \\
+ && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; } \\
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
+";
+
+/// A user, and hosts that start an engine when they are added.
 fn site() -> Site {
     let site = Site::new();
     configure(&site.sandbox, &json!({"server_types": {"engine": {"modules": ["docker"]}}}));
@@ -45,7 +53,13 @@ fn site() -> Site {
 }
 
 fn host(site: &Site, name: &str) -> Container {
-    let host = Container::start_with(name, &site.network, &site.key, &NESTING_RIGHTS);
+    let host = Container::start_from(
+        &image_with(PACKAGES),
+        name,
+        &site.network,
+        &site.key,
+        &NESTING_RIGHTS,
+    );
     allow_containers(&host);
     host
 }
@@ -61,7 +75,7 @@ fn add(site: &Site, hosts: &[&Container]) {
     let destinations: Vec<String> = hosts.iter().map(|host| site.destination(host)).collect();
     let words = ["--server-type", "engine"].into_iter();
     let words: Vec<&str> = words.chain(destinations.iter().map(String::as_str)).collect();
-    site.slave(&words).limit(WORK_LIMIT * 2).success();
+    site.slave(&words).success();
 }
 
 /// What the coordinator asks of the member that would run an image next.
@@ -303,9 +317,7 @@ services:
 }
 
 /// Starts a registry on the host's loopback interface that asks for a password, with the tests' image.
-const REGISTRY: &str = "export DEBIAN_FRONTEND=noninteractive
-apt-get -qq install -y --no-install-recommends docker-registry apache2-utils >/dev/null 2>&1
-htpasswd -Bbc /etc/registry-users ann 'open sesame' 2>/dev/null
+const REGISTRY: &str = "htpasswd -Bbc /etc/registry-users ann 'open sesame' 2>/dev/null
 cat >/etc/registry.yml <<end
 version: 0.1
 storage: {filesystem: {rootdirectory: /var/lib/registry}}

@@ -45,8 +45,9 @@ use crate::support::run::Invocation;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-/// Longest time for a whole `slave` or `spawn` on a busy computer.
-const WORK_LIMIT: Duration = Duration::from_secs(120);
+/// Longest time for a whole `slave` or `spawn`. One that installs packages has taken over two minutes on a
+/// busy computer.
+const WORK_LIMIT: Duration = Duration::from_secs(360);
 
 /// A user with a key, and a network for the hosts.
 struct Site {
