@@ -50,7 +50,7 @@ PROGRAMS=(
     "ping iputils-ping e2e::namespaces::external:: e2e::namespaces::interface::"
     "nft nftables e2e::namespaces::interface:: e2e::namespaces::topologies:: e2e::namespaces::chaos::
         e2e::namespaces::path_mtu:: e2e::namespaces::privacy:: e2e::namespaces::nat::
-        e2e::namespaces::port_mapping:: e2e::namespaces::bans:: e2e::hosts::relay::"
+        e2e::namespaces::port_mapping:: e2e::namespaces::bans:: e2e::hosts::relay:: e2e::hosts::dns::"
     "age age e2e::secrets::age_itself"
     "curl curl e2e::port_forwarding:: e2e::install::"
     "wget wget e2e::install::"

@@ -53,6 +53,17 @@ pub fn is_ssh_client_hidden() -> bool {
     process::inherited_variable(CONNECTION).is_none() && process::descends_from("sshd")
 }
 
+/// Records the client of this process's SSH session, if it has one. A daemon that somebody started through
+/// SSH long ago still has the variable, but no session.
+pub fn record_session(home: &Home) {
+    if home.agent_folder().is_dir()
+        && process::descends_from("sshd")
+        && let Some(address) = ssh_client()
+    {
+        record(home, address);
+    }
+}
+
 /// Records that an operator is here from `address`. Each address is an empty file, so that this needs neither
 /// a lock nor a running agent. The command must work even if this fails; a member that cannot write refuses
 /// to add bans.

@@ -291,8 +291,8 @@ pub fn release(home: &Home) {
     let Ok((key, file)) = initialise::load(home) else { return };
     let filter = BanFilter::new(key.node_id().address());
     if !file.description.is_local()
-        && filter.is_installed().unwrap_or(false)
         && let Err(error) = filter.remove()
+        && filter.is_installed().unwrap_or(false)
     {
         tracing::warn!(%error, "the banned addresses stay shut out until their bans expire");
     }

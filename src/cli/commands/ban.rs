@@ -203,9 +203,11 @@ async fn remove<'a>(client: ApiClient, request: RemoveBans) -> CommandResult<'a>
 
 /// Writes one event, however many addresses there are.
 async fn record(client: &ApiClient, addresses: &[IpAddr], verb: &str, rest: &str) {
-    let Some((first, others)) = addresses.split_first() else { return };
-    let more =
-        if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let text = format!("{verb} {first}{more}{rest}");
+    const NAMED_MAX: usize = 10;
+    let Some(first) = addresses.first() else { return };
+    let named: Vec<String> = addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    let others = addresses.len() - named.len();
+    let more = if others == 0 { String::new() } else { format!(" and {others} more") };
+    let text = format!("{verb} {}{more}{rest}", named.join(", "));
     journal::record(client, vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)]).await;
 }

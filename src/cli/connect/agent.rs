@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use raptor_agent::bans::logins;
 use raptor_api::error::chain;
 use raptor_api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, member_overview};
 use raptor_machines::config::Home;
@@ -113,6 +114,8 @@ pub fn none(globals: &GlobalOptions) -> ConnectError {
 
 /// Like [`open`]; none if this home knows no cluster and the user named none.
 pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, CliError> {
+    // Whoever uses raptor on a member through SSH is an operator, and is never banned.
+    logins::record_session(&Home::new(&globals.home));
     let mut contexts = read_contexts(globals)?;
     let wanted = globals.cluster.clone().or_else(|| contexts.current.clone());
     let context = wanted.as_ref().and_then(|name| contexts.contexts.get(name)).cloned();

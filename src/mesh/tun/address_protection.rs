@@ -83,7 +83,7 @@ impl AddressProtection {
         self.renewals = self.renewals.wrapping_add(1);
         // Each attempt can make the kernel search for a module.
         let is_due = self.problem.is_none() || self.renewals.is_multiple_of(RETRY_RENEWALS);
-        if is_due && !is_filtered(self.own) {
+        if is_due && !netfilter::is_intact(self.own).unwrap_or(false) {
             self.set_filter();
         }
         Ok(())

@@ -9,12 +9,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use raptor_model::Timestamp;
 
 use crate::tun::netfilter::{
-    APPEND, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, batch, equals,
-    expression, number,
+    APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, batch,
+    equals, expression, is_in_force, number,
 };
-use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, attribute, nest};
+use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, attribute, nest, values};
 
-const GET_RULE: u16 = NEW_RULE + 1;
+const GET_ELEMENTS: u16 = NEW_ELEMENTS + 1;
 const DELETE_ELEMENTS: u16 = NEW_ELEMENTS + 2;
 
 /// `struct nfgenmsg`: `NFPROTO_INET`, version 0.
@@ -63,7 +63,7 @@ const IPV6: Family = Family { number: 10, set: b"ipv6\0", key_type: 8, offset: 8
 #[derive(Debug)]
 pub struct BanFilter {
     table: Vec<u8>,
-    /// What the kernel has, if that is known.
+    /// What the kernel got last, if that is known.
     installed: Option<BTreeMap<IpAddr, Timestamp>>,
 }
 
@@ -76,13 +76,29 @@ impl BanFilter {
 
     /// Whether all rules are in the kernel. Fails if this process may not use nftables.
     pub fn is_installed(&self) -> io::Result<bool> {
-        let request = self.request(GET_RULE, ALL).with(2, CHAIN);
-        let answers = Netlink::open_filter()?.exchange(&[request])?;
-        Ok(answers.iter().filter(|answer| answer.kind() == NEW_RULE).count() == RULES)
+        is_in_force(INET, &self.table, RULES)
+    }
+
+    /// The addresses that the kernel has now, each with the time that it was `given`. Other programs delete
+    /// addresses or restore a saved table; an address that this filter did not add gets the earliest time.
+    fn read_back(
+        &self,
+        given: &BTreeMap<IpAddr, Timestamp>,
+    ) -> io::Result<BTreeMap<IpAddr, Timestamp>> {
+        let (mut netlink, mut found) = (Netlink::open_filter()?, BTreeMap::new());
+        for family in [IPV4, IPV6] {
+            let answers =
+                netlink.exchange(&[self.request(GET_ELEMENTS, ALL).with(2, family.set)])?;
+            let lists = answers.iter().filter(|answer| answer.kind() == NEW_ELEMENTS);
+            let lists = lists.filter_map(|answer| answer.attribute(HEADER, 3));
+            let addresses = lists.flat_map(|list| values(list, 1)).filter_map(address_of);
+            found.extend(addresses.map(|one| (one, given.get(&one).copied().unwrap_or_default())));
+        }
+        Ok(found)
     }
 
     /// Shuts out exactly the `wanted` addresses, each until its time, except from the UDP port `mesh_port`.
-    /// Sends only the differences, unless somebody has removed the rules.
+    /// Sends only the differences, unless somebody has changed the rules.
     pub fn set(
         &mut self,
         wanted: BTreeMap<IpAddr, Timestamp>,
@@ -91,14 +107,10 @@ impl BanFilter {
     ) -> io::Result<()> {
         let known = self.installed.take();
         if wanted.is_empty() {
-            if known.is_none_or(|known| !known.is_empty()) {
-                self.remove()?;
-            }
-            self.installed = Some(wanted);
-            return Ok(());
+            return self.remove();
         }
         let is_installed = self.is_installed()?;
-        let known = known.filter(|_| is_installed);
+        let known = known.filter(|_| is_installed).and_then(|given| self.read_back(&given).ok());
         let mut messages = if known.is_some() { Vec::new() } else { self.empty_table(mesh_port) };
         let known = known.unwrap_or_default();
         let mut changed: Vec<IpAddr> = known.keys().chain(wanted.keys()).copied().collect();
@@ -179,6 +191,13 @@ impl BanFilter {
         };
         sets.into_iter().map(request).collect()
     }
+}
+
+/// The key of a set's element.
+fn address_of(element: &[u8]) -> Option<IpAddr> {
+    let key = values(values(element, 1).next()?, 1).next()?;
+    let ipv4 = <[u8; 4]>::try_from(key).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(key).map(IpAddr::from)).ok()
 }
 
 fn is_banned(family: &Family) -> Vec<Vec<u8>> {

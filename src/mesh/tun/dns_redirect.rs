@@ -6,7 +6,8 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use crate::tun::netfilter::{
-    APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, number,
+    APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, is_in_force,
+    number,
 };
 use crate::tun::netlink::{CREATE, Netlink, NetlinkRequest, attribute, nest};
 
@@ -39,6 +40,11 @@ const PORT_GIVEN: u32 = 2;
 /// Redirects this machine's queries from port 53 of `address` to `port` of 127.0.0.1.
 pub fn lead(address: Ipv4Addr, port: u16) -> io::Result<()> {
     Netlink::open_filter()?.exchange(&replace(address, port)).map(drop)
+}
+
+/// Whether the rules of [`lead`] are still there.
+pub fn is_intact() -> bool {
+    is_in_force(IPV4, TABLE, PROTOCOLS.len()).unwrap_or(false)
 }
 
 pub fn release() -> io::Result<()> {

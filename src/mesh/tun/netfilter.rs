@@ -1,12 +1,13 @@
 //! The packet filter for the mesh's addresses, as messages to nftables (the kernel's
 //! `include/uapi/linux/netfilter/nf_tables.h`). Linux accepts a packet for any of its addresses on any
 //! interface, and sends packets wherever a route leads. These rules allow the mesh's addresses only on the
-//! mesh's interface. They are in a separate table, next to the machine's firewall. This file only builds
-//! messages.
+//! mesh's interface. They are in a separate table, next to the machine's firewall. raptor's other tables
+//! share the messages and the check of this file.
 
+use std::io;
 use std::net::Ipv6Addr;
 
-use crate::tun::netlink::{ALL, CREATE, NetlinkRequest, NetlinkResponse, attribute, nest};
+use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, NetlinkResponse, attribute, nest};
 
 /// `NFNL_SUBSYS_NFTABLES`, in the upper half of a message's type.
 const NFTABLES: u16 = 10;
@@ -15,6 +16,7 @@ const GET_TABLE: u16 = NEW_TABLE + 1;
 pub(super) const DELETE_TABLE: u16 = NEW_TABLE + 2;
 pub(super) const NEW_CHAIN: u16 = NEW_TABLE + 3;
 pub(super) const NEW_RULE: u16 = NEW_TABLE + 6;
+const GET_RULE: u16 = NEW_RULE + 1;
 pub(super) const NEW_SET: u16 = NEW_TABLE + 9;
 pub(super) const NEW_ELEMENTS: u16 = NEW_TABLE + 12;
 /// `NFNL_MSG_BATCH_BEGIN` and `NFNL_MSG_BATCH_END`: the kernel applies all messages between them, or none.
@@ -25,6 +27,15 @@ pub(super) const APPEND: u16 = 0x800;
 
 /// `struct nfgenmsg`: `AF_INET6`, version 0.
 const IPV6: [u8; 4] = [10, 0, 0, 0];
+
+/// Length of `struct nfgenmsg`, before the attributes.
+pub(super) const HEADER: usize = 4;
+
+/// `NFT_TABLE_F_DORMANT`: the table is there, and no packet passes it.
+const DORMANT: u32 = 1;
+
+/// How many rules [`replace`] creates.
+const RULES: usize = 8;
 
 const PREFIX: &str = "raptor-";
 /// The set of the members' addresses.
@@ -90,6 +101,29 @@ pub fn table_name(own: Ipv6Addr) -> String {
 
 pub fn get_table(own: Ipv6Addr) -> NetlinkRequest {
     NetlinkRequest::new(GET_TABLE, 0, &IPV6).with(1, &table(own))
+}
+
+/// Whether the table of `own` still filters.
+pub fn is_intact(own: Ipv6Addr) -> io::Result<bool> {
+    is_in_force(IPV6, &table(own), RULES)
+}
+
+/// Whether `table` of the `family` exists, is not dormant, and has this number of `rules`. Other programs
+/// flush or reload the whole ruleset. Fails if this process may not use nftables.
+pub(super) fn is_in_force(family: [u8; 4], table: &[u8], rules: usize) -> io::Result<bool> {
+    let requests = [(GET_TABLE, 0), (GET_RULE, ALL)]
+        .map(|(kind, flags)| NetlinkRequest::new(kind, flags, &family).with(1, table));
+    let answers = match Netlink::open_filter()?.exchange(&requests) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        answers => answers?,
+    };
+    let of_kind = |kind| {
+        let answers = answers.iter().filter(move |answer| answer.kind() == kind);
+        answers.filter(|answer| answer.attribute(HEADER, 1) == Some(table))
+    };
+    let flags = of_kind(NEW_TABLE).find_map(|answer| answer.attribute(HEADER, 2)?.first_chunk());
+    let is_active = flags.is_some_and(|flags| u32::from_be_bytes(*flags) & DORMANT == 0);
+    Ok(is_active && of_kind(NEW_RULE).count() == rules)
 }
 
 pub fn all_tables() -> NetlinkRequest {
@@ -242,6 +276,8 @@ mod tests {
         let few = replace(own, "raptor0", &members[..1]).len();
         let messages = replace(own, "raptor0", &members);
         assert_eq!(messages.len(), few + 2);
+        // The batch's two ends, three messages about the table, the set, its elements and two chains.
+        assert_eq!(few, 9 + RULES);
         assert!(messages.iter().all(|message| message.length() < 64 * 1_024));
     }
 }

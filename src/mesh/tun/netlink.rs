@@ -113,17 +113,20 @@ impl NetlinkResponse {
 
     /// The value of an attribute. `fixed` is the length of the header before the attributes.
     pub(super) fn attribute(&self, fixed: usize, kind: u16) -> Option<&[u8]> {
-        let mut rest = self.body.get(fixed..)?;
-        while let Some([l0, l1, k0, k1]) = rest.first_chunk::<4>() {
-            let length = usize::from(u16::from_ne_bytes([*l0, *l1]));
-            let value = rest.get(4..length)?;
-            if u16::from_ne_bytes([*k0, *k1]) == kind {
-                return Some(value);
-            }
-            rest = rest.get(length.next_multiple_of(4)..)?;
-        }
-        None
+        values(self.body.get(fixed..)?, kind).next()
     }
+}
+
+/// The values of those `attributes` that are of this `kind`.
+pub(super) fn values(mut attributes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
+    let all = std::iter::from_fn(move || {
+        let [l0, l1, k0, k1] = *attributes.first_chunk::<4>()?;
+        let length = usize::from(u16::from_ne_bytes([l0, l1]));
+        let value = attributes.get(4..length)?;
+        attributes = attributes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([k0, k1]) & !NESTED, value))
+    });
+    all.filter_map(move |(found, value)| (found == kind).then_some(value))
 }
 
 #[derive(Debug)]

@@ -242,16 +242,19 @@ impl Container {
         child.wait_with_output().unwrap()
     }
 
-    /// Adds `rules` to the packet filter of its network, as `nft -f` reads them.
-    pub fn filter(&self, rules: &str) {
+    /// Runs `commands` on the packet filter of its network, as `nft -f` reads them. Returns the output.
+    pub fn nft(&self, commands: &str) -> String {
         let process = docker(&["inspect", "--format", "{{.State.Pid}}", &self.id]);
         let mut nft = Command::new("nsenter")
             .args(["-t", &process, "-n", "nft", "-f", "-"])
             .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        nft.stdin.take().unwrap().write_all(rules.as_bytes()).unwrap();
-        assert!(nft.wait().unwrap().success(), "{}: {rules}", self.name);
+        nft.stdin.take().unwrap().write_all(format!("{commands}\n").as_bytes()).unwrap();
+        let output = nft.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}: {commands}", self.name);
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Kills all its processes at once, as a power cut does. Its disk stays.

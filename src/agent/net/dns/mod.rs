@@ -73,7 +73,7 @@ impl DnsHandle {
 pub struct DnsService {
     server: Option<DnsServer>,
     resolver: Option<Arc<Mutex<ResolverConfig>>>,
-    keeper: Option<AbortHandle>,
+    keepers: Vec<AbortHandle>,
 }
 
 impl DnsService {
@@ -113,8 +113,8 @@ impl DnsService {
             Vec::new()
         };
         let upstreams = Upstreams::new(upstreams);
-        let server = match serve(settings.listen, &handle.zone, &upstreams).await {
-            Ok(server) => server,
+        let (server, redirect) = match serve(settings.listen, &handle.zone, &upstreams).await {
+            Ok(served) => served,
             Err(error) => {
                 let why = format!("cannot answer names at {}: {error}", settings.listen);
                 let is_problem = settings.mode == DnsMode::On || interface.is_some();
@@ -145,12 +145,13 @@ impl DnsService {
         let resolver = Arc::new(Mutex::new(resolver));
         let keeping =
             is_kept.then(|| tokio::spawn(keeper.keep(Arc::clone(&resolver))).abort_handle());
-        (Self { server: Some(server), resolver: Some(resolver), keeper: keeping }, handle)
+        let keepers = keeping.into_iter().chain(redirect).collect();
+        (Self { server: Some(server), resolver: Some(resolver), keepers }, handle)
     }
 
     /// Stops the server and restores the system's configuration.
     pub fn close(self) {
-        self.keeper.iter().for_each(AbortHandle::abort);
+        self.keepers.iter().for_each(AbortHandle::abort);
         let Some(resolver) = self.resolver else { return };
         let mut resolver = lock(&resolver);
         let closed = ResolverConfig::Nothing { why: String::new() };
@@ -250,12 +251,13 @@ impl ResolverKeeper {
 }
 
 /// Starts the server at `listen`. For port 53 of a loopback address, the kernel redirects questions to
-/// another port: a socket at port 53 would stop the machine's own name server from starting.
+/// another port: a socket at port 53 would stop the machine's own name server from starting. Then
+/// it also returns the task that keeps that rule.
 async fn serve(
     listen: SocketAddr,
     zone: &Arc<SharedZone>,
     upstreams: &Upstreams,
-) -> io::Result<DnsServer> {
+) -> io::Result<(DnsServer, Option<AbortHandle>)> {
     if let IpAddr::V4(address) = listen.ip()
         && address.is_loopback()
         && listen.port() == DNS_PORT
@@ -264,13 +266,26 @@ async fn serve(
         let mut server = DnsServer::start(own, Arc::clone(zone), upstreams.clone()).await?;
         match dns_redirect::lead(address, server.local.port()) {
             Ok(()) => {
+                let keeper = tokio::spawn(keep_redirect(address, server.local.port()));
                 server.local = listen;
-                return Ok(server);
+                return Ok((server, Some(keeper.abort_handle())));
             }
             Err(error) => tracing::info!(%error, "no address translation; using port 53 directly"),
         }
     }
-    DnsServer::start(listen, Arc::clone(zone), upstreams.clone()).await
+    Ok((DnsServer::start(listen, Arc::clone(zone), upstreams.clone()).await?, None))
+}
+
+/// A firewall that reloads its rules flushes raptor's, too. Without them the machine resolves no name.
+async fn keep_redirect(address: Ipv4Addr, port: u16) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !dns_redirect::is_intact()
+            && let Err(error) = dns_redirect::lead(address, port)
+        {
+            tracing::warn!(%error, "the rules that lead DNS queries to the agent are gone");
+        }
+    }
 }
 
 fn describe(resolver: &ResolverConfig) -> String {

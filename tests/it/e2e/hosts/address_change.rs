@@ -26,7 +26,7 @@ fn restart_at(hosts: &[&Container], from: &Network, to: &Network, addresses: [u8
     for (host, address) in hosts.iter().zip(addresses) {
         host.connect(to, Some(&to.address(address)));
         host.boot();
-        host.filter(rules);
+        host.nft(rules);
         host.sh("/usr/local/lib/raptor/boot >/dev/null 2>&1 &");
     }
 }

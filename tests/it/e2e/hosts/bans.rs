@@ -84,6 +84,13 @@ fn failed_logins_on_one_member_shut_the_visitor_out_of_the_other() {
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         if said.contains("an operator logged in to guard") { Ok(()) } else { Err(said) }
     });
+    // Another one runs raptor on the member whose sshd has no log.
+    let operator = network.address(201);
+    visitor.sh(&format!(
+        "ip address add {operator}/24 dev eth0; {SSH} -i /key -b {operator} {at_other} raptor members"
+    ));
+    let refused = site.sandbox.raptor(["net", "ban", "add", &operator]).run();
+    refused.status(1).stderr_contains("an operator logged in to other");
 
     visitor
         .sh(&format!("for user in eve mallory; do {SSH} -n $user@{at_guard} true || true; done"));

@@ -55,6 +55,18 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
     let wired = host.sh("cat /etc/resolv.conf");
     let servers = wired.lines().filter(|line| line.starts_with("nameserver"));
     assert_eq!(servers.collect::<Vec<_>>(), ["nameserver 127.0.0.153"], "{wired}");
+
+    // A firewall reloads its rules. The tables of names and of the mesh are there, but have no effect.
+    let tables = host.nft("list tables");
+    let tables = tables.lines().filter(|table| table.contains(" raptor"));
+    let flushes: Vec<String> = tables.map(|table| format!("flush {table}")).collect();
+    assert_eq!(flushes.len(), 2, "{flushes:?}");
+    host.nft(&flushes.join("\n"));
+    wait_for_name(&host, &address);
+    wait_until(CONVERGENCE_LIMIT, "the rules that protect the mesh's address", || {
+        let rules = host.nft("list ruleset");
+        if rules.contains("@members drop") { Ok(()) } else { Err(rules) }
+    });
     host.sh("systemctl stop raptor.service");
     assert_eq!(host.sh("cat /etc/resolv.conf"), ORIGINAL);
 }

@@ -18,7 +18,7 @@ fn a_member_without_udp_is_linked_through_ssh() {
     let destination = site.destination(&web);
     site.slave(&[&destination, &site.destination(&office)]).success();
     site.sandbox.wait_for_alive(2);
-    office.filter(NO_UDP);
+    office.nft(NO_UDP);
     let status = |wanted: &str| {
         wait_until(CONVERGENCE_LIMIT, &format!("office {wanted}"), || {
             let output = web.sh("raptor members -o json");
@@ -44,7 +44,7 @@ fn a_member_without_udp_is_linked_through_ssh() {
     assert!(office.sh("cat /tmp/relay.log").contains("office and web are linked through SSH"));
 
     // The network allows UDP again, so no relay is needed.
-    office.filter("delete table inet office\n");
+    office.nft("delete table inet office\n");
     office.sh("pkill -f 'raptor relay'");
     status("alive");
     assert_sound(&[&web, &office]);
@@ -56,7 +56,7 @@ fn machine_without_udp_can_be_added_and_stays_linked_by_a_relay() {
     let site = Site::new();
     let (web, office) = (site.host("web"), site.host("office"));
     site.slave(&[&site.destination(&web)]).success();
-    office.filter(NO_UDP);
+    office.nft(NO_UDP);
     let destination = site.destination(&office);
     let run = site.slave(&[&destination]).success();
     let words = ["net", "relay", "-i", site.key.secret.to_str().unwrap(), &destination];
@@ -84,7 +84,7 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
     site.slave(&places.iter().map(String::as_str).collect::<Vec<_>>()).success();
     site.sandbox.wait_for_alive(3);
     wait_for_agreement(&hosts.each_ref(), 3);
-    hosts[0].filter(NO_UDP);
+    hosts[0].nft(NO_UDP);
     let way = format!("{} -i {}", places[0], site.key.secret.display());
     wait_until(CONVERGENCE_LIMIT, "one misses the others", || {
         let run = site.sandbox.raptor(["--connect", &way, "-o", "json", "status"]).success();
@@ -108,7 +108,7 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
     let run = site.sandbox.raptor(["prune", "--yes"]).success();
     run.stderr_contains("one stays: its agent answers this computer");
 
-    hosts[0].filter("delete table inet office\n");
+    hosts[0].nft("delete table inet office\n");
     wait_for_agreement(&hosts.iter().collect::<Vec<_>>(), 3);
     assert_sound(&hosts.iter().collect::<Vec<_>>());
 }

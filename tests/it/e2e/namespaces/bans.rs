@@ -181,6 +181,19 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
     nft(&sandbox, &b.namespace, "flush ruleset");
     wait_for_rules(&sandbox, b, "198.51.100.9", 1);
 
+    // Other programs delete an address, bring back one from a saved table, and switch a table off.
+    let table = |member: &Member| {
+        let tables = nft(&sandbox, &member.namespace, "list tables");
+        let table = tables.lines().find(|line| line.contains("raptor-bans")).unwrap();
+        table.trim_start_matches("table ").to_owned()
+    };
+    nft(&sandbox, &a.namespace, &format!("add table {} {{ flags dormant; }}", table(a)));
+    let changes = format!("flush set {0} ipv4; add element {0} ipv6 {{ {VISITOR_6} }}", table(b));
+    nft(&sandbox, &b.namespace, &changes);
+    wait_for_rules(&sandbox, a, "dormant", 0);
+    wait_for_rules(&sandbox, b, "198.51.100.9", 1);
+    wait_for_rules(&sandbox, b, VISITOR_6, 0);
+
     ban(&sandbox, b, &format!("add {VISITOR_6} --ttl 3s")).success();
     b.agent = None;
     wait_for_entry(&visitor, MEMBER_6, port, true);
