@@ -151,12 +151,15 @@ mod tests {
         #[test]
         fn any_bytes_are_drawn_on_one_row(bytes: Vec<u8>, columns in 3..40usize) {
             let mut editor = LineEditor::default();
-            for byte in bytes {
-                editor.push(byte);
-            }
-            for row in editor.draw(columns)[CLEAR_ROW.len()..].split('\r') {
-                let width: usize = row.chars().map(|it| it.width().unwrap_or(0)).sum();
-                prop_assert!(width < columns && !row.contains(char::is_control), "{row:?}");
+            // Random bytes seldom make a wide character, or end with a control character.
+            for keys in [bytes, vec![0x07], "日".repeat(columns).into_bytes()] {
+                for byte in keys {
+                    editor.push(byte);
+                }
+                for row in editor.draw(columns)[CLEAR_ROW.len()..].split('\r') {
+                    let width: usize = row.chars().map(|it| it.width().unwrap_or(0)).sum();
+                    prop_assert!(width < columns && !row.contains(char::is_control), "{row:?}");
+                }
             }
         }
     }

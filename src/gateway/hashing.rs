@@ -52,25 +52,48 @@ pub(crate) fn rank(request: u64, name: u64, node: NodeId) -> (Reverse<u64>, Node
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Arc;
 
     use hyper::Request;
     use proptest::prelude::*;
+    use raptor_model::gateway::BackendAddress;
     use raptor_model::identity::testing::key;
+    use tokio::time::Instant;
 
     use super::*;
+    use crate::picker::{ActiveHashing, ActiveReplica, Picker};
+    use crate::route::Upstream;
+    use crate::target::Target;
 
-    /// The slot of each key.
-    fn owners(prefix: &str, keys: u32, slots: &[u32]) -> Vec<u32> {
+    /// Its tasks are named after their slots. Nothing connects to them.
+    pub(crate) fn upstream(slots: &[u32]) -> Upstream {
         let node = key(1).node_id();
-        let names: Vec<(u32, u64)> =
-            slots.iter().map(|slot| (*slot, hash(slot.to_string().as_bytes()))).collect();
-        let owner = |number: u32| {
-            let request = hash(format!("/{prefix}{number}").as_bytes());
-            names.iter().min_by_key(|(_, name)| rank(request, *name, node)).unwrap().0
+        let replica = |slot: &u32| {
+            let address = BackendAddress::Task(([127, 0, 0, 1], 1).into());
+            let target = Arc::new(Target::new(slot.to_string(), address));
+            ActiveReplica { name: hash(target.task.as_bytes()), node, target }
         };
-        (0..keys).map(owner).collect()
+        let replicas: Vec<ActiveReplica> = slots.iter().map(replica).collect();
+        let upstream = Upstream::default();
+        upstream.set(replicas.iter().map(|replica| Arc::clone(&replica.target)).collect());
+        upstream.set_hashing(Some(ActiveHashing { key: HashKey::Path, replicas }));
+        upstream
+    }
+
+    /// The slot that the picker gives each key.
+    fn owners(prefix: &str, keys: u32, slots: &[u32]) -> Vec<u32> {
+        let (upstream, now) = (upstream(slots), Instant::now());
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+            let mut owners = Vec::new();
+            for number in 0..keys {
+                let request = hash(format!("/{prefix}{number}").as_bytes());
+                let lease = Picker::new(&upstream, Some(request), now, None).next().await.unwrap();
+                owners.push(lease.target().task.parse::<u32>().unwrap());
+            }
+            owners
+        })
     }
 
     /// Whether each slot has its share, within seven standard deviations.

@@ -229,6 +229,8 @@ mod tests {
             assert_eq!(login(&format!("{head} sshd[7]: {ACCEPTED}")), Some((address, None)));
             assert_eq!(login(&format!("{head} nginx[7]: {ACCEPTED}")), None);
             assert_eq!(login(&format!("{head} sshd[7]: Invalid user sshd[7]: {ACCEPTED}")), None);
+            let failed = "Failed password for root from 2001:db8::7 port 5 ssh2";
+            assert_eq!(login(&format!("{head} sshd[7]: {failed}")), None);
         }
     }
 

@@ -175,11 +175,14 @@ mod tests {
     fn summary_names_who_was_passed_over_and_whose_hook_is_too_slow() {
         let lap = json!({
             "lap": 7, "started_at": "2026-11-21T07:30:00Z", "time_ms": 2.5, "passed_over": ["b", "c"],
-            "hops": [{"member": "a", "time_ms": 2.5, "ticks": 70, "ticks_dropped": 3}],
+            "hops": [
+                {"member": "a", "time_ms": 1.5, "ticks": 70, "ticks_dropped": 3},
+                {"member": "d", "time_ms": 1.0, "ticks": 70, "ticks_dropped": 0},
+            ],
         });
         assert_eq!(
             summary(&serde_json::from_value(lap).unwrap()),
-            "lap 7: 1 member in 2.50 ms; passed over b, c; the hook on a was too slow for 3 of its ticks"
+            "lap 7: 2 members in 2.50 ms; passed over b, c; the hook on a was too slow for 3 of its ticks"
         );
     }
 }

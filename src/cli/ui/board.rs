@@ -123,5 +123,7 @@ mod tests {
         assert_eq!(history[EVENTS_KEPT - 1]["id"], "new");
         board.clear();
         assert_eq!(board.take(&mut 0), "");
+        board.add_events(notes("next"));
+        assert_eq!(taken(&board, &mut 0), [json!({"type": "events", "data": notes("next")})]);
     }
 }

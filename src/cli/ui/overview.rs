@@ -237,10 +237,11 @@ mod tests {
 
     #[test]
     fn page_has_problems_exactly_when_status_has() {
-        for alive in [1, 2] {
+        for (alive, own) in [(1, None), (2, None), (2, Some("web-2 is restarting"))] {
             for wait in [None, Some("paused"), Some("not_expiring"), Some("cooldown")] {
                 for app in [app("ready", 2), app("degraded", 1)] {
                     let (fleet, apps, mut agent) = (plan(alive, wait), [app], status());
+                    agent.problems.extend(own.map(str::to_owned));
                     let overview = Overview::new(&agent, &fleet, &apps);
                     agent.problems.extend(service_problems(&apps));
                     let text = agent_text(&agent, Timestamp::default(), fleet.is_settled());
@@ -306,10 +307,16 @@ mod tests {
         for status in Status::ALL {
             let observed = ObservedMember { status: Some(status), ..ObservedMember::default() };
             let member = member(node, &cluster, &admitted, &observed, &[].into());
-            for text in
-                [Restarts, IsReplaced, Unknown].iter().filter_map(|it| trouble(&member, *it))
-            {
-                assert!(!explained(&text).remedy.contains("The log"), "{text}");
+            for forecast in [Restarts, IsReplaced, Unknown] {
+                let Some(text) = trouble(&member, forecast) else { continue };
+                let start = match (status, forecast) {
+                    (_, Restarts) => "Wait for it",
+                    (Status::Failed, IsReplaced) => "A rule replaces it",
+                    (Status::Suspect, _) => "Wait: in a few seconds",
+                    (Status::Booting, _) => "Check that its agent runs",
+                    _ => "`raptor agent start`",
+                };
+                assert!(explained(&text).remedy.starts_with(start), "{text}");
             }
         }
     }

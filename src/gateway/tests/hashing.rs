@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -21,8 +22,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
+use crate::hashing::tests::upstream;
 use crate::hashing::{hash, rank};
+use crate::picker::Picker;
 use crate::tests::fixture::{Browser, Fixture, Task, part, until};
 use crate::tests::members::{Load, pass_on, requests};
 
@@ -163,6 +167,23 @@ async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_bac
     let next = task("2 again").await;
     cluster.set(2, Some(&next)).await;
     cluster.wait_for_owners(&[1, 2, 3]).await;
+    drop(cluster);
+
+    // Waiting hides where the request goes that meets the dead task, and above a new task took its place.
+    // So ask the picker itself, on a clock that stands still.
+    tokio::time::pause();
+    for path in (0..KEYS).map(|number| format!("/{number}")) {
+        let (upstream, request) = (upstream(&[1, 2, 3]), Some(hash(path.as_bytes())));
+        let mut picker = Picker::new(&upstream, request, Instant::now(), None);
+        let dead = picker.next().await.unwrap();
+        picker.failed(dead.target(), false);
+        let rest: Vec<u32> =
+            (1..=3_u32).filter(|slot| dead.target().task.parse::<u32>() != Ok(*slot)).collect();
+        assert_eq!(picker.next().await.unwrap().target().task, owner(&path, &rest));
+        tokio::time::advance(Duration::from_secs(10)).await;
+        let later = Picker::new(&upstream, request, Instant::now(), None).next().await.unwrap();
+        assert_eq!(later.target().task, dead.target().task);
+    }
 }
 
 #[tokio::test]

@@ -3,10 +3,11 @@ use proptest::prelude::*;
 use super::*;
 
 /// From networkx 3.6.1, for graphs that a program in Python built by the same rules. So the rows also pin
-/// what a seed means.
+/// what a seed means. The ring of five is worked out by hand: its median lies between two values.
 ///
 /// rule, hosts, hubs, k, p, seed, kill | edges, pieces, most hops, average, median, mode, spectral gap
 const NETWORKX: &str = "\
+    Ring 5 0 1 0 1 0 | 5 1 2 1.500000 1.5 1 6.909830e-01
     Ring 20 0 1 0 1 0 | 20 1 10 5.263158 5 1 4.894348e-02
     Ring 1000 0 1 0 1 0 | 1000 1 500 250.250250 250 1 1.973914e-05
     Ring 1000 0 1 0 1 1 | 998 1 998 333.333333 293 1 4.954597e-06

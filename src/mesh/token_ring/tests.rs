@@ -69,6 +69,15 @@ fn forged_replayed_and_duplicate_tokens_are_dropped_and_counted() {
     for mut other in [station(2), restarted] {
         assert_eq!(other.receive(now, &ring, &token).err(), Some(TokenError::Replayed));
     }
+
+    // The monitor gives its token up for lost. From then on it takes only the new one, and that once.
+    let later = now + Duration::from_secs(1_000);
+    let fresh = start(&mut monitor, later);
+    let duplicate = Some(TokenError::Duplicate);
+    for (returning, expected) in [(&handover, duplicate), (&fresh, None), (&fresh, duplicate)] {
+        let bytes = next.sign(later, returning, monitor.challenge(later));
+        assert_eq!(monitor.receive(later, &ring, &bytes).err(), expected);
+    }
 }
 
 #[test]

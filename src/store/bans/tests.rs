@@ -73,6 +73,9 @@ fn last_login_protects_for_30_days_and_logins_alone_need_no_exchange() {
     assert!(!list.is_in_use());
     assert!(list.protection(visitor(1), &own(), again.after(DAY * 30)).is_some());
     assert_eq!(list.protection(visitor(1), &own(), again.after(DAY * 31)), None);
+    let renewed = START.after(DAY * 2);
+    list.record_login(visitor(1), "b", renewed);
+    assert!(list.protection(visitor(1), &own(), renewed.after(DAY * 30)).is_some());
 }
 
 #[test]

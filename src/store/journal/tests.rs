@@ -244,6 +244,9 @@ fn file_stays_small_and_old_events_leave_it_for_good() {
     assert!(member.file().len() < 200);
     assert_eq!(member.pull(&mut late, cutoff, usize::MAX), 0, "the other's clock is behind");
     assert_eq!(member.ids(), ["young"]);
+    // One small event is too little waste to cause a rewrite by itself.
+    member.store.expire(NOW.after(days(3))).unwrap();
+    assert_eq!(member.file().len(), 0);
 }
 
 #[test]
