@@ -76,6 +76,11 @@ step() {
   printf %s "$3" >"$mark" || fail 73
   say done "$1"
 }
+# holds TITLE SECONDS: fails unless $work/check succeeds.
+holds() {
+  limited "$2" sh -eu "$work/check" && return
+  title "$1"; echo 'its change was reverted before a new SSH connection succeeded' >>"$work/out"; fail 1
+}
 # write PATH MODE: writes standard input to the file atomically; sets changed if the content differs.
 write() {
   mkdir -p "$(dirname "$1")" && cat >"$work/file" || fail 73

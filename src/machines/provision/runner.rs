@@ -1,9 +1,10 @@
 //! Provisions a machine: probe, upload, first script, second script. The machine joins the cluster between
-//! the scripts.
+//! the scripts. The first one is cut in parts after each module that could lock the operator out.
 //!
 //! The upload takes most of the time, so it starts during the probe. A new machine may have to wait for
 //! cloud-init first, which still runs after the first login.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -177,8 +178,21 @@ impl<'a> ProvisionRun<'a> {
             return Ok(None);
         }
         self.reached.installing = true;
-        let report = self.script("provisioning", self.install_script(found)?).await?;
-        self.reconnect().await?;
+        let mut first = 0;
+        // A risky change reverts itself unless it is confirmed soon, so it cannot wait for later modules.
+        for end in self.ends_of_risky_modules() {
+            self.script("provisioning", self.steps_script(first..end)?.finish()).await?;
+            self.confirm(first..end).await?;
+            first = end;
+        }
+        let mut composer = self.steps_script(first..self.steps.len())?;
+        if let Some(join) = &self.spec.join {
+            let mut init = join.init.clone();
+            init.insert("name".to_owned(), Value::String(self.name.to_string()));
+            init.insert("found".to_owned(), found.unwrap_or_default());
+            self.setup(join).install(&mut composer, &Value::Object(init));
+        }
+        let report = self.script("provisioning", composer.finish()).await?;
         if self.spec.join.is_none() {
             return Ok(None);
         }
@@ -245,21 +259,37 @@ impl<'a> ProvisionRun<'a> {
         ProvisionError { log_path, ..ProvisionError::new(self.host, step, cause) }
     }
 
-    /// Checks with a new connection that a module did not lock us out. A module that would revert its change
-    /// by itself then keeps it.
-    async fn reconnect(&mut self) -> Result<(), ProvisionError> {
-        let applied = self.reached.applied.iter().filter_map(|index| self.steps.get(*index));
-        let risky = applied.map(|step| &step.module).any(|name| {
-            self.spec.modules.iter().any(|module| module.reconnect && module.name == *name)
-        });
-        if !risky {
+    /// Whether the module of `step` could lock the operator out.
+    fn is_risky(&self, step: &ProvisionStep) -> bool {
+        self.spec.modules.iter().any(|module| module.reconnect && module.name == step.module)
+    }
+
+    /// For each risky module the index after its last step.
+    fn ends_of_risky_modules(&self) -> Vec<usize> {
+        let is_last = |end: usize, step: &ProvisionStep| {
+            self.steps.get(end).is_none_or(|next| next.module != step.module)
+        };
+        let ends =
+            (1..).zip(&self.steps).filter(|(end, step)| self.is_risky(step) && is_last(*end, step));
+        ends.map(|(end, _)| end).collect()
+    }
+
+    /// Checks with a new connection that these `steps` did not lock us out. A module that would revert its
+    /// change by itself then keeps it.
+    async fn confirm(&mut self, steps: Range<usize>) -> Result<(), ProvisionError> {
+        let applied = self.reached.applied.iter().filter(|index| steps.contains(index));
+        let applied = applied.filter_map(|index| self.steps.get(*index));
+        let risky: Vec<ProvisionStep> =
+            applied.filter(|step| self.is_risky(step)).cloned().collect();
+        if risky.is_empty() {
             return Ok(());
         }
         self.progress.stage(self.host.name(), "reconnecting");
         let reconnected = self.host.reconnect().await;
         reconnected.map_err(|error| self.failure("reconnecting", error))?;
         let mut composer = ScriptBuilder::new(&self.spec.layout);
-        composer.add("rm -f \"$RAPTOR_STATE\"/unconfirmed.*");
+        let added = composer.add_confirmation(&self.spec.modules, &risky);
+        added.map_err(|error| self.failure("confirming", error))?;
         self.script("confirming", composer.finish()).await.map(drop)
     }
 
@@ -287,18 +317,12 @@ impl<'a> ProvisionRun<'a> {
         }
     }
 
-    fn install_script(&self, found: Option<Value>) -> Result<String, ProvisionError> {
+    fn steps_script(&self, steps: Range<usize>) -> Result<ScriptBuilder, ProvisionError> {
         let mut composer = ScriptBuilder::new(&self.spec.layout);
         composer
-            .add_steps(&self.spec.modules, &self.steps)
+            .add_steps(&self.spec.modules, &self.steps[steps.clone()], steps.start)
             .map_err(|error| self.failure("provisioning", error))?;
-        if let Some(join) = &self.spec.join {
-            let mut init = join.init.clone();
-            init.insert("name".to_owned(), Value::String(self.name.to_string()));
-            init.insert("found".to_owned(), found.unwrap_or_default());
-            self.setup(join).install(&mut composer, &Value::Object(init));
-        }
-        Ok(composer.finish())
+        Ok(composer)
     }
 
     async fn script(&mut self, name: &str, text: String) -> Result<ScriptReport, ProvisionError> {

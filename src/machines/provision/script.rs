@@ -64,23 +64,17 @@ impl ScriptBuilder {
         ));
     }
 
-    /// Adds the files and steps of all modules. Fails if a module's files are too large or have invalid
-    /// paths.
+    /// Adds `steps` and the files of their modules. They are reported with indices from `first` on. Fails if
+    /// a module's files are too large or have invalid paths.
     pub(crate) fn add_steps(
         &mut self,
         modules: &[ModuleInput],
         steps: &[ProvisionStep],
+        first: usize,
     ) -> Result<(), ScriptError> {
-        for module in
-            modules.iter().filter(|module| steps.iter().any(|step| step.module == module.name))
-        {
-            self.add_files(module)?;
-        }
-        if !steps.is_empty() {
-            self.add(&format!("printf %s {} >\"$RAPTOR_TOOLS\"", quote(TOOLS)));
-        }
+        self.add_tools_and_files(modules, steps)?;
         let mut last = None;
-        for (index, step) in steps.iter().enumerate() {
+        for (index, step) in (first..).zip(steps) {
             let module = modules.iter().find(|module| module.name == step.module);
             if last != Some(&step.module) {
                 self.end_module(modules, last, steps);
@@ -95,6 +89,40 @@ impl ScriptBuilder {
             self.add(&format!("step {index} {title} {} {seconds}", step.stamp));
         }
         self.end_module(modules, last, steps);
+        Ok(())
+    }
+
+    /// Tells modules that a new connection succeeded, so that they keep their changes. If that came too late,
+    /// one of the `steps` does not hold any more, and the script fails.
+    pub(crate) fn add_confirmation(
+        &mut self,
+        modules: &[ModuleInput],
+        steps: &[ProvisionStep],
+    ) -> Result<(), ScriptError> {
+        self.add("rm -f \"$RAPTOR_STATE\"/unconfirmed.*");
+        self.add_tools_and_files(modules, steps)?;
+        for step in steps {
+            let Some(check) = &step.check else { continue };
+            self.begin_module(&step.module, None, steps);
+            self.add(&format!("printf %s {} >\"$work/check\"", quote(check)));
+            self.add(&format!("holds {} {}", quote(&step.title()), step.timeout.as_secs().max(1)));
+        }
+        Ok(())
+    }
+
+    fn add_tools_and_files(
+        &mut self,
+        modules: &[ModuleInput],
+        steps: &[ProvisionStep],
+    ) -> Result<(), ScriptError> {
+        for module in
+            modules.iter().filter(|module| steps.iter().any(|step| step.module == module.name))
+        {
+            self.add_files(module)?;
+        }
+        if !steps.is_empty() {
+            self.add(&format!("printf %s {} >\"$RAPTOR_TOOLS\"", quote(TOOLS)));
+        }
         Ok(())
     }
 

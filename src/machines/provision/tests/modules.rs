@@ -146,3 +146,36 @@ fn machines_of_a_fleet_reboot_at_different_times() {
     assert!(times.iter().all(|time| hours.iter().any(|hour| time.contains(hour))), "{times:?}");
     assert_eq!(time(1, "0"), "Unattended-Upgrade::Automatic-Reboot-Time \"23:09\";\n");
 }
+
+/// A module that could lock the operator out, as the firewall. Its step has this `check`.
+fn guarded(check: &str) -> ModuleInput {
+    let mut rules = step("rules", "touch \"$RAPTOR_STATE/unconfirmed.it\" \"$RAPTOR_ROOT/rules\"");
+    rules.check = Some(check.to_owned());
+    ModuleInput {
+        name: "guarded".to_owned(),
+        reconnect: true,
+        steps: vec![rules],
+        ..ModuleInput::default()
+    }
+}
+
+#[tokio::test]
+async fn risky_change_is_confirmed_before_later_modules_use_up_its_time() {
+    let world = World::new();
+    let later = step("later", "test ! -e \"$RAPTOR_STATE/unconfirmed.it\"");
+    let mut order = one_module(&world, vec![later]);
+    order.modules.insert(0, guarded("test -e \"$RAPTOR_ROOT/rules\""));
+    assert_eq!(applied(&world, &order).await, ["guarded/rules", "test/later"]);
+    assert!(applied(&world, &order).await.is_empty());
+}
+
+#[tokio::test]
+async fn risky_change_that_has_reverted_itself_is_no_success() {
+    let world = World::new();
+    let mut order = world.order();
+    // It holds when the step ends, and is gone when the new connection is there.
+    order.modules.push(guarded("test -e \"$RAPTOR_STATE/unconfirmed.it\""));
+    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    assert_eq!(error.step, "guarded/rules");
+    assert!(error.last_lines.concat().contains("was reverted"), "{:?}", error.last_lines);
+}

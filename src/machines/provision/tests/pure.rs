@@ -107,7 +107,7 @@ fn module_file_paths_outside_the_module_are_rejected() {
         module.files = vec![(path.to_owned(), Vec::new())];
         let steps = steps(&[module.clone()], &probe(|answer| answer)).unwrap();
         let mut composer = ScriptBuilder::new(&InstallPaths::default());
-        assert!(composer.add_steps(&[module], &steps).is_err(), "{path}");
+        assert!(composer.add_steps(&[module], &steps, 0).is_err(), "{path}");
     }
 }
 

@@ -97,6 +97,13 @@ struct ChangedImage {
     pinned: String,
 }
 
+impl ChangedImage {
+    fn is_on(&self, host: &Container) -> bool {
+        let id = self.pinned.split_once('@').unwrap().1;
+        host.try_input(&["docker", "image", "inspect", id], b"").status.success()
+    }
+}
+
 /// An app whose image is built on this computer.
 struct BuiltApp<'a> {
     site: &'a Site,
@@ -235,7 +242,8 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     let after = hosts.each_ref().map(received);
     let mut bytes: Vec<u64> =
         iter::zip(after, before).map(|(after, before)| after - before).collect();
-    let target = (0..hosts.len()).max_by_key(|host| bytes[*host]).unwrap();
+    // The bytes do not tell: on a busy computer the push takes long, and the agents talk meanwhile.
+    let target = hosts.iter().position(|host| changed.is_on(host)).unwrap();
     for (number, host) in hosts.iter().enumerate().filter(|(number, _)| *number != target) {
         let before = received(host);
         prefetch(host, &changed.pinned).unwrap();
@@ -248,11 +256,7 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     // is not on this computer any more.
     let newest = app.build_changed();
     site.sandbox.raptor(["image", "push", &newest.name]).limit(WORK_LIMIT).success();
-    let id = newest.pinned.split_once('@').unwrap().1;
-    let has_it = |host: &&Container| {
-        host.try_input(&["docker", "image", "inspect", id], b"").status.success()
-    };
-    let (with, without): (Vec<_>, Vec<_>) = hosts.iter().partition(has_it);
+    let (with, without): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| newest.is_on(host));
     let ([first], [next, last]) = (&with[..], &without[..]) else {
         panic!("{} have it", with.len())
     };
