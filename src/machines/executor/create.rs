@@ -10,6 +10,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::error::chain;
@@ -35,6 +37,9 @@ use crate::initialise::{self, InitResponse};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
 use crate::provision::Rollback;
 
+/// How long the machine that has bootstrapped the cluster may go on after an interruption.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// How far the work on a machine got, for a rollback.
 #[derive(Default)]
 pub(super) struct RollbackState {
@@ -47,7 +52,7 @@ pub(super) struct RollbackState {
     /// True if this machine bootstraps the cluster, either as the first choice or after another one failed.
     pub(super) founds: bool,
     /// True once the others may join the cluster that it has bootstrapped.
-    has_founded: bool,
+    has_founded: Arc<AtomicBool>,
     /// Its membership, if it joined through SSH.
     pub(super) entry: Option<Membership>,
     /// Locked while a blocking thread writes into the machine's home.
@@ -83,10 +88,17 @@ impl BatchContext {
     ) -> MachineOutcome {
         let title = job.title();
         let mut reached = RollbackState { founds: is_founder, ..RollbackState::default() };
+        let has_founded = Arc::clone(&reached.has_founded);
+        let interrupted = async {
+            self.executor.interrupted().await;
+            if has_founded.load(Ordering::Relaxed) {
+                tokio::time::sleep(FINISH_TIMEOUT).await;
+            }
+        };
         let made = tokio::select! {
             // Checked first, so that nothing starts after an interruption.
             biased;
-            () = self.executor.interrupted() => {
+            () = interrupted => {
                 Err(anyhow!(Interrupted).context(INTERRUPTED))
             }
             made = async {
@@ -103,7 +115,12 @@ impl BatchContext {
         let failure = match made {
             Ok(()) => None,
             // The others need its agent to roll themselves back.
-            Err(error) if reached.has_founded && is_interrupted(&error) => None,
+            Err(error) if has_founded.load(Ordering::Relaxed) && is_interrupted(&error) => {
+                reached
+                    .notes
+                    .push("its last steps were interrupted; see `raptor status`".to_owned());
+                None
+            }
             Err(mut error) => {
                 self.undo(&job, &mut reached).await;
                 if is_interrupted(&error)
@@ -284,7 +301,7 @@ impl BatchContext {
             // Before the others may join: from then on an interruption leaves this machine as it is.
             write_joined(&batching(founder.clone()), &news, job, &record).await?;
             self.gate.open(founder);
-            reached.has_founded = true;
+            reached.has_founded.store(true, Ordering::Relaxed);
         }
         let Some(cluster) = self.gate.client() else {
             return Err(anyhow!("there is no cluster").context("join the cluster"));
@@ -292,7 +309,7 @@ impl BatchContext {
         self.executor.progress().stage(&job.title(), "waiting for the members to see it");
         reached.slot = None;
         let written = async {
-            if reached.has_founded {
+            if reached.has_founded.load(Ordering::Relaxed) {
                 Ok(())
             } else {
                 write_joined(&cluster, &news, job, &record).await

@@ -76,6 +76,9 @@ step() {
   printf %s "$3" >"$mark" || fail 73
   say done "$1"
 }
+report_unconfirmed() {
+  for mark in "$RAPTOR_STATE"/unconfirmed.*; do [ ! -e "$mark" ] || say value unconfirmed "${mark##*.}"; done
+}
 # holds TITLE SECONDS: fails unless $work/check succeeds.
 holds() {
   limited "$2" sh -eu "$work/check" && return

@@ -181,8 +181,10 @@ impl<'a> ProvisionRun<'a> {
         let mut first = 0;
         // A risky change reverts itself unless it is confirmed soon, so it cannot wait for later modules.
         for end in self.ends_of_risky_modules() {
-            self.script("provisioning", self.steps_script(first..end)?.finish()).await?;
-            self.confirm(first..end).await?;
+            let mut composer = self.steps_script(first..end)?;
+            composer.add("report_unconfirmed");
+            let report = self.script("provisioning", composer.finish()).await?;
+            self.confirm(first..end, &report).await?;
             first = end;
         }
         let mut composer = self.steps_script(first..self.steps.len())?;
@@ -228,7 +230,9 @@ impl<'a> ProvisionRun<'a> {
 
     pub async fn roll_back(self) -> Rollback {
         if self.is_busy {
-            return Rollback::default();
+            // The other command may rely on them.
+            let left = self.applied().iter().map(|step| format!("step {step}")).collect();
+            return Rollback { undone: Vec::new(), left };
         }
         let layout = &self.spec.layout;
         let actions =
@@ -275,19 +279,22 @@ impl<'a> ProvisionRun<'a> {
     }
 
     /// Checks with a new connection that these `steps` did not lock us out. A module that would revert its
-    /// change by itself then keeps it.
-    async fn confirm(&mut self, steps: Range<usize>) -> Result<(), ProvisionError> {
-        let applied = self.reached.applied.iter().filter(|index| steps.contains(index));
-        let applied = applied.filter_map(|index| self.steps.get(*index));
-        let risky: Vec<ProvisionStep> =
-            applied.filter(|step| self.is_risky(step)).cloned().collect();
-        if risky.is_empty() {
+    /// change by itself then keeps it, also if an interrupted run has made the change.
+    async fn confirm(
+        &mut self,
+        steps: Range<usize>,
+        report: &ScriptReport,
+    ) -> Result<(), ProvisionError> {
+        let mut applied = report.applied.iter().filter_map(|index| self.steps.get(*index));
+        if !applied.any(|step| self.is_risky(step)) && report.value("unconfirmed").is_none() {
             return Ok(());
         }
         self.progress.stage(self.host.name(), "reconnecting");
         let reconnected = self.host.reconnect().await;
         reconnected.map_err(|error| self.failure("reconnecting", error))?;
         let mut composer = ScriptBuilder::new(&self.spec.layout);
+        let risky = self.steps[steps].iter().filter(|step| self.is_risky(step));
+        let risky: Vec<ProvisionStep> = risky.cloned().collect();
         let added = composer.add_confirmation(&self.spec.modules, &risky);
         added.map_err(|error| self.failure("confirming", error))?;
         self.script("confirming", composer.finish()).await.map(drop)

@@ -10,7 +10,7 @@ use raptor_model::Timestamp;
 
 use crate::tun::netfilter::{
     APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, batch,
-    equals, expression, is_in_force, number,
+    equals, expression, number, rules_in_force,
 };
 use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, attribute, nest, values};
 
@@ -76,7 +76,7 @@ impl BanFilter {
 
     /// Whether all rules are in the kernel. Fails if this process may not use nftables.
     pub fn is_installed(&self) -> io::Result<bool> {
-        is_in_force(INET, &self.table, RULES)
+        Ok(rules_in_force(INET, &self.table)?.len() == RULES)
     }
 
     /// The addresses that the kernel has now, each with the time that it was `given`. Other programs delete

@@ -6,8 +6,8 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use crate::tun::netfilter::{
-    APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, is_in_force,
-    number,
+    APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression,
+    number, rules_in_force,
 };
 use crate::tun::netlink::{CREATE, Netlink, NetlinkRequest, attribute, nest};
 
@@ -15,7 +15,8 @@ use crate::tun::netlink::{CREATE, Netlink, NetlinkRequest, attribute, nest};
 const IPV4: [u8; 4] = [2, 0, 0, 0];
 
 const TABLE: &[u8] = b"raptor_names\0";
-const CHAIN: &[u8] = b"output\0";
+/// The chain is named after the port, so that the port can be read back without parsing the rules.
+const CHAIN_PREFIX: &str = "to_";
 
 /// `NF_INET_LOCAL_OUT`.
 const LOCAL_OUT: u32 = 3;
@@ -42,9 +43,11 @@ pub fn lead(address: Ipv4Addr, port: u16) -> io::Result<()> {
     Netlink::open_filter()?.exchange(&replace(address, port)).map(drop)
 }
 
-/// Whether the rules of [`lead`] are still there.
-pub fn is_intact() -> bool {
-    is_in_force(IPV4, TABLE, PROTOCOLS.len()).unwrap_or(false)
+/// The port that queries are redirected to now, if all rules are there.
+pub fn current_port() -> Option<u16> {
+    let rules = rules_in_force(IPV4, TABLE).ok().filter(|rules| rules.len() == PROTOCOLS.len())?;
+    let chain = str::from_utf8(rules.first()?.attribute(HEADER, 2)?).ok()?;
+    chain.strip_prefix(CHAIN_PREFIX)?.trim_end_matches('\0').parse().ok()
 }
 
 pub fn release() -> io::Result<()> {
@@ -55,7 +58,7 @@ fn replace(address: Ipv4Addr, port: u16) -> Vec<NetlinkRequest> {
     let place = [attribute(1, &number(LOCAL_OUT)), attribute(2, &PRIORITY.to_be_bytes())];
     let chain = NetlinkRequest::new(NEW_CHAIN, CREATE, &IPV4)
         .with(1, TABLE)
-        .with(3, CHAIN)
+        .with(3, &chain_name(port))
         .and(&nest(4, &place))
         .with(7, b"nat\0");
     let mut messages = vec![table(), delete(), table(), chain];
@@ -68,6 +71,10 @@ fn remove() -> Vec<NetlinkRequest> {
     batch(vec![table(), delete()])
 }
 
+fn chain_name(port: u16) -> Vec<u8> {
+    format!("{CHAIN_PREFIX}{port}\0").into_bytes()
+}
+
 fn table() -> NetlinkRequest {
     NetlinkRequest::new(NEW_TABLE, CREATE, &IPV4).with(1, TABLE)
 }
@@ -77,6 +84,7 @@ fn delete() -> NetlinkRequest {
 }
 
 fn rule(address: Ipv4Addr, protocol: u8, port: u16) -> NetlinkRequest {
+    let chain = chain_name(port);
     let protocol_loaded =
         expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(PROTOCOL))]);
     let port = nest(2, &[attribute(1, &port.to_be_bytes())]);
@@ -93,7 +101,7 @@ fn rule(address: Ipv4Addr, protocol: u8, port: u16) -> NetlinkRequest {
     ];
     NetlinkRequest::new(NEW_RULE, CREATE | APPEND, &IPV4)
         .with(1, TABLE)
-        .with(2, CHAIN)
+        .with(2, &chain)
         .and(&nest(4, &expressions))
 }
 

@@ -105,16 +105,16 @@ pub fn get_table(own: Ipv6Addr) -> NetlinkRequest {
 
 /// Whether the table of `own` still filters.
 pub fn is_intact(own: Ipv6Addr) -> io::Result<bool> {
-    is_in_force(IPV6, &table(own), RULES)
+    Ok(rules_in_force(IPV6, &table(own))?.len() == RULES)
 }
 
-/// Whether `table` of the `family` exists, is not dormant, and has this number of `rules`. Other programs
-/// flush or reload the whole ruleset. Fails if this process may not use nftables.
-pub(super) fn is_in_force(family: [u8; 4], table: &[u8], rules: usize) -> io::Result<bool> {
+/// The rules of `table` in the `family`; none if it is missing or dormant. Other programs flush or reload the
+/// whole ruleset. Fails if this process may not use nftables.
+pub(super) fn rules_in_force(family: [u8; 4], table: &[u8]) -> io::Result<Vec<NetlinkResponse>> {
     let requests = [(GET_TABLE, 0), (GET_RULE, ALL)]
         .map(|(kind, flags)| NetlinkRequest::new(kind, flags, &family).with(1, table));
     let answers = match Netlink::open_filter()?.exchange(&requests) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         answers => answers?,
     };
     let of_kind = |kind| {
@@ -123,7 +123,7 @@ pub(super) fn is_in_force(family: [u8; 4], table: &[u8], rules: usize) -> io::Re
     };
     let flags = of_kind(NEW_TABLE).find_map(|answer| answer.attribute(HEADER, 2)?.first_chunk());
     let is_active = flags.is_some_and(|flags| u32::from_be_bytes(*flags) & DORMANT == 0);
-    Ok(is_active && of_kind(NEW_RULE).count() == rules)
+    Ok(of_kind(NEW_RULE).filter(|_| is_active).cloned().collect())
 }
 
 pub fn all_tables() -> NetlinkRequest {

@@ -6,7 +6,7 @@ pub mod server;
 pub mod system_resolver;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -280,7 +280,10 @@ async fn serve(
 async fn keep_redirect(address: Ipv4Addr, port: u16) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !dns_redirect::is_intact()
+        // A saved ruleset has the port of an earlier agent. A port that is in use is of another cluster's.
+        let is_served =
+            |found| found == port || UdpSocket::bind((Ipv4Addr::LOCALHOST, found)).is_err();
+        if !dns_redirect::current_port().is_some_and(is_served)
             && let Err(error) = dns_redirect::lead(address, port)
         {
             tracing::warn!(%error, "the rules that lead DNS queries to the agent are gone");

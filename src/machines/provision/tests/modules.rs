@@ -166,7 +166,11 @@ async fn risky_change_is_confirmed_before_later_modules_use_up_its_time() {
     let mut order = one_module(&world, vec![later]);
     order.modules.insert(0, guarded("test -e \"$RAPTOR_ROOT/rules\""));
     assert_eq!(applied(&world, &order).await, ["guarded/rules", "test/later"]);
+    // An interrupted run has left its change unconfirmed.
+    let mark = world.path("var/lib/raptor/steps/unconfirmed.it");
+    fs::write(&mark, "").unwrap();
     assert!(applied(&world, &order).await.is_empty());
+    assert!(!mark.exists());
 }
 
 #[tokio::test]

@@ -67,6 +67,13 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
         let rules = host.nft("list ruleset");
         if rules.contains("@members drop") { Ok(()) } else { Err(rules) }
     });
+
+    // It loads rules that were saved while an earlier agent ran.
+    let saved = host.nft("list table ip raptor_names");
+    host.sh("systemctl restart raptor.service");
+    wait_for_name(&host, &address);
+    host.nft(&format!("delete table ip raptor_names\n{saved}"));
+    wait_for_name(&host, &address);
     host.sh("systemctl stop raptor.service");
     assert_eq!(host.sh("cat /etc/resolv.conf"), ORIGINAL);
 }
