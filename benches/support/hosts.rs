@@ -49,10 +49,11 @@ pub struct Hosts {
     pub addresses: Vec<String>,
 }
 
-/// The commands that such a host runs.
+/// The commands that such a host runs. Its sshd has the usual algorithms, not the cheap ones of the tests.
 const BOOT: &str = "mkdir -p /run/sshd /root/.ssh; chmod 0700 /root/.ssh
 printf '%s\\n' \"$AUTHORIZED_KEY\" >/root/.ssh/authorized_keys
-rm -f /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
+rm -f /etc/ssh/ssh_host_* /etc/ssh/sshd_config.d/90-tests.conf
+ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
 /usr/sbin/sshd -D -e -o HostKey=/etc/ssh/ssh_host_ed25519_key & wait";
 
 impl Hosts {

@@ -171,6 +171,14 @@ fn members_agree_and_fall_silent_after_losses_splits_restarts_and_restored_disks
 }
 
 #[test]
+fn events_before_and_after_a_restored_disk_are_both_kept_although_they_share_a_number() {
+    let events = ["before", "after"]
+        .map(|id| sign(&Journal::default(), 1, NOW, &content(EventKind::Note, id, 1)));
+    assert_eq!(events[0].header.sequence, events[1].header.sequence);
+    assert_eq!(journal_of(&events).count(), 2);
+}
+
+#[test]
 fn same_events_give_the_same_full_journal_in_any_order() {
     let (mut random, mut events) = (Random(0), Vec::new());
     for author in 1..=32 {
