@@ -40,8 +40,10 @@ impl Site {
         let key = sandbox.path().join("home/.vagrant.d/insecure_private_key");
         let public = sandbox.program("ssh-keygen").args(["-y", "-f"]).arg(key).success().stdout;
         // The label keeps the engine from giving two tests one image, which the first to end would remove.
+        // Vagrant's own SSH library lacks the algorithms to which the tests' image is limited.
         let dockerfile = format!(
             "FROM {}\nLABEL vagrant.image={}\nRUN useradd --create-home --shell /bin/bash vagrant \
+             && rm -f /etc/ssh/sshd_config.d/90-tests.conf \
              && mkdir -p /run/sshd /home/vagrant/.ssh && ssh-keygen -q -A \
              && echo 'vagrant ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/vagrant \
              && echo '{}' >/home/vagrant/.ssh/authorized_keys \
