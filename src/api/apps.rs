@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use raptor_model::gateway::ListenerReport;
 use raptor_model::{
-    Attempt, Fingerprint, LogStream, Name, NodeId, Revision, ServiceSpec, TaskId, Timestamp,
+    Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Revision, ServiceSpec, TaskId,
+    Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
@@ -137,8 +138,25 @@ pub struct ServiceReport {
     pub engine_problems: BTreeSet<String>,
     /// What is wrong, or what it waits for.
     pub note: String,
+    /// None for a server. A job counts as ready unless it is about to run, runs or has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobReport>,
+    /// True if one member has several of its replicas that another could take.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_uneven: bool,
     /// Its tasks.
     pub tasks: Vec<TaskReport>,
+}
+
+/// The last run of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobReport {
+    /// None if it has never run. `unknown` also while the member that runs it does not answer.
+    pub state: Option<JobState>,
+    /// When that run was asked for.
+    pub at: Option<Timestamp>,
+    /// Its five fields of cron, if the clock starts it.
+    pub schedule: Option<String>,
 }
 
 /// Whether a service could run on another member.

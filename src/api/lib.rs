@@ -22,7 +22,7 @@ pub mod watch;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    ANY_ADDRESS, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, LogRecord,
+    ANY_ADDRESS, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, JobReport, LogRecord,
     LogsRequest, MemberReport, MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport,
     TaskAction, TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
 };

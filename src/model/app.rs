@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::identity::NodeId;
+use crate::job::{JobRun, JobTrigger};
 use crate::service::AppSpec;
 use crate::time::Timestamp;
 
@@ -30,9 +31,37 @@ pub struct AppRecord {
     /// The TCP ports that the tasks of each service have open. Files need not name them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, BTreeSet<u16>>,
-    /// The member that has the data of each volume, by the volume's key in the file.
+    /// The services that have tasks which run, and none that is ready.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unready: BTreeMap<String, bool>,
+    /// When it was first deployed. After `service rm`, the same name is another app.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<Timestamp>,
+    /// The member that has each piece of data. The key is the name of a volume on that member, an absolute
+    /// path, a path of the project folder (`./data`), or the name of an exclusive service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, NodeId>,
+    /// The volumes that the file does not name, by their name on their member.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
+    /// What the members said about the absolute paths that services mount.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_paths: BTreeMap<String, HostPathRecord>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<Takeover>,
+    /// By service.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub job_triggers: BTreeMap<String, JobTrigger>,
+    /// By service and slot.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
+    /// By service, the hashes of the commands with which it has ended with status 0. With one of these it is
+    /// a job, although the file does not say so.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub job_commands: BTreeMap<String, BTreeSet<String>>,
+    /// Services that a person has moved since the last deploy. Their replicas are not spread again.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved: BTreeMap<String, bool>,
     /// The members to which a person moves services, while they move.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, NodeId>,
@@ -73,6 +102,16 @@ impl AppRecord {
         self.current_revisions().filter_map(|revision| self.spec(revision))
     }
 
+    /// The takeover, until a revision has become ready. Until then Compose's containers can come back.
+    pub fn pending_takeover(&self) -> Option<&Takeover> {
+        self.takeover.as_ref().filter(|_| self.last_good.is_none())
+    }
+
+    /// True if the first deploy over a Compose app has failed. Then nothing of the app runs or is published.
+    pub fn is_takeover_failed(&self) -> bool {
+        self.pending_takeover().is_some() && self.failed.contains_key(&self.desired)
+    }
+
     /// Also those that are kept for a rollback.
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
         self.revisions.values().filter_map(|stored| stored.spec().ok())
@@ -84,6 +123,39 @@ pub struct Deploy {
     /// The person, as `USER@COMPUTER`.
     pub by: String,
     pub at: Timestamp,
+}
+
+/// A mount such as `/data` without a name, or a `VOLUME` of the image. Each replica has its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnnamedVolume {
+    pub service: String,
+    /// 0 for a global service: it has one such volume on each member, and no entry in
+    /// [`AppRecord::volumes`].
+    pub slot: u32,
+    /// Where it is mounted.
+    pub target: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostPathRecord {
+    /// The members that lack the path although others have it. They run no task that mounts it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub lacking: BTreeSet<NodeId>,
+    /// True if every member that may run its services has answered that it lacks the path. Only then may one
+    /// create it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_new: bool,
+}
+
+/// The Compose app whose data this app has taken over in place.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Takeover {
+    pub node: NodeId,
+    /// The name of the Compose project.
+    pub project: String,
+    /// The project's folder on that member. It stays the person's.
+    pub folder: String,
 }
 
 pub type AppRecords = BTreeMap<String, AppRecord>;

@@ -14,6 +14,7 @@ pub mod hash_key;
 pub mod hook;
 pub mod identity;
 pub mod image;
+pub mod job;
 pub mod json;
 pub mod label;
 pub mod machine;
@@ -30,7 +31,10 @@ pub mod text_decoding;
 pub mod time;
 
 pub use action::{Plan, PlanAction};
-pub use app::{AppRecord, AppRecords, Attempt, Deploy, Fingerprint, Revision, StoredSpec};
+pub use app::{
+    AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, Revision, StoredSpec,
+    Takeover, UnnamedVolume,
+};
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};
 pub use event::{EVENT_SIZE_MAX, Event, EventKind, NewEvent};
@@ -40,6 +44,7 @@ pub use hash_key::HashKey;
 pub use hook::{Hook, HookEvent, Hooks};
 pub use identity::{Challenge, IdentityError, NodeId, SecretKey, Signature, SigningDomain};
 pub use image::ImageReference;
+pub use job::{JobRun, JobState, JobTrigger};
 pub use json::Json;
 pub use label::{Label, Labels, Selectable, Selector};
 pub use machine::{

@@ -48,7 +48,7 @@ pub struct ServiceSpec {
     /// Never run more than one task at once, not even while the network is cut in two.
     #[serde(skip_serializing_if = "is_default")]
     pub exclusive: bool,
-    /// Run as a job at these times (cron, UTC) instead of always.
+    /// Run as a job at these times instead of always.
     #[serde(skip_serializing_if = "is_default")]
     pub schedule: Option<Schedule>,
 
@@ -203,11 +203,11 @@ pub enum ConstraintSubject {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// Five fields of cron, in UTC.
+    /// Five fields of cron.
     pub cron: String,
-    /// Whether a run may begin while the one before it still runs.
+    /// A name of the IANA time zone database; none: UTC.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub overlap: bool,
+    pub timezone: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -386,10 +386,11 @@ pub struct RestartPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartCondition {
-    Never,
-    /// When its exit status is not 0. Holds for services that name no policy: a server comes back, and a job
-    /// that is done stays done.
+    /// The file names no policy: a server comes back when it fails, and a job runs once.
     #[default]
+    Unset,
+    Never,
+    /// When its exit status is not 0.
     OnFailure,
     /// Always (`always`, `unless-stopped`).
     Always,
@@ -511,6 +512,9 @@ pub struct AppSpec {
     /// Its networks by the name that services use.
     #[serde(skip_serializing_if = "is_default")]
     pub networks: BTreeMap<String, NetworkSpec>,
+    /// The SHA-256 of the manifest of its project folder; none if it mounts nothing of it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub manifest: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -528,27 +532,6 @@ pub struct VolumeSpec {
     /// Options of the driver, such as the address of an NFS server.
     #[serde(skip_serializing_if = "is_default")]
     pub driver_options: BTreeMap<String, String>,
-    /// What a new volume contains: the files of the folder beside the Compose file.
-    #[serde(skip_serializing_if = "is_default")]
-    pub initial_files: Vec<CarriedFile>,
-    /// Whom a new volume belongs to; none: as the image says, else root.
-    #[serde(skip_serializing_if = "is_default")]
-    pub owner: Option<FolderOwner>,
-    /// How many other members keep a copy.
-    #[serde(skip_serializing_if = "is_default")]
-    pub copies: u32,
-    /// How often the copies are updated.
-    #[serde(skip_serializing_if = "is_default")]
-    pub copy_interval_ms: Option<u64>,
-}
-
-/// The owner and permissions of a folder. Its files have the same owner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FolderOwner {
-    pub uid: u32,
-    pub gid: u32,
-    /// The permissions of the folder itself.
-    pub mode: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -588,14 +571,6 @@ impl AppSpec {
             })
             .collect()
     }
-
-    /// The SHA-256 of all files that travel with the revision.
-    pub fn carried_files(&self) -> BTreeSet<&str> {
-        let mounted = self.services.values().flat_map(|service| &service.mounts);
-        let mounted = mounted.flat_map(|mount| mount.source.files());
-        let initial = self.volumes.values().flat_map(|volume| &volume.initial_files);
-        mounted.chain(initial).map(|file| file.sha256.as_str()).collect()
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -614,7 +589,7 @@ pub struct Mount {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum MountSource {
     Volume {
-        /// Its key in `AppSpec::volumes`; empty: a new one for each task, which goes with the task.
+        /// Its key in `AppSpec::volumes`; empty: each replica has one of its own.
         name: String,
         /// A folder inside it.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -625,15 +600,25 @@ pub enum MountSource {
         /// An absolute path.
         path: String,
     },
-    /// One file that travels with the revision.
-    File {
-        /// Its content. Its path is empty.
-        file: CarriedFile,
+    /// A file or folder of the app's project folder.
+    Project {
+        /// `.`, `./data` or `../shared`: without `.` or `..` after its first name, and without a last `/`.
+        path: String,
+        /// The hash of what the person has there. Another one replaces the tasks.
+        #[serde(default, skip_serializing_if = "is_default")]
+        digest: String,
+        /// Whether a service writes, or has written, here, above or below. Then it is data of one member.
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_written: bool,
     },
-    /// A folder that travels with the revision.
-    Folder {
-        /// All files in it.
-        files: Vec<CarriedFile>,
+    /// A config whose text is in the Compose file or in a variable.
+    Inline {
+        text: String,
+        mode: u32,
+        #[serde(default, skip_serializing_if = "is_default")]
+        uid: Option<u32>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        gid: Option<u32>,
     },
     Tmpfs {
         /// Its size; 0: the engine's default.
@@ -643,17 +628,6 @@ pub enum MountSource {
         #[serde(default, skip_serializing_if = "is_default")]
         mode: u32,
     },
-}
-
-/// A file from the computer of the person who deployed, stored by its SHA-256.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct CarriedFile {
-    /// Its path below the mounted folder, with `/`; empty for a single file.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub path: String,
-    pub sha256: String,
-    pub size_bytes: u64,
-    pub mode: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -683,28 +657,27 @@ impl Mount {
     pub fn is_local_data(&self) -> bool {
         !self.read_only
             && match &self.source {
-                MountSource::Volume { name, .. } => !name.is_empty(),
+                MountSource::Volume { .. } => true,
+                MountSource::Project { is_written, .. } => *is_written,
                 // Sockets and devices hold no data.
                 MountSource::HostPath { path } => {
                     !["/var/run/", "/run/", "/dev/", "/proc/", "/sys/"]
                         .iter()
                         .any(|prefix| path.starts_with(prefix))
                 }
-                MountSource::File { .. }
-                | MountSource::Folder { .. }
-                | MountSource::Tmpfs { .. } => false,
+                MountSource::Inline { .. } | MountSource::Tmpfs { .. } => false,
             }
     }
 }
 
-impl MountSource {
-    pub fn files(&self) -> &[CarriedFile] {
-        match self {
-            Self::File { file } => std::slice::from_ref(file),
-            Self::Folder { files } => files,
-            Self::Volume { .. } | Self::HostPath { .. } | Self::Tmpfs { .. } => &[],
-        }
-    }
+/// Whether two paths are equal, or one is inside the other. Both are absolute, or as in
+/// [`MountSource::Project`].
+pub fn paths_overlap(one: &str, other: &str) -> bool {
+    let is_inside = |inner: &str, outer: &str| {
+        let rest = inner.strip_prefix(outer.trim_end_matches('/'));
+        rest.is_some_and(|rest| rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../")))
+    };
+    is_inside(one, other) || is_inside(other, one)
 }
 
 #[cfg(test)]

@@ -97,6 +97,7 @@ impl TaskManager {
             preparer,
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
+            records: Arc::clone(&apps.records),
             wake: Arc::new(Notify::new()),
         };
         let mut runtimes = BTreeMap::new();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_model::service::{LifecycleCommand, UpdateOrder};
-use raptor_model::{AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
+use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
 use raptor_runtime::{STOP_GRACE, TaskError};
 use tokio::sync::{Notify, watch};
@@ -50,6 +50,7 @@ pub(super) struct RunnerContext {
     pub(super) preparer: TaskPreparer,
     pub(super) previous_logs: PreviousLogs,
     pub(super) gateway: GatewayLink,
+    pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
     /// Makes the manager publish and report again.
     pub(super) wake: Arc<Notify>,
 }
@@ -287,6 +288,12 @@ impl TaskRunner {
             // `self` keeps the sender.
             let _ = task.changed().await;
         }
+    }
+
+    /// What the document says about the task's app now.
+    fn record(&self) -> AppRecord {
+        let records = self.context.records.borrow();
+        records.as_ref().and_then(|apps| apps.get(self.id.app())).cloned().unwrap_or_default()
     }
 
     fn update(&self, change: impl FnOnce(&mut KnownTask)) {

@@ -1,0 +1,61 @@
+//! Jobs: services that are meant to end. The document says when each must run and what became of its last
+//! run, so that neither depends on a container.
+
+use serde::{Deserialize, Serialize};
+
+use crate::app::Revision;
+use crate::identity::NodeId;
+use crate::time::Timestamp;
+
+/// The request for one run of a job. A later one replaces it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobTrigger {
+    /// When it was made. This also identifies it.
+    pub at: Timestamp,
+    /// It counts only while this revision must run, so a rollback starts no job.
+    pub revision: Revision,
+    /// Whether the job's schedule made it. Then it counts only for a minute.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_scheduled: bool,
+}
+
+/// The last run of one replica of a job. It is written before the task is started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobRun {
+    /// The [`JobTrigger::at`] that it answers; none if the service was not known to be a job.
+    pub trigger: Option<Timestamp>,
+    pub node: NodeId,
+    pub state: JobState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobState {
+    /// Its program has not begun.
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+    /// A person has ended it, or has given up waiting for its outcome.
+    Stopped,
+    /// It has begun, and nobody saw it end.
+    Unknown,
+}
+
+impl JobState {
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Pending | Self::Running)
+    }
+
+    /// Its name in the output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Stopped => "stopped",
+            Self::Unknown => "unknown",
+        }
+    }
+}
