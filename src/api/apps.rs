@@ -1,12 +1,14 @@
 //! Apps with their services, volumes and certificates, as the agent's API shows them.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raptor_model::gateway::ListenerReport;
 use raptor_model::{
     Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Revision, ServiceSpec, TaskId,
     Timestamp,
 };
+use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
 
@@ -89,6 +91,9 @@ pub struct PlanRequest {
     pub revision: Revision,
     /// Its canonical JSON.
     pub json: String,
+    /// The jobs that the deploy would run.
+    #[serde(default)]
+    pub jobs: BTreeSet<String>,
 }
 
 /// `POST /v1/apps/{app}/command`: how to run a program in a task.
@@ -241,7 +246,9 @@ impl ReportedState {
             (_, Traffic::DrainPending | Traffic::Draining | Traffic::Drained) => Self::Draining,
             (TaskState::Ready { .. }, _) => Self::Ready,
             (TaskState::Unready { was_ready: true, .. }, _) => Self::Unhealthy,
-            (TaskState::Starting | TaskState::Unready { .. }, _) => Self::Starting,
+            (TaskState::Starting | TaskState::Held | TaskState::Unready { .. }, _) => {
+                Self::Starting
+            }
         }
     }
 
@@ -290,6 +297,11 @@ pub struct MemberTask {
     pub fingerprint: Fingerprint,
     /// Its state.
     pub condition: TaskState,
+    #[serde(default)]
+    pub program: ProgramState,
+    /// Time since it was ordered, or since the agent started.
+    #[serde(default)]
+    pub age: Duration,
     /// Whether it gets requests.
     pub traffic: Traffic,
     /// How often its program was started again since it last stayed ready.
@@ -318,6 +330,11 @@ pub enum TaskAction {
         /// What the coordinator expects it to run. A member that has another secret or revision waits for the
         /// document.
         fingerprint: Fingerprint,
+    },
+    /// Starts the program of a task that its engine has left stopped.
+    Resume {
+        /// The task.
+        task: TaskId,
     },
     /// Sends no new requests to a task.
     Drain {

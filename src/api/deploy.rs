@@ -53,6 +53,12 @@ pub fn deploy_changes(
     if record.is_none_or(|record| record.node != Some(node)) {
         changes.push(set(app, &["node"], json!(node)));
     }
+    if record.is_none() {
+        changes.push(set(app, &["created_at"], json!(deploy.at)));
+    }
+    if record.is_some_and(|record| !record.moved.is_empty() && record.desired != attempt) {
+        changes.push(DocumentChange::Unset { path: app_path(app, &["moved"]) });
+    }
     // A number in the file counts more than one that was set by hand before.
     for name in record.into_iter().flat_map(|record| record.scale.keys()) {
         if spec.services.get(name).is_none_or(|service| service.replicas != Replicas::Unset) {
@@ -160,6 +166,8 @@ pub enum DeployResult {
     RolledBack,
     /// The first revision did not become ready.
     NotReady,
+    /// The app is as it was, and a job that was named has not succeeded.
+    JobFailed,
     /// All tasks are ready, but a port is open on no member.
     PortTaken,
     /// Somebody deployed something else meanwhile.

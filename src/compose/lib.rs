@@ -77,6 +77,8 @@ pub enum LocalPath {
 pub struct Reading {
     /// The app. It is only complete if nothing was refused.
     pub app: AppSpec,
+    /// Its services that have a profile.
+    pub behind_profile: BTreeSet<String>,
     /// Images to build before the deploy, by service.
     pub builds: BTreeMap<String, Build>,
     /// The bytes that travel with the revision, by their SHA-256.

@@ -102,6 +102,7 @@ impl Reader<'_> {
                 check_name(&mut self.notes, name, node.place);
                 let service = service::read(self, name, node);
                 self.reading.app.services.insert(name.clone(), service);
+                self.reading.behind_profile.extend((!wanted.is_empty()).then(|| name.clone()));
             } else {
                 inactive.insert(name.as_str());
             }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
-    PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder, VolumeSpec,
+    PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder, VolumeSpec,
 };
-use raptor_model::{HashKey, ServiceSpec};
+use raptor_model::{HashKey, Schedule, ServiceSpec};
 
 use crate::fields::{self, Notes};
 use crate::load::join;
@@ -435,29 +435,20 @@ fn health_test(node: &Node, notes: &mut Notes) -> HealthTest {
     }
 }
 
-/// `x-raptor: {schedule: "0 3 * * *", overlap: false, exclusive: true, health: "http:/up"}` at a service.
+/// `x-raptor: {schedule: "0 3 * * *", exclusive: true, health: "http:/up"}` at a service.
 pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
     for (key, advice) in [("x-caddy", "Use `x-ports`"), ("x-pre_deploy", "Use `pre_start`")] {
         if let Some(node) = service.get(key) {
             notes.warn(node.place, format!("`{key}` is ignored"), advice);
         }
     }
-    let known = ["balance", "exclusive", "hash_key", "health", "overlap", "schedule"];
+    let known = ["balance", "exclusive", "hash_key", "health", "schedule", "timezone"];
     let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
         return;
     };
-    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
-    let overlap = flag("overlap");
-    spec.exclusive = flag("exclusive");
+    spec.exclusive = map.get("exclusive").and_then(|node| notes.flag(node)).unwrap_or(false);
     spec.hash_key = hash_key(map, spec, notes);
-    if let Some(node) = map.get("schedule") {
-        let cron = notes.text(node).unwrap_or_default();
-        if cron.split_whitespace().count() != 5 {
-            let advice = "Write minute, hour, day, month and weekday, such as \"0 3 * * *\" (UTC)";
-            notes.refuse(node.place, format!("{cron:?} is not a schedule"), advice);
-        }
-        spec.schedule = Some(Schedule { cron, overlap });
-    }
+    spec.schedule = schedule(map, notes);
     if let Some(node) = map.get("health") {
         match node.text().and_then(|text| text.strip_prefix("http:")) {
             Some(path) if path.starts_with('/') => {
@@ -466,6 +457,23 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             _ => notes.refuse(node.place, "expected `health: \"http:/PATH\"`", ""),
         }
     }
+}
+
+/// `schedule: "0 3 * * *"`, and perhaps `timezone: Europe/Berlin`.
+fn schedule(map: &Map, notes: &mut Notes) -> Option<Schedule> {
+    let zone = map.get("timezone");
+    let Some(node) = map.get("schedule") else {
+        notes.refuse(zone?.place, "`timezone` has no effect by itself", "Add `schedule`");
+        return None;
+    };
+    let schedule =
+        Schedule { cron: notes.text(node)?, timezone: zone.and_then(|zone| notes.text(zone)) };
+    if let Err(reason) = schedule.check() {
+        let advice = "Write minute, hour, day, month and weekday, such as \"0 3 * * *\", and a \
+                      zone such as Europe/Berlin";
+        notes.refuse(node.place, reason, advice);
+    }
+    Some(schedule)
 }
 
 /// `balance: hash`, and perhaps `hash_key: header:X-User`.

@@ -31,6 +31,9 @@ pub struct AppRecord {
     /// The TCP ports that the tasks of each service have open. Files need not name them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, BTreeSet<u16>>,
+    /// The services of which a task has listened on a port. They are servers, however they end.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub servers: BTreeMap<String, bool>,
     /// The services that have tasks which run, and none that is ready.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unready: BTreeMap<String, bool>,

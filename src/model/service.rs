@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::app::Revision;
 use crate::hash_key::HashKey;
 use crate::json::Json;
+use crate::schedule::Schedule;
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
 pub const PORT_VARIABLE: &str = "$PORT";
@@ -201,15 +202,6 @@ pub enum ConstraintSubject {
     Label(String),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// Five fields of cron.
-    pub cron: String,
-    /// A name of the IANA time zone database; none: UTC.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub timezone: Option<String>,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
@@ -271,6 +263,11 @@ impl ServiceSpec {
     /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
+    }
+
+    /// Whether the file itself says how or when a task must show that it is ready.
+    pub fn has_healthcheck(&self) -> bool {
+        self.healthcheck != Healthcheck::default() && self.healthcheck.test != HealthTest::Disabled
     }
 
     /// Whether a task listens on a port of the machine itself, so that two cannot run on one machine.
@@ -675,7 +672,9 @@ impl Mount {
 pub fn paths_overlap(one: &str, other: &str) -> bool {
     let is_inside = |inner: &str, outer: &str| {
         let rest = inner.strip_prefix(outer.trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../")))
+        rest.is_some_and(|rest| {
+            rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../"))
+        })
     };
     is_inside(one, other) || is_inside(other, one)
 }

@@ -32,6 +32,9 @@ pub use process::{ProcessRuntime, ProcessSettings};
 /// How long a program may take to stop if its service says nothing. Compose has the same default.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
+/// Where a container mounts the file without which the engine cannot start it after a boot.
+pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
+
 /// Lines that wait for a slow reader.
 const LOG_QUEUE: usize = 256;
 
@@ -54,6 +57,11 @@ pub trait TaskRuntime: Send + Sync {
 
     /// Starts a task's program, once for each id. After an error it may run all the same.
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError>;
+
+    /// Starts the program of a task that has ended, in the same container. Processes are replaced instead.
+    async fn resume(&self, _id: &TaskId) -> Result<(), TaskError> {
+        Ok(())
+    }
 
     /// Stops a task, and waits until it has ended. After `grace` its whole process group is killed. The
     /// task and its log stay.

@@ -273,6 +273,8 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
         ready: 0,
         replicas: 0,
         kind: ServiceKind::of(&spec),
+        job: None,
+        is_uneven: false,
         published: Vec::new(),
         hash_key: spec.hash_key.as_ref().map(ToString::to_string),
         unpublished: Vec::new(),

@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use raptor_api::{AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskReport};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Fingerprint, Name, NodeId, Revision, ServiceSpec,
+    AppRecord, AppRecords, AppSpec, Fingerprint, JobState, Name, NodeId, Revision, ServiceSpec,
 };
+use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
+use raptor_sys::clock::wall_clock;
 
 use crate::secrets::Vault;
+use crate::services::jobs;
 use crate::services::publish::{OPEN_PORTS_MAX, published};
 
 /// By name.
@@ -71,8 +74,23 @@ impl KnownApp {
         target.map(|target| target.fingerprint.clone()).unwrap_or_default()
     }
 
-    /// The revision that must run, whose ports are published. None if this version cannot read it.
+    pub(super) fn is_job(&self, revision: &Revision, service: &str) -> bool {
+        let target = self.targets.get(revision).and_then(|services| services.get(service));
+        target.is_some_and(|target| target.job.is_some())
+    }
+
+    /// The last good revision, while another is on its way. What it publishes must still work.
+    pub(super) fn replaced_spec(&self) -> Option<&Arc<AppSpec>> {
+        let good = self.specs.get(self.record.last_good.as_ref()?)?;
+        self.target_spec().filter(|target| !Arc::ptr_eq(target, good)).map(|_| good)
+    }
+
+    /// The revision that must run, whose ports are published. None if this version cannot read it, or if
+    /// Compose gets the ports back.
     pub(super) fn target_spec(&self) -> Option<&Arc<AppSpec>> {
+        if self.record.is_takeover_failed() {
+            return None;
+        }
         let has_failed = self.record.failed.contains_key(&self.record.desired);
         let good = self.record.last_good.as_ref().filter(|_| has_failed);
         let good = good.and_then(|good| self.specs.get(good));
@@ -85,14 +103,21 @@ impl KnownApp {
         members: &KnownReports,
         is_member_missing: bool,
     ) -> AppView {
-        let tasks =
-            tasks_of(name, members).map(|(node, member, task)| self.task(node, member, task));
+        // Slot 0 is a one-off task of `service run`, which belongs to its caller.
+        let tasks = tasks_of(name, members)
+            .filter(|(.., task)| task.report.id.slot() > 0)
+            .map(|(node, member, task)| self.task(node, member, task));
         AppView {
             name: name.to_owned(),
             home: self.record.node,
             volumes: self.record.volumes.clone(),
             moves: self.record.moves.clone(),
             is_member_missing,
+            is_quiet: false,
+            takeover: self.record.pending_takeover().map(|takeover| takeover.node),
+            stopped: self.record.stopped.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
+            job_triggers: jobs::triggers(&self.record, wall_clock()),
+            job_runs: jobs::runs(&self.record),
             desired: self.record.desired.clone(),
             last_good: self.record.last_good.clone(),
             failed: self.record.failed.keys().cloned().collect(),
@@ -116,6 +141,8 @@ impl KnownApp {
             restarts: task.failures,
             holds: target.map(|target| target.holds.clone()).unwrap_or_default(),
             problem: problem.clone(),
+            program: task.program,
+            age: task.age + member.age,
         }
     }
 
@@ -160,7 +187,7 @@ impl KnownApp {
             tasks_of(app, members).filter(|(.., task)| task.report.id.service() == service)
         {
             tasks.push(task_report(member, task));
-            if task.fingerprint != fingerprint {
+            if task.fingerprint != fingerprint || task.report.id.slot() == 0 {
                 // It is listed, and says nothing about the revision that is on its way.
                 continue;
             }
@@ -170,6 +197,20 @@ impl KnownApp {
                 problem.get_or_insert_with(|| task.report.problem.clone());
             }
         }
+        let replicas = plan.replicas.get(service).copied().unwrap_or_default();
+        let target = self.targets.get(&plan.revision).and_then(|services| services.get(service));
+        let job = self.is_job(&plan.revision, service);
+        let job = job.then(|| jobs::report(&self.record, service, spec, members));
+        if let Some(job) = &job {
+            let is_due = plan.waiting.iter().any(|waiting| waiting.service == service);
+            let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));
+            ready = if is_done && !is_due { replicas } else { 0 };
+            problem = problem.filter(|_| !is_done);
+        }
+        let kind = match ServiceKind::of(spec) {
+            ServiceKind::Free if target.is_some_and(ServiceTarget::is_bound) => ServiceKind::Pinned,
+            kind => kind,
+        };
         let (places, unpublished) = places(app, service, spec, members);
         let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
         let mut notes: Vec<String> =
@@ -178,8 +219,10 @@ impl KnownApp {
         ServiceReport {
             service: service.to_owned(),
             ready,
-            replicas: plan.replicas.get(service).copied().unwrap_or_default(),
-            kind: ServiceKind::of(spec),
+            replicas,
+            kind,
+            job,
+            is_uneven: plan.uneven.contains(service),
             published: places,
             hash_key: spec.hash_key.as_ref().map(ToString::to_string),
             unpublished,
@@ -216,12 +259,12 @@ fn tasks_of<'a>(
     members.iter().flat_map(of_member)
 }
 
-/// The TCP ports that the ready tasks of each service have open, but for those that the system chose.
+/// The TCP ports that the running tasks of each service have open, but for those that the system chose.
 pub(super) fn open_ports(app: &str, members: &KnownReports) -> BTreeMap<String, BTreeSet<u16>> {
     let mut ports: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     for (.., task) in tasks_of(app, members) {
-        let is_ready = matches!(task.condition, TaskState::Ready { .. });
-        let fixed = task.ports.iter().filter(|port| is_ready && **port < FIRST_CHOSEN_PORT);
+        let is_running = task.program == ProgramState::Running && task.report.id.slot() > 0;
+        let fixed = task.ports.iter().filter(|port| is_running && **port < FIRST_CHOSEN_PORT);
         let fixed: BTreeSet<u16> = fixed.take(OPEN_PORTS_MAX).copied().collect();
         if !fixed.is_empty() {
             ports.entry(task.report.id.service().to_owned()).or_default().extend(fixed);
@@ -254,6 +297,8 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         ready: 0,
         replicas: 0,
         kind: ServiceKind::Free,
+        job: None,
+        is_uneven: false,
         published: Vec::new(),
         hash_key: None,
         unpublished: Vec::new(),

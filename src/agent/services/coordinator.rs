@@ -19,9 +19,10 @@ use raptor_model::{
     AppRecord, AppRecords, Attempt, EventKind, FieldPath, HookEvent, Moment, NodeId, Revision,
     Status,
 };
-use raptor_planner::services::plan::{MemberViews, plan_all, successor, with_load};
-use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
+use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, successor, with_load};
+use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
 use raptor_store::document::APPS;
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -33,6 +34,7 @@ use crate::services::app::{
 };
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
+use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 
@@ -60,6 +62,12 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a member was lost, no deploy is called failed for this long: what it needs may be away.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
+/// Replicas are spread again when the members and the app's tasks have not changed for this long.
+const QUIET_TIME: Duration = Duration::from_secs(30);
+
+/// For so long, connections wait for a task to become ready. Then they go to one that only runs.
+const UNREADY_TIME: Duration = Duration::from_secs(2);
+
 const NEWS_QUEUE: usize = 256;
 
 /// Each agent has one. It sleeps unless its member is chosen.
@@ -81,6 +89,8 @@ struct Term {
     /// By app, the last lines of the task because of which its last attempt failed.
     failure_logs: BTreeMap<String, Vec<String>>,
     prefetches: BTreeMap<String, Prefetch>,
+    /// By app, when its last plan had steps.
+    busy_at: BTreeMap<String, Moment>,
     futures: JoinSet<()>,
     news: mpsc::Sender<News>,
     news_queue: mpsc::Receiver<News>,
@@ -211,7 +221,9 @@ impl Coordinator {
         }
         let mut views = BTreeMap::new();
         for (name, app) in &term.known {
-            views.insert(name.clone(), app.view(name, &reports, is_member_missing(app, seen)));
+            let view = app.view(name, &reports, is_member_missing(app, seen));
+            views
+                .insert(name.clone(), AppView { is_quiet: term.is_quiet(now, name, seen), ..view });
         }
         let mut plans = plan_all(&views, &members);
         if term.awaits_report(now, SLOW_REPORT_TIMEOUT) {
@@ -224,11 +236,20 @@ impl Coordinator {
         let mut wait = IDLE_INTERVAL;
         for (name, plan) in &mut plans {
             wait = wait.min(interval(&views[name], plan));
+            if !plan.steps.is_empty() {
+                term.busy_at.insert(name.clone(), now);
+            }
             self.decide(term, &views[name], plan, &reports, &mut decisions);
         }
         self.report(term, &plans, &reports);
-        // Where data is must be known before a task creates it.
-        self.write(decisions).await;
+        // Where data is must be known before a task creates it, and a job's run before it begins.
+        if !self.write(decisions).await {
+            for plan in
+                plans.values_mut().filter(|it| !it.volumes.is_empty() || !it.job_runs.is_empty())
+            {
+                plan.steps.retain(|step| !matches!(step, Step::Start { .. }));
+            }
+        }
         self.order(term, &plans).await;
         for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
             term.prefetch(name, &views, &members, &self.link);
@@ -251,13 +272,16 @@ impl Coordinator {
             // The attempt has failed, whatever its tasks do while the log is read.
             plan.steps.clear();
             plan.volumes.clear();
+            plan.job_runs.clear();
             (plan.is_complete, plan.is_settled) = (false, false);
         }
         let known = &term.known[app];
         let mut placed =
             placed(app, &known.record, &plan.volumes, &nodes(view), &open_ports(app, reports));
         placed.extend(changed_slots(known, view));
+        placed.extend(changed_unready(&known.record, view));
         decisions.add(format!("place {app}"), placed);
+        decisions.add(format!("jobs of {app}"), jobs::changes(known, view, plan, wall_clock()));
         for step in &plan.steps {
             tracing::info!(app = app.as_str(), ?step, "app: step");
             match step {
@@ -278,7 +302,10 @@ impl Coordinator {
                         term.futures.spawn(read_failure_log(link, app.clone(), task, node, news));
                     }
                 }
-                Step::Start { .. } | Step::Drain { .. } | Step::Stop { .. } => {}
+                Step::Start { .. }
+                | Step::Resume { .. }
+                | Step::Drain { .. }
+                | Step::Stop { .. } => {}
             }
         }
         if term.failures.get(app).is_some_and(|failure| failure.lines.is_some())
@@ -312,10 +339,11 @@ impl Coordinator {
         });
     }
 
-    /// Writes, and waits until the change is seen here: otherwise the next plan would repeat it.
-    async fn write(&self, Decisions { notes, changes, events }: Decisions) {
+    /// Writes, and waits until the change is seen here: otherwise the next plan would repeat it. False if
+    /// it is not stored.
+    async fn write(&self, Decisions { notes, changes, events }: Decisions) -> bool {
         if changes.is_empty() {
-            return;
+            return true;
         }
         let mut records = self.apps.records.subscribe();
         match self.link.write(WriteRequest { note: notes.join("; "), changes }).await {
@@ -324,8 +352,12 @@ impl Coordinator {
                     self.link.record(kind, &app, text, error);
                 }
                 let _ = timeout(ARRIVAL_TIMEOUT, records.changed()).await;
+                true
             }
-            Err(error) => tracing::warn!(%error, "the state of an app cannot be written"),
+            Err(error) => {
+                tracing::warn!(%error, "the state of an app cannot be written");
+                false
+            }
         }
     }
 
@@ -361,6 +393,7 @@ impl Term {
             failures: BTreeMap::new(),
             failure_logs: BTreeMap::new(),
             prefetches: BTreeMap::new(),
+            busy_at: BTreeMap::new(),
             futures: JoinSet::new(),
             news,
             news_queue,
@@ -371,6 +404,12 @@ impl Term {
     fn awaits_report(&self, now: Moment, limit: Duration) -> bool {
         let mut members = self.members.values();
         members.any(|member| member.report.is_none() && now.since(member.since) < limit)
+    }
+
+    fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
+        let arrivals = self.members.values().map(|member| &member.since);
+        arrivals.chain(self.busy_at.get(app)).all(|at| now.since(*at) >= QUIET_TIME)
+            && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
     }
 
     fn has_tasks(&self) -> bool {
@@ -439,6 +478,7 @@ impl Term {
         }
         self.serials.retain_apps(|app| records.contains_key(app));
         self.failures.retain(|app, _| records.contains_key(app));
+        self.busy_at.retain(|app, _| records.contains_key(app));
         self.failure_logs.retain(|app, _| records.contains_key(app));
         self.prefetches.retain(|app, _| records.contains_key(app));
     }
@@ -456,6 +496,9 @@ impl Term {
                     fingerprint: self.known.get(app)?.fingerprint(revision, service),
                 };
                 Some((*node, action))
+            }
+            Step::Resume { task, node } => {
+                Some((*node, TaskAction::Resume { task: task.parse().ok()? }))
             }
             Step::Drain { task, node } => {
                 Some((*node, TaskAction::Drain { task: task.parse().ok()? }))
@@ -566,6 +609,7 @@ fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
     // Without a revision, the document lacks it or this version cannot read it.
     let is_changing = !plan.revision.is_empty()
         && (!plan.steps.is_empty()
+            || !plan.job_runs.is_empty()
             || view.is_attempt()
             || view.tasks.iter().any(TaskView::is_ending));
     if is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL }
@@ -605,6 +649,25 @@ pub(super) fn placed(
         changes.push(set(&["ports", service], json!(ports)));
     }
     changes
+}
+
+/// The changes for services whose tasks run while none is ready.
+fn changed_unready(record: &AppRecord, view: &AppView) -> Vec<DocumentChange> {
+    let is_late = |task: &&TaskView| {
+        matches!(task.state, TaskState::Unready { lasted, .. } if lasted >= UNREADY_TIME)
+            && task.program == ProgramState::Running
+    };
+    let mut unready: BTreeSet<&String> =
+        view.tasks.iter().filter(is_late).map(|it| &it.service).collect();
+    for task in view.tasks.iter().filter(|task| task.is_serving()) {
+        unready.remove(&task.service);
+    }
+    let path = |service: &String| path(&view.name, &["unready", service]);
+    let over = record.unready.keys().filter(|service| !unready.contains(service));
+    let new = unready.iter().filter(|service| !record.unready.contains_key(**service));
+    over.map(|service| DocumentChange::Unset { path: path(service) })
+        .chain(new.map(|service| DocumentChange::Set { path: path(service), value: json!(true) }))
+        .collect()
 }
 
 /// The changes for the slots of services with `balance: hash`. Other services cost no such writes.
@@ -651,6 +714,16 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
     }
     for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
         changes.push(unset(&["deploys", attempt]));
+    }
+    let has_service = |name: &&String| {
+        let service = name.split(".pre-start-").next().unwrap_or(name);
+        kept.iter().filter_map(|it| record.spec(it)).any(|spec| spec.services.contains_key(service))
+    };
+    for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
+        if !runs.values().any(|run| run.state.is_active()) {
+            changes
+                .extend(["job_runs", "job_triggers", "job_commands"].map(|it| unset(&[it, job])));
+        }
     }
     for attempt in record.failed.keys() {
         // Earlier failures of this revision are over.

@@ -13,10 +13,13 @@ use raptor_api::{
     ReportedState, TaskAction,
 };
 use raptor_model::gateway::GatewayStatus;
-use raptor_model::{AppRecord, AppRecords, Attempt, ClusterId, LogQuery, Moment, NodeId};
+use raptor_model::{
+    AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId,
+};
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, dry_run};
 use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
+use raptor_sys::clock::wall_clock;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
@@ -111,6 +114,14 @@ impl AppsHandle {
         record.desired = Attempt::new(&request.revision, 1);
         record.failed.remove(&record.desired);
         record.revisions.insert(request.revision.clone(), request.json.as_str().into());
+        for job in &request.jobs {
+            let revision = request.revision.clone();
+            record.job_triggers.insert(
+                job.clone(),
+                JobTrigger { at: wall_clock(), revision, is_scheduled: false },
+            );
+            record.stopped.remove(job);
+        }
         let known = KnownApp::read(&record, vault, None);
         if !known.specs.contains_key(&request.revision) {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));

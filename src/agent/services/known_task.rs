@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use raptor_api::{MemberReport, MemberTask, ReportedState, TaskReport};
 use raptor_model::gateway::ListenerReport;
-use raptor_model::service::{DependencyCondition, HealthTest, RestartCondition};
+use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::{
     AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, TaskExit, TaskId, TaskPhase,
     TaskStatus,
 };
+use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
@@ -42,6 +43,8 @@ pub(super) struct KnownTask {
     readiness_port: Option<u16>,
     /// When its runtime starts it again, without a limit.
     comes_back: RestartCondition,
+    pub(super) is_job: bool,
+    created: Moment,
 
     // What its runner must do.
     /// The names that lead to the gateway. It is not created before they are known.
@@ -49,6 +52,7 @@ pub(super) struct KnownTask {
     /// The first table of the gateway in which it drains.
     pub(super) drain_table: Option<u64>,
     pub(super) is_stopping: bool,
+    pub(super) must_resume: bool,
 
     // How far its runner is.
     pub(super) is_starting: bool,
@@ -87,9 +91,12 @@ impl KnownTask {
             app: None,
             readiness_port: None,
             comes_back: RestartCondition::Never,
+            is_job: false,
+            created: now,
             hosts: None,
             drain_table: None,
             is_stopping: false,
+            must_resume: false,
             is_starting: true,
             stage: String::new(),
             start_error: None,
@@ -115,13 +122,11 @@ impl KnownTask {
         task
     }
 
-    pub(super) fn set_app(&mut self, app: &Arc<AppSpec>) {
+    pub(super) fn set_app(&mut self, app: &Arc<AppSpec>, is_job: bool) {
         let name = self.id.service();
         let Some(service) = app.services.get(name) else { return };
-        let mut dependents = app.services.values().filter_map(|other| other.depends_on.get(name));
-        let runs_once =
-            dependents.any(|need| need.condition == DependencyCondition::CompletedSuccessfully);
-        if service.restart.max_attempts.is_none() && !runs_once {
+        self.is_job = is_job;
+        if service.restart.max_attempts.is_none() && !is_job {
             self.comes_back = service.restart.condition;
         }
         self.readiness_port =
@@ -145,6 +150,10 @@ impl KnownTask {
         if self.traffic == Traffic::Open {
             self.traffic = Traffic::Draining;
         }
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.must_resume = true;
     }
 
     pub(super) fn stop(&mut self) {
@@ -215,15 +224,13 @@ impl KnownTask {
             return TaskState::Stopping;
         }
         if let Some(TaskPhase::Exited { exit }) = phase {
-            // Nobody saw how it ended: it has failed.
-            let exit_code = exit.code.unwrap_or(255);
-            return match self.comes_back {
-                RestartCondition::OnFailure if exit_code == 0 && exit.reason.is_none() => {
-                    TaskState::Ended { exit_code }
-                }
-                RestartCondition::Never => TaskState::Ended { exit_code },
-                // The engine gave up, such as when it could not start the container after a reboot.
-                _ => TaskState::Unready { lasted, was_ready: true, has_failed: true },
+            return if self.has_ended_for_good(exit) {
+                TaskState::Ended { exit_code: exit.code.unwrap_or(EXIT_UNKNOWN) }
+            } else if self.runtime == RuntimeKind::Docker && self.start_error.is_none() {
+                // The same container goes on, with the files that it has outside of volumes.
+                TaskState::Held
+            } else {
+                TaskState::Unready { lasted, was_ready: true, has_failed: true }
             };
         }
         if self.is_ready {
@@ -243,6 +250,29 @@ impl KnownTask {
         TaskState::Unready { lasted, was_ready: self.was_ready, has_failed }
     }
 
+    fn has_ended_for_good(&self, exit: &TaskExit) -> bool {
+        // A boot is none of its attempts.
+        let has_attempts = !self.is_job
+            && self.service().is_some_and(|it| it.restart.condition != RestartCondition::Never);
+        match self.comes_back {
+            RestartCondition::Never => {
+                exit.code.is_some() || !has_attempts || self.runtime == RuntimeKind::Process
+            }
+            RestartCondition::Unset | RestartCondition::OnFailure => {
+                exit.code == Some(0) && exit.reason.is_none()
+            }
+            RestartCondition::Always => false,
+        }
+    }
+
+    fn program(&self) -> ProgramState {
+        match &self.status {
+            Some(TaskStatus { phase: TaskPhase::Running, .. }) => ProgramState::Running,
+            Some(TaskStatus { started_at: Some(_), .. }) => ProgramState::Exited,
+            _ => ProgramState::NotBegun,
+        }
+    }
+
     fn report(&self, now: Moment) -> MemberTask {
         let (status, state) = (self.status.as_ref(), self.state(now));
         MemberTask {
@@ -258,6 +288,8 @@ impl KnownTask {
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,
+            program: self.program(),
+            age: now.since(self.created),
             traffic: self.traffic,
             failures: self.failures(),
             ports: status.into_iter().flat_map(|status| status.addresses.keys().copied()).collect(),
@@ -453,6 +485,8 @@ mod tests {
         task.observe(now, status(0, TaskPhase::Exited { exit }));
         assert_eq!(task.state(now), TaskState::Ended { exit_code: 128 });
         task.comes_back = RestartCondition::OnFailure;
-        assert!(matches!(task.state(now), TaskState::Unready { was_ready: true, .. }));
+        assert_eq!(task.state(now), TaskState::Held);
+        task.start_error = Some("no such file".to_owned());
+        assert!(matches!(task.state(now), TaskState::Unready { has_failed: true, .. }));
     }
 }

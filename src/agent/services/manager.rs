@@ -25,7 +25,7 @@ use crate::services::gateway::GatewayLink;
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
-use crate::services::publish::{Publisher, listeners};
+use crate::services::publish::{Publisher, listeners, merge_listeners};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
@@ -310,6 +310,7 @@ impl TaskManager {
                         self.start(id, spec, revision, fingerprint);
                     }
                 }
+                TaskAction::Resume { task } => self.change(&task, KnownTask::resume),
                 TaskAction::Drain { task } => self.change(&task, KnownTask::drain),
                 TaskAction::Stop { task } => self.change(&task, KnownTask::stop),
             }
@@ -357,8 +358,9 @@ impl TaskManager {
         fingerprint: Fingerprint,
     ) {
         let Some(kind) = app.services.get(id.service()).map(RuntimeKind::of) else { return };
+        let is_job = self.known.get(id.app()).is_some_and(|it| it.is_job(&revision, id.service()));
         let mut task = KnownTask::new(self.apps.clock.now(), id, kind, revision, fingerprint);
-        task.set_app(&app);
+        task.set_app(&app, is_job);
         if kind == RuntimeKind::Process {
             // It is in no network, and so waits for neither Docker nor the gateway.
             task.hosts = Some(BTreeMap::new());
@@ -411,7 +413,8 @@ impl TaskManager {
     fn publish(&mut self) -> u64 {
         let now = self.apps.clock.now();
         let mut by_app: BTreeMap<&str, Vec<KnownTask>> = BTreeMap::new();
-        for (id, task) in &self.tasks {
+        // A one-off task, in slot 0, finds the services and takes no requests.
+        for (id, task) in self.tasks.iter().filter(|(id, _)| id.slot() > 0) {
             by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
         }
         let mut table = Vec::new();
@@ -420,11 +423,18 @@ impl TaskManager {
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
             let (record, me, socket) = (&known.record, self.me, &self.socket);
             let publisher = Publisher { app, tasks, now, record, me, socket };
-            table.extend(listeners(&publisher));
-            // Containers look for names only where they run.
-            if !tasks.is_empty() {
-                table.extend(self.names.listeners(&publisher));
-            }
+            let mut listeners_of = |publisher: &Publisher<'_>| {
+                let mut found = listeners(publisher);
+                // Containers look for names only where they run.
+                if has_tasks(&self.tasks, name) {
+                    found.extend(self.names.listeners(publisher));
+                }
+                found
+            };
+            let new = listeners_of(&publisher);
+            let old =
+                known.replaced_spec().map(|app| listeners_of(&Publisher { app, ..publisher }));
+            table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
         self.context.gateway.publish(table, self.apps.dead_members.borrow().clone())
     }
@@ -498,6 +508,6 @@ fn describe(task: &mut KnownTask, known: &KnownApps) {
         && let Some(app) = known.get(task.id.app())
         && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))
     {
-        task.set_app(spec);
+        task.set_app(spec, app.is_job(app.revision_of_task(&task.revision), task.id.service()));
     }
 }

@@ -5,10 +5,12 @@
 //! and ends with it. The tasks themselves outlive the agent.
 
 mod app;
+mod boot_marker;
 mod coordinator;
 mod gateway;
 mod handle;
 mod hooks;
+mod jobs;
 mod known_task;
 mod logs;
 mod manager;

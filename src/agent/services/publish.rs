@@ -11,7 +11,7 @@ use raptor_model::gateway::{
     ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
 };
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
-use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
 use raptor_planner::services::{TaskState, Traffic};
 
 use crate::services::known_task::KnownTask;
@@ -30,6 +30,8 @@ pub(super) enum ListenerKey<'a> {
     Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
     /// Takes streams from other members.
     Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    /// The same for tasks that run, while none is ready.
+    Running { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
     /// The same for one replica of a service with `balance: hash`.
     Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
     /// Answers containers under the service's name.
@@ -56,6 +58,9 @@ impl fmt::Display for ListenerKey<'_> {
             }
             Self::Internal { app, service, port, protocol } => {
                 formatter.write_str(&service_port(app, service, port, protocol))
+            }
+            Self::Running { app, service, port, protocol } => {
+                write!(formatter, "{}/running", service_port(app, service, port, protocol))
             }
             Self::Slot { app, service, port, slot } => {
                 write!(formatter, "{}/{slot}", service_port(app, service, port, Protocol::Http))
@@ -96,7 +101,11 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
             );
             for (port, protocol) in asked_for {
                 let key = ListenerKey::Internal { app, service: name, port, protocol };
-                listeners.push(internal(key, protocol, publisher.own_route(name, port)));
+                listeners.push(internal(key, protocol, publisher.own_route(name, port, false)));
+                if publisher.record.unready.contains_key(name) {
+                    let key = ListenerKey::Running { app, service: name, port, protocol };
+                    listeners.push(internal(key, protocol, publisher.own_route(name, port, true)));
+                }
             }
         }
         if service.hash_key.is_some() {
@@ -111,6 +120,55 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
         }
     }
     listeners
+}
+
+/// The listeners while the revision of `new` replaces that of `old`. Whatever the old one publishes works
+/// until the new one is accepted.
+pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec<Listener> {
+    let is_http = |it: &Listener| matches!(it.protocol, Protocol::Http | Protocol::Https);
+    let has_same_socket = |one: &Listener, other: &Listener| {
+        one.port.is_some()
+            && one.port == other.port
+            && (one.protocol == Protocol::Udp) == (other.protocol == Protocol::Udp)
+            && (one.address == other.address
+                || one.network.is_none()
+                    && other.network.is_none()
+                    && (one.address.is_unspecified() || other.address.is_unspecified()))
+    };
+    let entry = |it: &Listener| {
+        (
+            it.address,
+            it.protocol,
+            it.routes.first().map(|route| (route.host.clone(), route.path.clone())),
+        )
+    };
+    let mut kept = Vec::new();
+    for listener in old {
+        let is_same = |other: &&mut Listener| {
+            other.name == listener.name
+                || (has_same_socket(other, &listener) && entry(other) == entry(&listener))
+        };
+        if let Some(same) = new.iter_mut().find(is_same) {
+            // The service has another name or port, and both answer.
+            for (route, old) in same.routes.iter_mut().zip(listener.routes) {
+                for backend in old.backends {
+                    if !route.backends.contains(&backend) {
+                        route.backends.push(backend);
+                    }
+                }
+            }
+        } else {
+            // Only routes of HTTP can share a socket.
+            let shares = |other: &Listener| {
+                is_http(other)
+                    && (other.address, other.protocol) == (listener.address, listener.protocol)
+            };
+            new.retain(|other| !has_same_socket(other, &listener) || shares(other));
+            kept.push(listener);
+        }
+    }
+    new.extend(kept);
+    new
 }
 
 /// Whether containers find the service at the gateway.
@@ -136,11 +194,23 @@ impl Publisher<'_> {
         ports
     }
 
-    /// The way to the tasks of a service, wherever they are.
-    pub(super) fn route(&self, service: &str, port: u16, protocol: Protocol) -> Route {
-        let mut route = self.own_route(service, port);
-        let name =
-            ListenerKey::Internal { app: &self.app.name, service, port, protocol }.to_string();
+    /// The way to the tasks of a service, wherever they are. With `or_running`, tasks that only run are
+    /// taken while none is ready.
+    pub(super) fn route(
+        &self,
+        service: &str,
+        port: u16,
+        protocol: Protocol,
+        or_running: bool,
+    ) -> Route {
+        let (app, takes_running) =
+            (&self.app.name, or_running && self.record.unready.contains_key(service));
+        let mut route = self.own_route(service, port, takes_running);
+        let name = if takes_running {
+            ListenerKey::Running { app, service, port, protocol }.to_string()
+        } else {
+            ListenerKey::Internal { app, service, port, protocol }.to_string()
+        };
         let others =
             self.record.nodes.get(service).into_iter().flatten().filter(|node| **node != self.me);
         route.backends.extend(others.map(|node| member(*node, &name, self.socket)));
@@ -148,11 +218,11 @@ impl Publisher<'_> {
     }
 
     /// The way to the tasks of this member.
-    fn own_route(&self, service: &str, port: u16) -> Route {
+    fn own_route(&self, service: &str, port: u16, takes_running: bool) -> Route {
         let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
-        let backends =
-            tasks.filter_map(|task| backend(self.now, task, own_port(task, ports, port)));
+        let backends = tasks
+            .filter_map(|task| backend(self.now, task, own_port(task, ports, port), takes_running));
         self.route_to(service, backends.collect())
     }
 
@@ -169,7 +239,7 @@ impl Publisher<'_> {
         for task in self.tasks.iter().filter(|task| task.id.service() == service) {
             let first = slots.entry(task.id.slot()).or_default();
             if first.is_none() {
-                *first = backend(self.now, task, own_port(task, ports, port))
+                *first = backend(self.now, task, own_port(task, ports, port), false)
                     .filter(|backend| backend.state == BackendState::Ready);
             }
         }
@@ -200,7 +270,9 @@ impl Publisher<'_> {
 
     fn published(&self, service: &str, port: &PublishedPort) -> Listener {
         let protocol = protocol(port);
-        let mut route = self.route(service, port.target, protocol);
+        // Only a health check in the file keeps visitors away from the last task.
+        let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
+        let mut route = self.route(service, port.target, protocol, !is_checked);
         if let Some(http) = &port.http {
             route.hashing = self.hashing(service, port.target);
             route.host = Some(http.host.clone()).filter(|host| !host.is_empty());
@@ -271,9 +343,12 @@ fn own_port(task: &KnownTask, published: &[PublishedPort], port: u16) -> u16 {
     changed.map_or(port, |own| own.target)
 }
 
-fn backend(now: Moment, task: &KnownTask, port: u16) -> Option<Backend> {
+fn backend(now: Moment, task: &KnownTask, port: u16, takes_running: bool) -> Option<Backend> {
     let state = match task.traffic {
         Traffic::Open if matches!(task.state(now), TaskState::Ready { .. }) => BackendState::Ready,
+        Traffic::Open if takes_running && task.phase() == Some(&TaskPhase::Running) => {
+            BackendState::Ready
+        }
         Traffic::Open => return None,
         Traffic::DrainPending | Traffic::Draining | Traffic::Drained => BackendState::Draining,
     };
@@ -321,7 +396,7 @@ pub(super) fn published(
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::{Health, TaskPhase, TaskStatus};
+    use raptor_model::{Health, TaskStatus};
     use raptor_runtime::RuntimeKind;
 
     use super::*;

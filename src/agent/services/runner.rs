@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::service::{LifecycleCommand, UpdateOrder};
+use raptor_model::service::{LifecycleCommand, RestartCondition, UpdateOrder};
 use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
 use raptor_runtime::{STOP_GRACE, TaskError};
@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::exec::process;
+use crate::services::boot_marker;
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
@@ -116,6 +117,12 @@ impl TaskRunner {
         let joined = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
         let outcome = joined.unwrap_or_else(|error| Err(error.to_string()));
         let mut spec = outcome.map_err(StepAbort::Failed)?;
+        // A job runs again only if its file asks for that after a failure.
+        if self.task.borrow().is_job
+            && spec.service.restart.condition != RestartCondition::OnFailure
+        {
+            spec.service.restart.condition = RestartCondition::Never;
+        }
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
@@ -136,11 +143,37 @@ impl TaskRunner {
     /// A stop waits for each of the two calls: the engine would finish a call that was dropped, after the
     /// task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
-        self.watch.runtime.create(spec).await?;
+        self.create(spec).await?;
         if self.task.borrow().is_stopping {
             return Err(StepAbort::Stopped);
         }
         Ok(self.watch.runtime.start(spec).await?)
+    }
+
+    async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
+        let is_job = self.task.borrow().is_job;
+        if let Some(option) = boot_marker::option(spec, is_job) {
+            let mut marked = spec.clone();
+            marked.service.engine_options.push(option);
+            match self.watch.runtime.create(&marked).await {
+                // The engine sees other files than the agent, as that of Docker Desktop does.
+                Err(error) if explain(&error).contains("raptor-boot") => {}
+                created => return created,
+            }
+        }
+        self.watch.runtime.create(spec).await
+    }
+
+    /// Starts the program again each time that the coordinator says so.
+    async fn resume(&self) {
+        loop {
+            self.wait_for(|task| task.must_resume.then_some(())).await;
+            boot_marker::create();
+            let resumed = self.watch.runtime.resume(&self.id).await;
+            self.watch.status(&self.id).await;
+            let error = resumed.err().map(|error| explain(&error));
+            self.update(|task| (task.must_resume, task.start_error) = (false, error));
+        }
     }
 
     /// Returns when it is time for another try. What the runtime has kept of the task, such as a container
@@ -189,8 +222,7 @@ impl TaskRunner {
             self.run_commands("post_start", post_start, POST_START_WAIT).await;
         };
         let accompany = async {
-            tokio::join!(begin, self.drain());
-            pending::<()>().await;
+            tokio::join!(begin, self.drain(), self.resume());
         };
         tokio::select! {
             () = self.watch.unlisted(&self.id) => {}

@@ -185,7 +185,7 @@ impl ServiceNames {
                         address: address.into(),
                         port: Some(*port),
                         protocol: Protocol::Tcp,
-                        routes: vec![publisher.route(name, *port, Protocol::Tcp)],
+                        routes: vec![publisher.route(name, *port, Protocol::Tcp, true)],
                         is_internal: false,
                         network: Some(network.clone()),
                     }

@@ -9,7 +9,6 @@ use std::rc::Rc;
 use clap::Args;
 use raptor_api::deploy::DeployResult;
 use raptor_compose::{LocalPath, ProjectFiles, Reading, Request, read};
-use raptor_model::AppSpec;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -94,7 +93,6 @@ pub(super) async fn run_reading<'a>(
     if !reading.refusals.is_empty() {
         return Ok(Refusal::of(&reading).into());
     }
-    check_features(&reading.app)?;
     let connection = agent::open(globals).await?;
     notes::show_new(globals, &connection).await;
     if !only.is_empty() {
@@ -128,19 +126,6 @@ fn warn(globals: &GlobalOptions, warnings: &[impl std::fmt::Display]) {
     for warning in warnings {
         globals.note(&format!("warning: {warning}"));
     }
-}
-
-/// Says what a file may ask for and raptor does not do.
-fn check_features(app: &AppSpec) -> Result<(), CliError> {
-    for (name, service) in &app.services {
-        if service.schedule.is_some() {
-            let error = CliError::usage(format!("{name}: raptor runs no service on a schedule"));
-            return Err(
-                error.with_hint("use cron on a member, or a loop with `sleep` in the service")
-            );
-        }
-    }
-    Ok(())
 }
 
 fn read_files(arguments: &DeployArguments) -> Result<Reading, CliError> {
@@ -241,12 +226,13 @@ fn summary(DeployPlan { app, revision, changes, .. }: &DeployPlan) -> String {
 
 fn describe(step: &Step) -> String {
     match step {
-        Step::Start { service, slot, .. } if desired::is_job(service) => {
+        Step::Start { service, slot, .. } if desired::is_pre_start(service) => {
             format!("run {service}.{slot}")
         }
         Step::Start { service, slot, .. } => {
             format!("start {service}.{slot}, and wait until it is ready")
         }
+        Step::Resume { task, .. } => format!("start {task} again"),
         Step::Drain { task, .. } => format!("send no new requests to {task}"),
         Step::Stop { task, .. } => format!("stop {task}"),
         Step::Accept { revision } => format!("{revision} is ready"),
@@ -263,7 +249,16 @@ impl Report for Deployed {
             for line in &failure.log {
                 text.message(format!("  | {line}"));
             }
-            let error = CliError::user(format!("{app} {revision}: {}", failure.message));
+            let mut error = CliError::user(format!("{app} {revision}: {}", failure.message));
+            for (service, seconds) in &self.downtime_seconds {
+                error = error.with_detail(format!("{service} was down for {seconds:.0} s"));
+            }
+            if !self.may_have_written.is_empty() {
+                let services = self.may_have_written.join(", ");
+                error = error.with_detail(format!(
+                    "{services} ran in the new revision: data may have been changed"
+                ));
+            }
             return text
                 .fail(remedy(self, failure.kind).into_iter().fold(error, CliError::with_hint));
         }
@@ -290,13 +285,18 @@ impl Report for Deployed {
 }
 
 /// What runs after a failed deploy, and what the person can do.
-fn remedy(Deployed { app, result, running, .. }: &Deployed, kind: FailureKind) -> Option<String> {
-    let more = match kind {
-        FailureKind::NoNodes => "`raptor members` lists the members".to_owned(),
+fn remedy(deployed: &Deployed, kind: FailureKind) -> Option<String> {
+    let Deployed { app, result, running, downtime_seconds, .. } = deployed;
+    let more = match (kind, result) {
+        (FailureKind::NoNodes, _) => "`raptor members` lists the members".to_owned(),
+        (_, DeployResult::RolledBack) => format!("`raptor logs {app} --previous` shows more"),
         _ => format!("`raptor logs {app}` shows more"),
     };
     match result {
-        DeployResult::RolledBack => Some(format!("{running} runs as before; {more}")),
+        DeployResult::RolledBack if downtime_seconds.is_empty() => {
+            Some(format!("{running} runs as before; {more}"))
+        }
+        DeployResult::RolledBack => Some(format!("{running} runs again; {more}")),
         DeployResult::NotReady => {
             Some(format!("raptor keeps trying: {more}, `raptor service rm {app}` removes it"))
         }

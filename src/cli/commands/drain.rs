@@ -77,7 +77,7 @@ impl Drained {
     fn summary(&self) -> String {
         let node = &self.node;
         if self.is_undone {
-            format!("{node} may run services again; nothing moves back by itself")
+            format!("{node} may run services again; replicas spread to it in a minute")
         } else if self.is_silent && self.moved.is_empty() {
             format!("{node} gets no new services; what runs there goes on until its agent is back")
         } else if self.moved.is_empty() {
@@ -163,7 +163,9 @@ fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<S
     let (mut movable, mut staying) = (BTreeSet::new(), BTreeSet::new());
     for app in apps {
         for service in app.services.iter().filter(|service| service.tasks.iter().any(is_here)) {
-            let list = if service.kind == ServiceKind::Free { &mut movable } else { &mut staying };
+            // A job that runs is waited for, wherever its data is.
+            let is_free = service.kind == ServiceKind::Free || service.job.is_some();
+            let list = if is_free { &mut movable } else { &mut staying };
             list.insert(format!("{}/{}", app.app, service.service));
         }
     }

@@ -380,6 +380,10 @@ impl Changer {
         let target @ (app, service) = arguments.target.find_service(apps)?;
         let member = self.client.call(&GetSshInfo { node: arguments.node.clone() }).await?;
         let name = name_of(target);
+        if service.job.is_some() {
+            return Err(CliError::user(format!("{name} is a job, and a run is never moved"))
+                .with_hint("`x-machines` in the file says where the next one runs"));
+        }
         if service.kind != ServiceKind::Free {
             let error = CliError::user(format!("{name} stays on the member that has its data"));
             return Err(error.with_hint(
@@ -388,11 +392,13 @@ impl Changer {
         }
         let rest = format!(" to {}", member.name);
         let words = (["move", "moved"], rest.as_str());
-        let write =
+        let mut write =
             ServiceWrite::new(target, words, ("moves", Some(json!(member.node))), move |now| {
                 now.ready >= now.replicas
                     && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
             });
+        let moved = app_path(&app.app, &["moved", &service.service]);
+        write.request.changes.push(DocumentChange::Set { path: moved, value: json!(true) });
         let path = app_path(&app.app, &["moves", &service.service]);
         Ok(Outcome::change(write.request.clone(), async move {
             let moved = write.perform(&self.client, &self.interrupt).await;

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use raptor_model::service::{
-    AppSpec, Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, Mount,
-    MountSource, Placement, Replicas, RestartCondition, RestartPolicy, Runtime, SECRET_REFERENCE,
-    ServiceSpec, UpdateOrder, UpdatePolicy, VolumeSpec,
+    AppSpec, Dependency, DependencyCondition, FailureAction, HealthTest, Healthcheck,
+    LifecycleCommand, Mount, MountSource, Placement, Replicas, RestartCondition, RestartPolicy,
+    Runtime, SECRET_REFERENCE, ServiceSpec, UpdateOrder, UpdatePolicy, paths_overlap,
 };
-use raptor_model::{AppRecord, Fingerprint};
+use raptor_model::{AppRecord, Fingerprint, NodeId};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::services::plan::{Condition, HostResource, Need, ServiceTarget};
+use crate::services::plan::{Condition, HostResource, JobKind, Need, ServiceTarget};
 
 /// Docker's defaults for a health check without numbers.
 const INTERVAL_MS: u64 = 30_000;
@@ -53,8 +53,38 @@ fn completed(job: String) -> (String, Dependency) {
 }
 
 /// True for a service that [`with_jobs`] has added.
-pub fn is_job(service: &str) -> bool {
+pub fn is_pre_start(service: &str) -> bool {
     service.contains(".pre-start-")
+}
+
+/// None for a server. `spec` has passed [`with_jobs`].
+pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
+    let service = spec.services.get(name)?;
+    let is_awaited = dependents(spec, name)
+        .any(|dependency| dependency.condition == DependencyCondition::CompletedSuccessfully);
+    if is_awaited {
+        return Some(JobKind::Awaited);
+    }
+    if service.schedule.is_some() {
+        return Some(JobKind::Scheduled);
+    }
+    let has_ended = app.job_commands.get(name)?.contains(&command_hash(service)?);
+    has_ended.then_some(JobKind::Observed)
+}
+
+/// Identifies what a service does across its images. None for one that has ports or is always restarted,
+/// which is a server whatever its program does.
+pub fn command_hash(service: &ServiceSpec) -> Option<String> {
+    let is_server = has_ports(service) || service.restart.condition == RestartCondition::Always;
+    (!is_server).then(|| digest(&json!([service.entrypoint, service.command])))
+}
+
+fn has_ports(service: &ServiceSpec) -> bool {
+    !service.ports.is_empty() || !service.expose.is_empty()
+}
+
+fn dependents<'a>(spec: &'a AppSpec, name: &'a str) -> impl Iterator<Item = &'a Dependency> {
+    spec.services.values().filter_map(move |other| other.depends_on.get(name))
 }
 
 fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
@@ -69,6 +99,7 @@ fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     job.engine_options.extend(command.engine_options.clone());
     job.ports.clear();
     job.hash_key = None;
+    job.schedule = None;
     job.expose.clear();
     job.aliases.clear();
     job.post_start.clear();
@@ -87,16 +118,19 @@ pub fn targets(
     secret_version: &dyn Fn(&str) -> String,
 ) -> BTreeMap<String, ServiceTarget> {
     let target = |(name, service): (&String, &ServiceSpec)| {
+        let unnamed = unnamed_volumes(app, name, service);
+        let is_stop_first = service.update_order() == UpdateOrder::StopFirst
+            || (!unnamed.is_empty() && service.update.order.is_none());
         let target = ServiceTarget {
             replicas: replicas(app, name, service),
             is_global: service.replicas == Replicas::Global,
             needs_docker: matches!(service.runtime, Runtime::Docker { .. }),
-            has_ports: !service.ports.is_empty() || !service.expose.is_empty(),
+            has_ports: has_ports(service),
             placement: service.placement.clone(),
             reserved_memory_bytes: service.reserved_memory_bytes,
             fingerprint: fingerprint(app, spec, name, secret_version),
             parallelism: service.update.parallelism,
-            is_stop_first: service.update_order() == UpdateOrder::StopFirst,
+            is_stop_first,
             holds: holds(spec, name, service),
             binds: binds(spec, name, service),
             beside: service.network_of.clone(),
@@ -104,11 +138,56 @@ pub fn targets(
             ready_timeout: ready_timeout(&service.healthcheck),
             monitor: service.update.monitor_ms.map_or(MONITOR, Duration::from_millis),
             delay: Duration::from_millis(service.update.delay_ms).max(settling_time(service)),
-            on_failure: service.update.failure_action,
+            on_failure: failure_action(spec, name, service),
+            has_data: service.has_local_data() || !unnamed.is_empty(),
+            has_healthcheck: service.has_healthcheck(),
+            slot_binds: unnamed,
+            lacking: lacking(app, service),
+            is_moved: app.moved.contains_key(name),
+            job: job_kind(app, spec, name),
+            // A server whose ports the file does not name also ends with status 0 when somebody stops it.
+            command_hash: command_hash(service).filter(|_| !app.servers.contains_key(name)),
         };
         (name.clone(), target)
     };
     spec.services.iter().map(target).collect()
+}
+
+/// The recorded unnamed volumes of each slot, but for those that another mount has replaced.
+fn unnamed_volumes(
+    app: &AppRecord,
+    name: &str,
+    service: &ServiceSpec,
+) -> BTreeMap<u32, BTreeSet<HostResource>> {
+    let is_unnamed = |mount: &Mount| {
+        matches!(mount.source, MountSource::Volume { .. }) && mount.volume().is_none()
+    };
+    let mut slots: BTreeMap<u32, BTreeSet<HostResource>> = BTreeMap::new();
+    for (key, volume) in app.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name) {
+        let mount = service.mounts.iter().find(|mount| mount.target == volume.target);
+        if mount.is_none_or(is_unnamed) {
+            slots.entry(volume.slot).or_default().insert(HostResource::Volume(key.clone()));
+        }
+    }
+    slots
+}
+
+fn lacking(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
+    let paths = service.mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::HostPath { path } => app.host_paths.get(path),
+        _ => None,
+    });
+    paths.flat_map(|path| &path.lacking).copied().collect()
+}
+
+/// A service that others need only with `required: false` fails no deploy, as under Compose.
+fn failure_action(spec: &AppSpec, name: &str, service: &ServiceSpec) -> FailureAction {
+    let mut dependents = dependents(spec, name).peekable();
+    let is_optional = dependents.peek().is_some() && dependents.all(|need| !need.required);
+    match service.update.failure_action {
+        FailureAction::Rollback if is_optional => FailureAction::Continue,
+        action => action,
+    }
 }
 
 /// A number set by hand counts more than the file's. `deploy` removes it if the file has one.
@@ -135,9 +214,13 @@ fn fingerprint(
     let restarted_with = restarted_with.filter(|(_, dependency)| dependency.restart);
     let names = std::iter::once(name).chain(restarted_with.map(|(other, _)| other.as_str()));
     let contents: Vec<Value> = names.map(|name| content(app, spec, name, secret_version)).collect();
-    let mut digits = HEXLOWER.encode(&Sha256::digest(Value::from(contents).to_string().as_bytes()));
+    digest(&Value::from(contents)).into()
+}
+
+fn digest(value: &Value) -> String {
+    let mut digits = HEXLOWER.encode(&Sha256::digest(value.to_string().as_bytes()));
     digits.truncate(FINGERPRINT_DIGITS);
-    digits.into()
+    digits
 }
 
 fn content(
@@ -165,8 +248,6 @@ fn content(
             MountSource::Volume { name, .. } => spec.volumes.get(name).cloned(),
             _ => None,
         })
-        // What a volume began with changes no task.
-        .map(|volume| VolumeSpec { initial_files: Vec::new(), owner: None, ..volume })
         .collect();
     let networks: Vec<_> = service.networks.iter().map(|name| spec.networks.get(name)).collect();
     let references = service.environment.values();
@@ -178,11 +259,17 @@ fn content(
     json!([task, volumes, networks, secrets, app.restarts.get(name)])
 }
 
-/// What binds a service to one member. A volume that it only reads does so, too.
+/// What binds a service to one member. Data that it only reads does so, too.
 fn binds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
     let read = service.mounts.iter().filter_map(|mount| match &mount.source {
         MountSource::Volume { name, .. } if !name.is_empty() => {
             Some(HostResource::Volume(volume_name(spec, name)))
+        }
+        MountSource::Project { path, is_written: true, .. } => {
+            Some(HostResource::Folder(path.clone()))
+        }
+        MountSource::HostPath { path } if is_written(spec, path) => {
+            Some(HostResource::Folder(path.clone()))
         }
         _ => None,
     });
@@ -194,12 +281,27 @@ fn binds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
         .collect()
 }
 
+/// True if a service of the app writes at this absolute path, above or below it.
+fn is_written(spec: &AppSpec, path: &str) -> bool {
+    let mut mounts = spec.services.values().flat_map(|service| &service.mounts);
+    mounts.any(|mount| match &mount.source {
+        MountSource::HostPath { path: other } => {
+            mount.is_local_data() && paths_overlap(other, path)
+        }
+        _ => false,
+    })
+}
+
 /// The data that a task writes, and the ports on which it listens itself.
 fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
     let data = service.mounts.iter().filter(|mount| mount.is_local_data());
     let data = data.filter_map(|Mount { source, .. }| match source {
-        MountSource::Volume { name, .. } => Some(HostResource::Volume(volume_name(spec, name))),
-        MountSource::HostPath { path } => Some(HostResource::Folder(path.clone())),
+        MountSource::Volume { name, .. } if !name.is_empty() => {
+            Some(HostResource::Volume(volume_name(spec, name)))
+        }
+        MountSource::HostPath { path } | MountSource::Project { path, .. } => {
+            Some(HostResource::Folder(path.clone()))
+        }
         _ => None,
     });
     let ports = service.ports.iter().map(|port| port.target).chain(service.expose.iter().copied());
@@ -222,6 +324,7 @@ fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<Need> {
             DependencyCondition::Healthy => Condition::Ready,
             DependencyCondition::CompletedSuccessfully => Condition::Completed,
         },
+        is_required: dependency.required,
     };
     known.map(need).collect()
 }

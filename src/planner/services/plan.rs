@@ -3,32 +3,30 @@
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
 mod dry_run;
+mod failure;
+mod jobs;
 mod placement;
 mod rollout;
 mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::service::FailureAction;
 use raptor_model::{Attempt, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::services::plan::placement::{Placer, able_members, replicas};
+use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
 pub use dry_run::dry_run;
 pub use placement::{MemberView, MemberViews, successor};
 pub use view::{
-    AppView, Condition, HostResource, Need, ServiceTarget, TaskState, TaskView, Traffic,
+    AppView, Condition, EXIT_UNKNOWN, HostResource, JobKind, JobRuns, Need, ProgramState,
+    ServiceTarget, TaskState, TaskView, Traffic,
 };
 
-/// An update whose program ended so often before it was ready has failed.
-const RESTARTS_MAX: u32 = 3;
-
-/// The same for the first revision of an app. Its services often wait for each other by failing.
-const FIRST_RESTARTS_MAX: u32 = 5;
-
 const PAUSED: &str = "its failed update is paused, as the file says; deploy again to go on";
+
+const SPARED: &str = "it runs and has data, so raptor waits for it; a `healthcheck` sets a limit";
 
 /// One step. The coordinator performs all steps of a plan and then plans again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +39,8 @@ pub enum Step {
         revision: Revision,
         node: NodeId,
     },
+    /// Starts the program of a [`TaskState::Held`] task again.
+    Resume { task: String, node: NodeId },
     /// Sends no new requests to a task.
     Drain { task: String, node: NodeId },
     /// Ends a task and removes it.
@@ -71,6 +71,13 @@ pub struct ServicePlan {
     /// The members on which the steps create data, by [`HostResource::key`]. This must be recorded before
     /// the steps are performed.
     pub volumes: BTreeMap<String, NodeId>,
+    /// The runs of jobs that begin or have changed. This, too, must be recorded first.
+    #[serde(skip)]
+    pub job_runs: JobRuns,
+    /// The services that have turned out to be jobs, each with its [`ServiceTarget::command_hash`].
+    pub job_commands: BTreeMap<String, String>,
+    /// The services with several replicas on one member, of which another member could take one.
+    pub uneven: BTreeSet<String>,
     pub waiting: Vec<Waiting>,
     /// The number of tasks that each service must have.
     pub replicas: BTreeMap<String, u32>,
@@ -81,65 +88,113 @@ pub struct ServicePlan {
 }
 
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
+    let changed_runs = jobs::observe(view, members);
+    let mut view = view.clone();
+    view.job_runs.extend(changed_runs.clone());
+    let view = &view;
     let revision = view.target();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };
-    let none = BTreeMap::new();
-    let good = view.last_good.as_ref().and_then(|good| view.revisions.get(good)).unwrap_or(&none);
     let mut plan = ServicePlan {
         revision: revision.clone(),
+        job_runs: changed_runs,
         is_complete: true,
         is_settled: true,
         ..ServicePlan::default()
     };
+    jobs::discover(view, &mut plan);
+    if view.takeover.is_some() && view.failed.contains(&view.desired) {
+        // Compose's containers get their data back.
+        plan_removed(view, &BTreeMap::new(), &mut plan);
+        return ServicePlan { is_complete: false, is_settled: view.tasks.is_empty(), ..plan };
+    }
+    let observed_runs = plan.job_runs.clone();
     let mut placer = Placer::new(view, members);
-    for (name, target) in services {
-        if view.is_paused(name) {
-            plan.waiting.push(Waiting { service: name.clone(), reason: PAUSED.to_owned() });
-            plan.replicas.insert(name.clone(), target.replicas);
-            plan.is_complete = false;
-            continue;
-        }
-        let missing_need = target.needs.iter().find(|need| !is_met(need, view));
-        let rollout = Rollout {
-            name,
-            revision,
-            target,
-            good: good.get(name).map(|good| &good.fingerprint),
-            tasks: view.tasks.iter().filter(|task| task.service == *name).collect(),
-            foreign: foreign_holders(view, services, target),
-            can_start: missing_need.is_none(),
-            view,
-            members,
-        };
-        let is_complete = rollout.plan(&mut placer, &mut plan);
-        if let Some(need) = missing_need.filter(|_| !is_complete) {
-            plan.waiting.push(Waiting { service: name.clone(), reason: need.to_string() });
-        }
-        plan.is_complete &= is_complete;
-        plan.is_settled &= is_complete || rollout.is_stuck(&plan.waiting);
+    for service in services {
+        plan_service(view, members, service, &mut placer, &mut plan);
     }
     let may_fail = view.is_attempt() && !view.is_member_missing;
     // Tasks that end may make room.
     let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
     let shortage = placer.shortage.filter(|_| is_at_rest);
-    if may_fail
-        && let Some(failure) = find_failure(view, services, good).or_else(|| {
-            let reason = find_unplaceable(services, members).or(shortage)?;
-            Some(Step::Fail { attempt: view.desired.clone(), task: None, reason })
-        })
-    {
+    if may_fail && let Some(failure) = failure::find(view, members, shortage) {
         // Nothing else is done for an attempt that has failed. The next plan leads back.
         (plan.is_complete, plan.is_settled) = (false, false);
-        return ServicePlan { steps: vec![failure], ..plan };
+        return ServicePlan { steps: vec![failure], job_runs: observed_runs, ..plan };
     }
     plan.volumes = placer.volumes;
     plan_removed(view, services, &mut plan);
+    plan_resumes(view, &mut plan);
     let is_new = view.last_good.as_ref() != Some(revision);
     if plan.is_settled && is_new {
         plan.steps.push(Step::Accept { revision: revision.clone() });
     }
     plan
+}
+
+fn plan_service<'a>(
+    view: &'a AppView,
+    members: &'a MemberViews,
+    (name, target): (&'a String, &'a ServiceTarget),
+    placer: &mut Placer<'a>,
+    plan: &mut ServicePlan,
+) {
+    let wait = |plan: &mut ServicePlan, reason: String| {
+        plan.waiting.push(Waiting { service: name.clone(), reason });
+    };
+    plan.replicas.insert(name.clone(), target.replicas);
+    if view.is_paused(name) {
+        wait(plan, PAUSED.to_owned());
+        plan.is_complete = false;
+        return;
+    }
+    if let Some(reason) = jobs::blocker(view, name, target) {
+        wait(plan, reason);
+        (plan.is_complete, plan.is_settled) = (false, false);
+        return;
+    }
+    let missing_need = target.needs.iter().find(|need| !is_met(need, view));
+    let rollout = Rollout {
+        name,
+        revision: view.target(),
+        target,
+        good: view.good_service(name).map(|good| &good.fingerprint),
+        tasks: view.tasks.iter().filter(|task| task.service == *name).collect(),
+        foreign: foreign_holders(view, target),
+        can_start: missing_need.is_none(),
+        view,
+        members,
+    };
+    let (is_complete, is_stuck) = match target.job {
+        Some(kind) => jobs::plan(&rollout, kind, placer, plan),
+        None => (rollout.plan(placer, plan), rollout.is_stuck(&plan.waiting)),
+    };
+    if let Some(need) = missing_need.filter(|_| !is_complete) {
+        wait(plan, need.to_string());
+    }
+    let is_late = |task: &TaskView| failure::is_spared(view, task) && task.has_given_up(target);
+    if view.is_attempt() && view.current_tasks(name).any(is_late) {
+        wait(plan, SPARED.to_owned());
+    }
+    // A service that the deploy does not change is not to blame for it.
+    let waits = missing_need.is_some() && target.job.is_none() && !view.is_changed(name);
+    plan.is_complete &= is_complete;
+    plan.is_settled &= is_complete || is_stuck || waits;
+}
+
+/// Starts the tasks that their engine has left stopped after a boot, in the order of their dependencies.
+fn plan_resumes(view: &AppView, plan: &mut ServicePlan) {
+    for task in view.tasks.iter().filter(|task| task.state == TaskState::Held) {
+        let is_retired = retire(task).is_some_and(|step| plan.steps.contains(&step));
+        let may_run = view.service(&task.service).is_none_or(|target| {
+            target.needs.iter().all(|need| is_met(need, view))
+                // A job of the new revision holds back only the new tasks.
+                || (task.fingerprint != target.fingerprint && !target.is_stop_first)
+        });
+        if may_run && !is_retired && !task.is_ending() {
+            plan.steps.push(Step::Resume { task: task.id.clone(), node: task.node });
+        }
+    }
 }
 
 /// Stops the tasks of services that the revision does not have. They stay until it is ready, so that a
@@ -151,6 +206,9 @@ fn plan_removed(
 ) {
     let is_ready = plan.is_settled;
     for task in view.tasks.iter().filter(|task| !services.contains_key(&task.service)) {
+        if jobs::is_active(view, task) {
+            continue;
+        }
         if is_ready || task.traffic != Traffic::Open {
             let step = retire(task).filter(|step| !plan.steps.contains(step));
             plan.steps.extend(step);
@@ -162,99 +220,30 @@ fn plan_removed(
 }
 
 /// Tasks of removed services that hold data or ports of `target`.
-fn foreign_holders<'a>(
-    view: &'a AppView,
-    services: &BTreeMap<String, ServiceTarget>,
-    target: &ServiceTarget,
-) -> Vec<&'a TaskView> {
+fn foreign_holders<'a>(view: &'a AppView, target: &ServiceTarget) -> Vec<&'a TaskView> {
     let is_holder = |task: &&TaskView| {
         task.is_alive()
-            && !services.contains_key(&task.service)
-            && !task.holds.is_disjoint(&target.holds)
+            && view.service(&task.service).is_none()
+            && !jobs::is_active(view, task)
+            && task.holds.iter().any(|held| target.holds.iter().any(|own| own.overlaps(held)))
     };
     view.tasks.iter().filter(is_holder).collect()
 }
 
 fn is_met(need: &Need, view: &AppView) -> bool {
-    if view.is_past_job(&need.service) {
-        return true;
+    let Some(target) = view.service(&need.service) else { return true };
+    if target.job.is_some() {
+        return jobs::is_met(view, need);
     }
     // A service that is scaled to zero keeps nobody waiting.
-    let Some(target) = view.service(&need.service).filter(|target| target.replicas > 0) else {
-        return true;
-    };
-    let mut current = view
-        .tasks
-        .iter()
-        .filter(|task| task.service == need.service && task.fingerprint == target.fingerprint);
-    current.any(|task| match need.condition {
-        Condition::Started => match task.state {
-            TaskState::Starting => false,
-            TaskState::Ended { exit_code } => exit_code == 0,
-            _ => true,
-        },
-        Condition::Ready => match task.state {
-            TaskState::Ready { .. } => true,
-            TaskState::Ended { exit_code } => exit_code == 0 && !target.has_ports,
-            _ => false,
-        },
-        Condition::Completed => task.state == TaskState::Ended { exit_code: 0 },
-    })
-}
-
-/// The first service that no member can run, as `SERVICE: WHY`.
-fn find_unplaceable(
-    services: &BTreeMap<String, ServiceTarget>,
-    members: &MemberViews,
-) -> Option<String> {
-    // A global service runs wherever it can, perhaps nowhere.
-    let mut placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
-    placed.find_map(|(name, target)| {
-        let why = able_members(members, target).err()?;
-        Some(format!("{name}: {why}"))
-    })
-}
-
-/// The first task that shows that the attempt cannot become ready. Services that are the same in the last
-/// `good` revision show nothing about it.
-fn find_failure(
-    view: &AppView,
-    services: &BTreeMap<String, ServiceTarget>,
-    good: &BTreeMap<String, ServiceTarget>,
-) -> Option<Step> {
-    let restarts_max = if view.last_good.is_some() { RESTARTS_MAX } else { FIRST_RESTARTS_MAX };
-    for task in &view.tasks {
-        let Some(target) = services.get(&task.service) else { continue };
-        let is_unchanged =
-            good.get(&task.service).is_some_and(|good| good.fingerprint == target.fingerprint);
-        if task.fingerprint != target.fingerprint
-            || is_unchanged
-            || target.on_failure == FailureAction::Continue
-        {
-            continue;
-        }
-        let detail = if task.problem.is_empty() { "it is not ready" } else { &task.problem };
-        let cause = match task.state {
-            TaskState::Ended { exit_code: 0 } if target.has_ports => {
-                "its program has ended with status 0, so nothing listens on its port".to_owned()
-            }
-            TaskState::Ended { exit_code } if exit_code != 0 => detail.to_owned(),
-            TaskState::Unready { has_failed: true, .. } => detail.to_owned(),
-            TaskState::Unready { .. } if task.restarts >= restarts_max => {
-                format!("{detail}, {} times", task.restarts)
-            }
-            TaskState::Unready { lasted, .. } if lasted >= target.ready_timeout => {
-                format!("{detail}, after {} s", lasted.as_secs())
-            }
-            _ => continue,
-        };
-        return Some(Step::Fail {
-            attempt: view.desired.clone(),
-            task: Some((task.id.clone(), task.node)),
-            reason: format!("{}: {cause}", task.service),
-        });
-    }
-    None
+    target.replicas == 0
+        || view.current_tasks(&need.service).any(|task| match (need.condition, task.state) {
+            _ if !need.is_required && task.has_given_up(target) => true,
+            (Condition::Started, TaskState::Ended { exit_code }) => exit_code == 0,
+            (Condition::Started, state) => !matches!(state, TaskState::Starting | TaskState::Held),
+            (Condition::Ready, TaskState::Ready { .. }) => true,
+            (_, state) => state == TaskState::Ended { exit_code: 0 } && !target.has_ports,
+        })
 }
 
 /// The next steps of each app. Each plan knows what the other apps run, and what the plans before it start.

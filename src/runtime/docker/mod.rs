@@ -319,6 +319,15 @@ impl TaskRuntime for DockerRuntime {
         self.start_container(spec).await.map_err(TaskError::new(spec.id.clone(), START))
     }
 
+    async fn resume(&self, id: &TaskId) -> Result<(), TaskError> {
+        let path = format!("/containers/{}/start", self.container(id));
+        let start = async {
+            let answer = self.engine().await?.call(Method::POST, &path, None).await?;
+            answer.done("start the container").await.map(drop)
+        };
+        start.await.map_err(TaskError::new(id.clone(), START))
+    }
+
     async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError> {
         let seconds = grace.as_millis().div_ceil(1000);
         let path = format!("/containers/{}/stop?t={seconds}", self.container(id));

@@ -7,6 +7,8 @@ use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
 
+use crate::BOOT_MARKER;
+
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
 pub(super) const REVISION_LABEL: &str = "raptor.revision";
@@ -38,6 +40,9 @@ pub(super) struct Container {
     /// The ports on which it listens. The engine does not know them.
     #[serde(skip)]
     pub(super) open_ports: Vec<u16>,
+    /// Whether it still ran when its machine lost power.
+    #[serde(skip)]
+    is_cut_off: bool,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -179,10 +184,17 @@ impl Container {
         if self.state.status == "exited" && self.state.exit_code == 0 && is_earlier {
             "exited 0 before Docker was restarted".clone_into(&mut self.state.error);
         }
+        // The status that the engine gives to what it finds dead.
+        let began_earlier = time(&self.state.started_at).is_some_and(|start| start < started_at);
+        self.is_cut_off = self.state.exit_code == 255 && began_earlier && !is_earlier;
     }
 
     fn exit(&self) -> TaskExit {
         let State { exit_code, out_of_memory, error, finished_at, .. } = &self.state;
+        if self.state.status == "exited" && (self.is_cut_off || error.contains(BOOT_MARKER)) {
+            let reason = Some("its machine has rebooted".to_owned());
+            return TaskExit { code: None, reason, at: time(finished_at) };
+        }
         let reason = if *out_of_memory {
             Some("it ran out of memory".to_owned())
         } else {

@@ -4,17 +4,19 @@
 //! asks.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raptor_api::deploy::{self, DeployResult, app_path};
+use raptor_api::jobs::trigger;
 use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
-use raptor_model::{AppRecord, Attempt, Deploy, EventKind, Progress, Revision};
+use raptor_model::{AppRecord, Attempt, Deploy, EventKind, Progress, Revision, Timestamp};
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, wait_until};
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, jobs, wait_until};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 
 const REPLICAS_MAX: u32 = 1_000;
@@ -31,6 +33,8 @@ pub struct ServiceWrite {
     service: String,
     pub request: WriteRequest,
     event: AuditEvent,
+    /// The run of a job that it asks for.
+    trigger: Option<Timestamp>,
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
 
@@ -55,6 +59,7 @@ impl ServiceWrite {
             service: service.service.clone(),
             request,
             event: AuditEvent::new(EventKind::Deploy, &app.app, &format!("{past} {name}{rest}")),
+            trigger: None,
             is_done: Box::new(is_done),
         }
     }
@@ -72,7 +77,8 @@ impl ServiceWrite {
         let name = format!("{}/{}", self.app, self.service);
         self.write(client).await?;
         let mut note = String::new();
-        let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
+        let timeout = if self.trigger.is_some() { Duration::MAX } else { CHANGE_TIMEOUT };
+        let waiting = wait_until(client, interrupt, timeout, |apps| {
             let app = apps.iter().find(|app| app.app == self.app);
             let now =
                 app.and_then(|app| app.services.iter().find(|now| now.service == self.service));
@@ -83,7 +89,14 @@ impl ServiceWrite {
             (self.is_done)(now).then(|| Ok(now.clone()))
         });
         match waiting.await? {
-            Waited::Done(service) => Ok(ServiceChanged { name, service: service? }),
+            Waited::Done(service) => {
+                let service = service?;
+                match self.trigger.and_then(|at| jobs::outcome(&service, at)) {
+                    Some(Err(why)) => Err(CliError::user(format!("{}/{why}", self.app))
+                        .with_hint(format!("`raptor logs {name}` shows what it wrote"))),
+                    _ => Ok(ServiceChanged { name, service }),
+                }
+            }
             Waited::Interrupted => Err(interrupted()),
             Waited::TimedOut => {
                 let why = format!("{name} is not ready: {note}");
@@ -95,7 +108,21 @@ impl ServiceWrite {
     }
 }
 
+/// Runs a job once more, and waits for its end.
+fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
+    let at = wall_clock();
+    let mut write =
+        ServiceWrite::new(target, (["run", "ran"], ""), ("stopped", None), move |now| {
+            jobs::outcome(now, at).is_some()
+        });
+    write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
+    ServiceWrite { trigger: Some(at), ..write }
+}
+
 pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
+    if target.1.job.is_some() {
+        return Ok(run_again(target));
+    }
     let nonce = clock::value_id().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = target.1.tasks.iter().map(|task| task.id.to_string()).collect();
     let words = (["restart", "restarted"], "");
@@ -113,6 +140,10 @@ pub fn stop(target: AppService<'_>) -> ServiceWrite {
 }
 
 pub fn start(target: AppService<'_>) -> ServiceWrite {
+    // One with a schedule waits for its time again.
+    if target.1.job.as_ref().is_some_and(|job| job.schedule.is_none()) {
+        return run_again(target);
+    }
     let words = (["start", "started"], "");
     ServiceWrite::new(target, words, ("stopped", None), |now| {
         now.replicas > 0 && now.ready >= now.replicas
@@ -128,7 +159,8 @@ pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
     let rest = format!(" to {count} {tasks}");
     let words = (["scale", "scaled"], rest.as_str());
     ServiceWrite::new(target, words, ("scale", Some(json!(count))), move |now| {
-        now.replicas == count && now.ready == count && now.tasks.len() == count as usize
+        now.replicas == count
+            && (now.job.is_some() || (now.ready == count && now.tasks.len() == count as usize))
     })
 }
 
@@ -184,8 +216,11 @@ impl Rollback {
             })?,
         };
         let attempt = deploy::attempt_name(Some(&record), &revision);
-        let changes =
+        let mut changes: Vec<DocumentChange> =
             deploy::desire(&app, &attempt, &Deploy { by: operator(), at: wall_clock() }).into();
+        if !record.job_triggers.is_empty() {
+            changes.push(DocumentChange::Unset { path: app_path(&app, &["job_triggers"]) });
+        }
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })
     }
@@ -220,7 +255,7 @@ impl Rollback {
     ) -> Result<RolledBack, CliError> {
         let event = self.event("rolled");
         let Self { app, revision, attempt, .. } = self;
-        let outcome = follow(client, &app, &attempt, progress, interrupt).await?;
+        let (outcome, _) = follow(client, &app, &attempt, progress, interrupt).await?;
         if !outcome.result.is_given_up() {
             journal::record(client, vec![event.with_error(outcome.error.as_deref())]).await;
         }

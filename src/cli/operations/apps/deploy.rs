@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use raptor_api::deploy::{self, DeployOutcome, DeployResult, records};
+use raptor_api::jobs::{Selection, due_jobs, trigger};
 use raptor_api::request::{ListVolumes, PutArtefact};
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
@@ -17,6 +18,7 @@ use raptor_compose::{Content, LocalPath, ProjectFiles, Reading};
 use raptor_model::service::{CarriedFile, FolderOwner};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, Progress, Revision, SecretRecord,
+    Timestamp,
 };
 use raptor_planner::services::{ServiceChange, Step, changes};
 use raptor_sys::clock::wall_clock;
@@ -28,6 +30,8 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::effects::Effects;
+use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 use crate::cli::operations::secrets;
@@ -46,6 +50,8 @@ pub struct Deployment {
     /// The files that travel with the revision, by their SHA-256.
     contents: BTreeMap<String, Content>,
     images: Vec<LocalImage>,
+    /// The jobs that it runs, and when they were asked for.
+    jobs: (BTreeSet<String>, Timestamp),
     /// True if `writes` change nothing but who wanted the revision.
     is_same: bool,
     pub warnings: Vec<String>,
@@ -68,6 +74,10 @@ pub struct Deployed {
     pub published: Vec<String>,
     pub services: Vec<ServiceReport>,
     pub error: Option<DeployFailure>,
+    /// For each service that had no ready task for some time, how long that was.
+    pub downtime_seconds: BTreeMap<String, f64>,
+    /// After a failure: the jobs, and the services with data, of which a task of the new revision has run.
+    pub may_have_written: Vec<String>,
     /// The revision that runs, which is another one after a rollback.
     #[serde(skip)]
     pub running: Revision,
@@ -119,6 +129,12 @@ impl Deployment {
         let node = first.unwrap_or(connection.status.node);
         let by = Deploy { by: operator(), at: wall_clock() };
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
+        let selection = Selection { only, behind_profile: &reading.behind_profile };
+        let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);
+        writes.extend(
+            jobs.iter().flat_map(|job| trigger(&spec.name, job, attempt.revision(), by.at)),
+        );
+        warnings.extend(unknown_outcomes(record.as_ref(), &jobs));
         // A removal is a change: a number that was set by hand ends with a file that names one.
         let is_same = writes.is_empty()
             && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
@@ -133,6 +149,7 @@ impl Deployment {
             writes,
             contents,
             images,
+            jobs: (jobs, by.at),
             is_same,
             warnings,
         })
@@ -164,6 +181,7 @@ impl Deployment {
             app: self.spec.name.clone(),
             revision: self.spec.revision(),
             json: self.spec.to_canonical_json(),
+            jobs: self.jobs.0.clone(),
         };
         let steps = self.connection.client.call(&plan).await?;
         Ok(DeployPlan { steps, ..self.summary() })
@@ -213,14 +231,25 @@ impl Deployment {
                 false,
             ));
         }
-        let outcome = follow(client, app, &self.attempt, progress, interrupt).await?;
+        let (mut outcome, effects) =
+            follow(client, app, &self.attempt, progress, interrupt).await?;
+        // Jobs that were named in an unchanged app are part of no attempt.
+        if outcome.result == DeployResult::Deployed
+            && self.record.as_ref().is_some_and(|it| it.last_good.as_ref() == Some(revision))
+        {
+            outcome = wait_for_jobs(client, app, &self.jobs, outcome, interrupt).await?;
+        }
         let is_given_up = outcome.result.is_given_up();
         // A plan assumes that every task works, so it fails only if no member can run one.
         let has_no_member = is_given_up
             && self.plan().await.is_ok_and(|plan| {
                 plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
             });
-        let deployed = self.result(outcome, has_no_member);
+        let mut deployed = self.result(outcome, has_no_member);
+        deployed.downtime_seconds = effects.downtime_seconds();
+        if is_given_up {
+            deployed.may_have_written = effects.writers();
+        }
         let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
         if !is_given_up {
             journal::record(client, vec![event("deployed").with_error(error)]).await;
@@ -249,6 +278,8 @@ impl Deployment {
             published: services.iter().flat_map(|service| service.published.clone()).collect(),
             services,
             error: error.map(|message| DeployFailure { kind, message, log }),
+            downtime_seconds: BTreeMap::new(),
+            may_have_written: Vec::new(),
             running,
         }
     }
@@ -336,18 +367,21 @@ pub async fn follow(
     attempt: &Attempt,
     progress: &dyn Progress,
     interrupt: &Interrupt,
-) -> Result<DeployOutcome, CliError> {
-    let mut shown = BTreeMap::new();
+) -> Result<(DeployOutcome, Effects), CliError> {
+    let (mut shown, mut effects) = (BTreeMap::new(), Effects::default());
     let waiting = wait_until(client, interrupt, Duration::MAX, |apps| {
         let status = apps.iter().find(|known| known.app == app);
         // Until the members plan the new revision, they report the old one.
         if let Some(status) = status.filter(|status| status.revision == *attempt.revision()) {
             show(status, &mut shown, progress);
         }
+        if let Some(status) = status {
+            effects.observe(Instant::now(), status, attempt.revision());
+        }
         DeployOutcome::of(status, attempt)
     });
     if let Waited::Done(outcome) = waiting.await? {
-        return Ok(outcome);
+        return Ok((outcome, effects));
     }
     let document = client.document().await.unwrap_or_default();
     let has_earlier = records(&document).get(app).is_some_and(|record| record.last_good.is_some());

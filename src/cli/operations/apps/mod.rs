@@ -4,7 +4,9 @@
 
 pub mod change;
 pub mod deploy;
+pub mod effects;
 pub mod images;
+pub mod jobs;
 
 use std::str::FromStr;
 

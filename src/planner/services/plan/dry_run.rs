@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use raptor_model::NodeId;
 
-use crate::services::desired::is_job;
-use crate::services::plan::view::{AppView, Condition, TaskState, TaskView, Traffic};
+use crate::services::plan::view::{AppView, ProgramState, TaskState, TaskView, Traffic};
 use crate::services::plan::{MemberViews, Step, plan};
 
 /// Longer than any new task is watched.
@@ -19,7 +18,8 @@ pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let plan = plan(&view, members);
-        let is_idle = plan.steps.is_empty();
+        let is_idle = plan.steps.is_empty() && plan.job_runs.is_empty();
+        view.job_runs.extend(plan.job_runs);
         view.volumes.extend(plan.volumes);
         for step in &plan.steps {
             perform(&mut view, step);
@@ -52,7 +52,12 @@ fn perform(view: &mut AppView, step: &Step) {
                 restarts: 0,
                 holds: target.holds,
                 problem: String::new(),
+                program: ProgramState::Running,
+                age: LONG,
             });
+        }
+        Step::Resume { task, node } => {
+            find(view, task, *node, |task| task.state = TaskState::Ready { lasted: LONG });
         }
         Step::Drain { task, node } => {
             find(view, task, *node, |task| task.traffic = Traffic::Draining);
@@ -72,21 +77,14 @@ fn pass_time(view: &mut AppView) -> bool {
     let count = view.tasks.len();
     view.tasks.retain(|task| task.state != TaskState::Stopping);
     let mut has_changed = view.tasks.len() < count;
-    let services =
-        view.revisions.get(view.target()).into_iter().flat_map(|services| services.values());
-    let needs = services.flat_map(|service| &service.needs);
-    let awaited: Vec<&String> = needs
-        .filter(|need| need.condition == Condition::Completed)
-        .map(|need| &need.service)
-        .collect();
+    let runs = view.job_runs.iter().filter(|(_, run)| run.state.is_active());
+    let jobs: Vec<&String> = runs.map(|((service, _), _)| service).collect();
     for task in &mut view.tasks {
         if matches!(task.traffic, Traffic::DrainPending | Traffic::Draining) {
             task.traffic = Traffic::Drained;
             has_changed = true;
         }
-        // A job that others wait for has succeeded.
-        let is_done = is_job(&task.service) || awaited.contains(&&task.service);
-        let next = if is_done {
+        let next = if jobs.contains(&&task.service) {
             TaskState::Ended { exit_code: 0 }
         } else {
             TaskState::Ready { lasted: LONG }

@@ -44,10 +44,15 @@ impl MemberView {
 
     /// Whether the file allows tasks of the service here, and its runtime is there.
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
-        let placement = &target.placement;
         (self.has_docker || !target.needs_docker)
             && self.can_execute(target)
-            && (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
+            && !target.lacking.contains(&node)
+            && self.is_allowed(node, target)
+    }
+
+    pub(super) fn is_allowed(&self, node: NodeId, target: &ServiceTarget) -> bool {
+        let placement = &target.placement;
+        (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
             && placement.constraints.iter().all(|constraint| self.satisfies(node, constraint))
     }
 
@@ -113,8 +118,13 @@ pub(super) fn able_members<'a>(
     )?;
     keep(
         &mut able,
-        |node, member| member.may_run(node, target),
+        |node, member| member.is_allowed(node, target),
         || "no member is one that its `placement` allows".to_owned(),
+    )?;
+    keep(
+        &mut able,
+        |node, _| !target.lacking.contains(&node),
+        || "no member that could run it has all the paths that it mounts".to_owned(),
     )?;
     let megabytes = target.reserved_memory_bytes / 1_000_000;
     keep(
@@ -133,7 +143,7 @@ pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
 /// The member that would run a service if all its members died. None if its data binds it, or nobody fits.
 pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
     let target = view.service(service)?;
-    if !target.binds.is_empty() || target.is_global || target.beside.is_some() {
+    if target.is_bound() || target.is_global || target.beside.is_some() {
         return None;
     }
     let mut others = members.clone();
@@ -159,6 +169,7 @@ pub(super) fn replicas(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
 }
 
 /// The members for the new tasks of one plan.
+#[derive(Clone)]
 pub(super) struct Placer<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
@@ -197,7 +208,7 @@ impl<'a> Placer<'a> {
         replaced: &[&TaskView],
     ) -> Result<NodeId, String> {
         self.release((service, slot));
-        let node = match (&target.beside, self.place_of_data(target)?) {
+        let node = match (&target.beside, self.place_of_data(target, slot)?) {
             (Some(other), _) => {
                 let node = member_of(self.view, other);
                 node.ok_or_else(|| format!("waits until {other} starts"))?
@@ -234,15 +245,57 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// The member to which data binds the service; none if there is no data yet.
-    fn place_of_data(&self, target: &ServiceTarget) -> Result<Option<NodeId>, String> {
+    /// The members that have a piece of data, or get it by this plan. Its own entry counts before those of
+    /// folders around and inside it.
+    fn owners(&self, resource: &HostResource) -> Vec<NodeId> {
+        match self.view.volumes.get(&resource.key()) {
+            Some(node) => vec![*node],
+            None => {
+                resource.owners(&self.view.volumes).chain(resource.owners(&self.volumes)).collect()
+            }
+        }
+    }
+
+    /// A member with data that must end up beside that of `target`, because other services mount both.
+    fn place_of_related_data(&self, target: &ServiceTarget) -> Option<NodeId> {
+        let services = self.view.revisions.get(self.view.target())?;
+        let mut related: BTreeSet<&HostResource> = target.binds.iter().collect();
+        let mut others: Vec<&ServiceTarget> =
+            services.values().filter(|other| !other.is_global).collect();
+        while let Some(index) = others.iter().position(|other| {
+            other.binds.iter().any(|one| related.iter().any(|known| known.overlaps(one)))
+        }) {
+            related.extend(&others.swap_remove(index).binds);
+        }
+        related.iter().find_map(|resource| self.owners(resource).first().copied())
+    }
+
+    /// The member that would take a replica of `from`, if it has at least two fewer.
+    pub(super) fn emptier_member(
+        &self,
+        replica: (&'a str, u32),
+        target: &ServiceTarget,
+        from: NodeId,
+    ) -> Option<NodeId> {
+        let mut without = self.clone();
+        without.release(replica);
+        let best = without.best(replica.0, target, &[]).ok()?;
+        (without.count(best, replica.0) < without.count(from, replica.0)).then_some(best)
+    }
+
+    /// The member to which data binds the task of a slot; none if there is no data yet.
+    pub(super) fn place_of_data(
+        &self,
+        target: &ServiceTarget,
+        slot: u32,
+    ) -> Result<Option<NodeId>, String> {
         let mut place: Option<(NodeId, String)> = None;
-        for resource in &target.binds {
+        let data = target.binds_of(slot);
+        let owned =
+            data.flat_map(|data| self.owners(data).into_iter().map(move |node| (data, node)));
+        for (resource, node) in owned {
             let key = resource.key();
-            let Some(node) = self.view.volumes.get(&key).or_else(|| self.volumes.get(&key)) else {
-                continue;
-            };
-            let member = self.members.get(node);
+            let member = self.members.get(&node);
             if member.is_none() && matches!(resource, HostResource::Exclusive(_)) {
                 // Its member was evicted, and has ended it.
                 continue;
@@ -262,11 +315,11 @@ impl<'a> Placer<'a> {
                     _ => format!("{name} does not answer, and has its data ({key})"),
                 });
             }
-            if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| other != node) {
+            if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| *other != node) {
                 let other = self.members.get(other).map_or("", |member| member.name.as_str());
                 return Err(format!("{other_key} is on {other}, and {key} is on {name}"));
             }
-            place = Some((*node, key));
+            place = Some((node, key));
         }
         Ok(place.map(|(node, _)| node))
     }
@@ -303,8 +356,10 @@ impl<'a> Placer<'a> {
             |node, _| most == 0 || self.count(node, service) < most,
             || format!("every member that could run it has {most} of its tasks"),
         )?;
+        // Compose's containers stop before a task starts on their member, and not before one elsewhere.
+        let preferred = self.view.takeover.or_else(|| self.place_of_related_data(target));
         let rank = |(node, member): &(NodeId, &MemberView)| {
-            self.rank(*node, member, service, target, replaced)
+            (preferred != Some(*node), self.rank(*node, member, service, target, replaced))
         };
         let best = fit.iter().min_by_key(|candidate| rank(candidate)).map(|(node, _)| *node);
         best.ok_or_else(|| "no member answers".to_owned())

@@ -9,7 +9,9 @@ use raptor_model::service::FailureAction;
 use raptor_model::{Fingerprint, NodeId, Revision};
 
 use crate::services::plan::placement::{MemberView, MemberViews, Placer, member_of};
-use crate::services::plan::view::{AppView, ServiceTarget, TaskState, TaskView, Traffic};
+use crate::services::plan::view::{
+    AppView, ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
+};
 use crate::services::plan::{ServicePlan, Step, Waiting};
 
 /// A task that was ready and has been unhealthy for so long is replaced.
@@ -32,10 +34,10 @@ pub(super) struct Rollout<'a> {
 
 /// A task that the service must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
-    slot: u32,
+pub(super) struct Place {
+    pub(super) slot: u32,
     /// Its member, if the service is global.
-    node: Option<NodeId>,
+    pub(super) node: Option<NodeId>,
 }
 
 impl Place {
@@ -76,19 +78,21 @@ impl<'a> Rollout<'a> {
 
         // A renamed service must wait for the data of its old name, whatever order its file asks for.
         let (starts, retired) = if self.target.is_stop_first || !self.foreign.is_empty() {
-            self.stop_first(&tasks)
+            self.stop_first(&tasks, placer)
         } else {
             self.start_first(&tasks)
         };
         let is_placed = self.start(&starts, &tasks.outdated, placer, plan);
         plan.steps.extend(retired.into_iter().filter_map(retire));
+        self.spread(&tasks, placer, plan);
 
         // During an update an unhealthy task makes the attempt fail. Afterwards it is stopped, and the next
-        // plan finds its place empty.
+        // plan finds its place empty. One that runs and has data stays: it may be repairing it.
         if self.is_accepted() {
             for task in &tasks.current {
                 if let TaskState::Unready { lasted, was_ready: true, has_failed } = task.state
                     && (has_failed || lasted >= UNHEALTHY_MAX)
+                    && !(self.target.has_data && task.program == ProgramState::Running)
                 {
                     plan.steps.push(Step::Stop { task: task.id.clone(), node: task.node });
                 }
@@ -103,16 +107,42 @@ impl<'a> Rollout<'a> {
                 .any(|task| is_open(task) || task.traffic == Traffic::DrainPending)
     }
 
+    /// Moves one replica away from a member that has several, once nothing else goes on.
+    fn spread(&self, tasks: &Inventory<'a>, placer: &mut Placer<'a>, plan: &mut ServicePlan) {
+        let target = self.target;
+        let is_free = !(target.is_global || target.is_bound() || target.is_moved);
+        let is_at_rest = tasks.outdated.is_empty() && tasks.working == tasks.places;
+        if !is_free || !is_at_rest || target.beside.is_some() || !self.is_accepted() {
+            return;
+        }
+        let serving = tasks.current.iter().filter(|task| task.is_serving());
+        let crowded = serving.max_by_key(|task| (self.crowding(task), task.slot));
+        let Some(task) = crowded.filter(|task| self.crowding(task) > 0) else { return };
+        let Some(node) = placer.emptier_member((self.name, task.slot), target, task.node) else {
+            return;
+        };
+        plan.uneven.insert(self.name.to_owned());
+        if !self.view.is_quiet || !self.can_start || self.view.is_attempt() {
+            return;
+        }
+        if target.is_stop_first {
+            plan.steps.extend(retire(task));
+        } else {
+            // The next plan finds two tasks in the slot, and keeps the one that has more room.
+            self.start(&[Place { slot: task.slot, node: Some(node) }], &[], placer, plan);
+        }
+    }
+
+    /// How many other replicas share the member of a task.
+    fn crowding(&self, task: &TaskView) -> usize {
+        let others = self.tasks.iter().filter(|other| other.slot != task.slot && is_open(other));
+        others.filter(|other| other.node == task.node).count()
+    }
+
     /// True if the service cannot become ready now, and the deploy does not wait for it.
     pub(super) fn is_stuck(&self, waiting: &[Waiting]) -> bool {
-        let mut has_failed = false;
-        for task in self.tasks.iter().filter(|task| task.fingerprint == self.target.fingerprint) {
-            let is_late = match task.state {
-                TaskState::Unready { lasted, .. } => lasted >= self.target.ready_timeout,
-                _ => false,
-            };
-            has_failed |= is_late || task.is_failing() || !task.is_alive();
-        }
+        let has_failed =
+            self.view.current_tasks(self.name).any(|task| task.has_given_up(self.target));
         if self.is_accepted() {
             // This deploy does not change the service, and so is not to blame for it.
             has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
@@ -150,23 +180,24 @@ impl<'a> Rollout<'a> {
     }
 
     /// The tasks that the service must have: a number, or one on each member that may run it.
-    fn places(&self) -> Vec<Place> {
-        if self.view.is_past_job(self.name) {
-            return Vec::new();
-        }
+    pub(super) fn places(&self) -> Vec<Place> {
         // A global service that a person has stopped has no replicas.
         if !self.target.is_global || self.target.replicas == 0 {
             return (1..=self.target.replicas).map(|slot| Place { slot, node: None }).collect();
         }
         let mut places = Vec::new();
-        let mut taken: BTreeSet<u32> = self.tasks.iter().map(|task| task.slot).collect();
+        let runs = self.view.job_runs.iter().filter(|((service, _), _)| service == self.name);
+        let runs = runs.map(|((_, slot), run)| (*slot, run.node));
+        let known: Vec<_> =
+            runs.chain(self.tasks.iter().map(|task| (task.slot, task.node))).collect();
+        let mut taken: BTreeSet<u32> = known.iter().map(|(slot, _)| *slot).collect();
         for (node, member) in self.members {
             if !member.is_open() || !member.may_run(*node, self.target) {
                 continue;
             }
             // A member keeps its slot when others come and go.
-            let slot = match self.tasks.iter().find(|task| task.node == *node) {
-                Some(task) => task.slot,
+            let slot = match known.iter().find(|(_, other)| other == node) {
+                Some((slot, _)) => *slot,
                 None => (1..=u32::MAX).find(|slot| !taken.contains(slot)).unwrap_or(1),
             };
             taken.insert(slot);
@@ -175,8 +206,8 @@ impl<'a> Rollout<'a> {
         places
     }
 
-    /// The task of this revision in a place. After a network was split there may be two; the one that has
-    /// been ready for longer stays.
+    /// The task of this revision in a place. There are two while a replica moves, or after a network was
+    /// split. The one with fewer replicas beside it stays, else the one that has been ready for longer.
     fn current_in(&self, place: Place) -> Option<&'a TaskView> {
         let mut best = None;
         for task in &self.tasks {
@@ -184,12 +215,16 @@ impl<'a> Rollout<'a> {
             if !is_current || task.is_ending() || self.must_move(task) {
                 continue;
             }
-            let rank = match task.state {
+            let progress = match task.state {
                 TaskState::Ready { lasted } => (3, lasted),
                 TaskState::Unready { lasted, .. } => (2, lasted),
-                TaskState::Starting => (2, Duration::ZERO),
+                TaskState::Starting | TaskState::Held => (2, Duration::ZERO),
                 TaskState::Ended { .. } | TaskState::Stopping => (1, Duration::ZERO),
             };
+            let may_work = !self.target.is_stop_first
+                && task.state != TaskState::Held
+                && !task.has_given_up(self.target);
+            let rank = (may_work.then(|| Reverse(self.crowding(task))), progress);
             // The first of equals, so that the next plan makes the same choice.
             if best.is_none_or(|(best, _)| rank > best) {
                 best = Some((rank, *task));
@@ -204,11 +239,13 @@ impl<'a> Rollout<'a> {
             // It uses the network of the other, and follows it.
             return member_of(self.view, other).is_some_and(|node| node != task.node);
         }
-        if !self.target.binds.is_empty() {
+        if self.target.binds_of(task.slot).next().is_some() {
             // It stays with its data, even on a drained member. But the data may have been restored elsewhere
             // while its member was away. A global service has data of its own on each member.
-            let mut owners =
-                self.target.binds.iter().filter_map(|data| self.view.volumes.get(&data.key()));
+            let mut owners = self
+                .target
+                .binds_of(task.slot)
+                .filter_map(|data| self.view.volumes.get(&data.key()));
             return !self.target.is_global && owners.any(|node| *node != task.node);
         }
         if let Some(node) = self.view.moves.get(self.name)
@@ -280,9 +317,6 @@ impl<'a> Rollout<'a> {
         let mut surplus = (tasks.working + serving).saturating_sub(tasks.places);
         let mut retired = Vec::new();
         for task in outdated {
-            if self.is_finished_job(task) {
-                continue;
-            }
             if task.is_serving() {
                 // Never fewer tasks serve than the service asks for.
                 if surplus > 0 {
@@ -300,7 +334,11 @@ impl<'a> Rollout<'a> {
 
     /// The old task of a place ends before the new one starts, because both would use the same data or port.
     /// Returns the places to fill and the tasks to retire.
-    fn stop_first(&self, tasks: &Inventory<'a>) -> (Vec<Place>, Vec<&'a TaskView>) {
+    fn stop_first(
+        &self,
+        tasks: &Inventory<'a>,
+        placer: &Placer<'a>,
+    ) -> (Vec<Place>, Vec<&'a TaskView>) {
         let (mut starts, mut retired) = (Vec::new(), Vec::new());
         // A place is out of service from the drain of its old task until the new one works.
         let mut out_of_service = tasks.current.len() - tasks.working;
@@ -322,14 +360,14 @@ impl<'a> Rollout<'a> {
         }
         let mut budget = self.budget(out_of_service);
         for task in &tasks.outdated {
-            if self.is_finished_job(task) {
-                continue;
-            }
             let needs_successor = tasks.missing.iter().any(|place| place.has(task));
             if !is_open(task) || !needs_successor {
                 // Its end takes no further place out of service.
                 retired.push(*task);
-            } else if self.can_start && (budget > 0 || self.is_abandoned(task)) {
+            } else if self.can_start
+                && (budget > 0 || self.is_abandoned(task))
+                && (self.target.is_global || placer.place_of_data(self.target, task.slot).is_ok())
+            {
                 budget = budget.saturating_sub(1);
                 retired.push(*task);
             }
@@ -346,14 +384,6 @@ impl<'a> Rollout<'a> {
         limit.saturating_sub(in_progress)
     }
 
-    /// True for a job of the last good revision. It stays until the next one is accepted, so that a rollback
-    /// does not run it again.
-    fn is_finished_job(&self, task: &TaskView) -> bool {
-        task.state == TaskState::Ended { exit_code: 0 }
-            && self.good == Some(&task.fingerprint)
-            && !self.is_accepted()
-    }
-
     /// True for an outdated task that is not ready and that no rollback needs, such as one of a failed
     /// attempt.
     fn is_abandoned(&self, task: &TaskView) -> bool {
@@ -361,13 +391,14 @@ impl<'a> Rollout<'a> {
     }
 
     /// Starts tasks in these places. False if one has no member.
-    fn start(
+    pub(super) fn start(
         &self,
         missing: &[Place],
         outdated: &[&TaskView],
         placer: &mut Placer<'a>,
         plan: &mut ServicePlan,
     ) -> bool {
+        let mut is_placed = true;
         for place in missing {
             let (service, replica) = (self.name.to_owned(), (self.name, place.slot));
             let node = if let Some(node) = place.node {
@@ -379,8 +410,11 @@ impl<'a> Rollout<'a> {
                 match placer.place(replica, self.target, &replaced) {
                     Ok(node) => node,
                     Err(reason) => {
-                        plan.waiting.push(Waiting { service, reason });
-                        return false;
+                        // The data of other slots may be on members that answer.
+                        if std::mem::replace(&mut is_placed, false) {
+                            plan.waiting.push(Waiting { service, reason });
+                        }
+                        continue;
                     }
                 }
             };
@@ -391,7 +425,7 @@ impl<'a> Rollout<'a> {
                 node,
             });
         }
-        true
+        is_placed
     }
 }
 

@@ -79,7 +79,11 @@ impl World {
         let web = ServiceTarget {
             replicas: self.rng.random_range(0..5),
             fingerprint: format!("web {revision}").into(),
-            needs: vec![Need { service: "db".to_owned(), condition: Condition::Ready }],
+            needs: vec![Need {
+                service: "db".to_owned(),
+                condition: Condition::Ready,
+                is_required: true,
+            }],
             ..base.clone()
         };
         // The data belongs to `db` or, after it was renamed, to `database`.
@@ -120,6 +124,7 @@ impl World {
         self.tasks.retain(|task| task.ends_in != Some(0));
         let known = self.tasks.iter().filter(|task| self.members[&task.view.node].is_alive);
         self.view.tasks = known.map(|task| task.view.clone()).collect();
+        self.view.is_quiet = self.rng.random_bool(0.5);
         self.view.is_member_missing = self.members.values().any(|member| !member.is_alive);
     }
 
@@ -169,6 +174,7 @@ impl World {
                 Step::Start { service, slot, revision, node } => {
                     self.start(&service, slot, &revision, node);
                 }
+                Step::Resume { .. } => {}
                 Step::Drain { task, .. } => self.task(&task).view.traffic = Traffic::Draining,
                 Step::Stop { task, .. } => {
                     let ends_in = self.rng.random_range(1..10);
@@ -205,6 +211,8 @@ impl World {
             restarts: 0,
             holds: target.holds.clone(),
             problem: String::new(),
+            program: ProgramState::Running,
+            age: Duration::ZERO,
         };
         let ready_in = (!is_broken).then(|| self.rng.random_range(1..8));
         self.tasks.push(Task { view, ready_in, ends_in: None });
@@ -239,7 +247,7 @@ impl World {
                 }
                 Err(format!("{} went, {left} of {} are left", task.id, target.replicas))
             }
-            Step::Accept { .. } | Step::Fail { .. } => Ok(()),
+            Step::Resume { .. } | Step::Accept { .. } | Step::Fail { .. } => Ok(()),
         }
     }
 

@@ -1,13 +1,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_model::service::FailureAction;
+
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::view::{Condition, Need};
 
 const LONG: Duration = Duration::from_secs(600);
 
-fn target(replicas: u32, fingerprint: &str) -> ServiceTarget {
+pub(super) fn target(replicas: u32, fingerprint: &str) -> ServiceTarget {
     ServiceTarget {
         replicas,
         fingerprint: fingerprint.into(),
@@ -18,7 +20,7 @@ fn target(replicas: u32, fingerprint: &str) -> ServiceTarget {
     }
 }
 
-fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
+pub(super) fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
     TaskView {
         id: format!("web.{slot}.{fingerprint}"),
         node: node(1),
@@ -30,21 +32,23 @@ fn task(slot: u32, fingerprint: &str, state: TaskState) -> TaskView {
         restarts: 0,
         holds: BTreeSet::new(),
         problem: String::new(),
+        program: ProgramState::Running,
+        age: Duration::ZERO,
     }
 }
 
-fn ready(slot: u32, fingerprint: &str) -> TaskView {
+pub(super) fn ready(slot: u32, fingerprint: &str) -> TaskView {
     task(slot, fingerprint, TaskState::Ready { lasted: LONG })
 }
 
-fn starting(slot: u32, fingerprint: &str) -> TaskView {
+pub(super) fn starting(slot: u32, fingerprint: &str) -> TaskView {
     let lasted = Duration::from_secs(1);
     let state = TaskState::Unready { lasted, was_ready: false, has_failed: false };
     task(slot, fingerprint, state)
 }
 
 /// An app with the service `web`: revision `a` is good, `b` is desired.
-fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppView {
+pub(super) fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppView {
     let services = |target| BTreeMap::from([("web".to_owned(), target)]);
     AppView {
         desired: "b".into(),
@@ -56,19 +60,19 @@ fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppVi
     }
 }
 
-fn plan(view: &AppView) -> ServicePlan {
+pub(super) fn plan(view: &AppView) -> ServicePlan {
     super::plan(view, &members(1))
 }
 
-fn start(slot: u32) -> Step {
+pub(super) fn start(slot: u32) -> Step {
     Step::Start { service: "web".to_owned(), slot, revision: "b".into(), node: node(1) }
 }
 
-fn drain(task: &str) -> Step {
+pub(super) fn drain(task: &str) -> Step {
     Step::Drain { task: task.to_owned(), node: node(1) }
 }
 
-fn stop(task: &str) -> Step {
+pub(super) fn stop(task: &str) -> Step {
     Step::Stop { task: task.to_owned(), node: node(1) }
 }
 
@@ -135,7 +139,7 @@ fn volume_moves_to_a_renamed_service_only_after_the_old_task_has_ended() {
 #[test]
 fn failed_update_is_recorded_and_then_rolled_back() {
     let mut broken = starting(1, "2");
-    broken.restarts = RESTARTS_MAX;
+    broken.restarts = 3;
     broken.problem = "exited 1".to_owned();
     let mut view = update(target(1, "1"), target(1, "2"), vec![ready(1, "1"), broken]);
     let Step::Fail { attempt, reason, .. } = &plan(&view).steps[0] else { panic!("no failure") };
@@ -152,7 +156,8 @@ fn failed_update_is_recorded_and_then_rolled_back() {
 #[test]
 fn service_waits_for_what_it_depends_on() {
     let mut web = target(1, "2");
-    web.needs = vec![Need { service: "db".to_owned(), condition: Condition::Ready }];
+    web.needs =
+        vec![Need { service: "db".to_owned(), condition: Condition::Ready, is_required: true }];
     let mut view = update(target(0, "1"), web, Vec::new());
     let services = view.revisions.get_mut("b").unwrap();
     services.insert("db".to_owned(), target(1, "db"));
@@ -266,4 +271,57 @@ fn deploy_ends_beside_a_service_that_may_fail_or_ended_before() {
         let view = update(target(1, "1"), new, vec![task]);
         assert_eq!(plan(&view).steps, [Step::Accept { revision: "b".into() }]);
     }
+}
+
+fn named(service: &str, task: TaskView) -> TaskView {
+    TaskView { id: format!("{service}.{}", task.slot), service: service.to_owned(), ..task }
+}
+
+#[test]
+fn after_a_boot_tasks_go_on_in_the_order_of_their_dependencies() {
+    let need = Need { service: "db".to_owned(), condition: Condition::Ready, is_required: true };
+    let web = ServiceTarget { needs: vec![need], ..target(1, "1") };
+    let held = task(1, "1", TaskState::Held);
+    let mut view = update(web.clone(), web, vec![held.clone(), named("db", held)]);
+    view.desired = "a".into();
+    view.revisions.get_mut("a").unwrap().insert("db".to_owned(), target(1, "1"));
+    let resume = |task: &str| Step::Resume { task: task.to_owned(), node: node(1) };
+    assert_eq!(plan(&view).steps, [resume("db.1")]);
+    view.tasks[1] = named("db", starting(1, "1"));
+    assert_eq!(plan(&view).steps, []);
+    view.tasks[1] = named("db", ready(1, "1"));
+    assert_eq!(plan(&view).steps, [resume("web.1.1")]);
+}
+
+#[test]
+fn optional_dependency_is_awaited_only_until_it_has_failed() {
+    let need = Need { service: "db".to_owned(), condition: Condition::Ready, is_required: false };
+    let web = ServiceTarget { needs: vec![need], ..target(1, "2") };
+    let db = ServiceTarget { on_failure: FailureAction::Continue, ..target(1, "1") };
+    let mut view = update(target(0, "1"), web, vec![named("db", starting(1, "1"))]);
+    view.revisions.get_mut("b").unwrap().insert("db".to_owned(), db);
+    assert_eq!(plan(&view).steps, []);
+    view.tasks[0].state = TaskState::Unready { lasted: LONG, was_ready: false, has_failed: true };
+    assert_eq!(plan(&view).steps, [start(1)]);
+}
+
+#[test]
+fn unhealthy_task_is_replaced_unless_it_runs_and_has_data() {
+    let state = TaskState::Unready { lasted: LONG, was_ready: true, has_failed: false };
+    for (has_data, steps) in [(false, vec![stop("web.1.1")]), (true, Vec::new())] {
+        let web = ServiceTarget { has_data, ..target(1, "1") };
+        let mut view = update(web.clone(), web, vec![task(1, "1", state)]);
+        view.desired = "a".into();
+        assert_eq!(plan(&view).steps, steps);
+    }
+}
+
+#[test]
+fn failed_takeover_stops_everything() {
+    let mut view = update(target(1, "1"), target(2, "2"), vec![starting(1, "2")]);
+    (view.last_good, view.takeover) = (None, Some(node(1)));
+    view.failed.insert("b".into());
+    assert_eq!(plan(&view).steps, [stop("web.1.2")]);
+    view.tasks.clear();
+    assert!(plan(&view).steps.is_empty() && plan(&view).is_settled);
 }

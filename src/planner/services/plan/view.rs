@@ -4,20 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::service::{FailureAction, Placement};
-use raptor_model::{Attempt, Fingerprint, NodeId, Revision};
+use raptor_model::service::{FailureAction, Placement, paths_overlap};
+use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, NodeId, Revision};
 use serde::{Deserialize, Serialize};
-
-use crate::services::desired::is_job;
 
 /// A task that ended so often since it last stayed ready is tried on another member.
 const FAILING_RESTARTS: u32 = 5;
+
+/// The exit status of a program that nobody saw end.
+pub const EXIT_UNKNOWN: i32 = -1;
+
+/// The last run of each replica of each job, by service and slot.
+pub type JobRuns = BTreeMap<(String, u32), JobRun>;
 
 /// One app on all members that answer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppView {
     pub name: String,
-    /// The member that the last deploy talked to. Folders of the machine are there.
+    /// The member that the last deploy talked to.
     pub home: Option<NodeId>,
     /// The member that has the data of each volume or folder.
     pub volumes: BTreeMap<String, NodeId>,
@@ -26,6 +30,15 @@ pub struct AppView {
     /// True if members were lost a moment ago. What does not become ready may miss them, so that no attempt
     /// is called failed.
     pub is_member_missing: bool,
+    /// True if neither the members nor the app's tasks have changed for a while.
+    pub is_quiet: bool,
+    /// The member whose Compose app it replaces, until its first revision is ready.
+    pub takeover: Option<NodeId>,
+    /// The services that a person has stopped.
+    pub stopped: BTreeSet<String>,
+    /// By service.
+    pub job_triggers: BTreeMap<String, JobTrigger>,
+    pub job_runs: JobRuns,
     pub desired: Attempt,
     pub last_good: Option<Revision>,
     pub failed: BTreeSet<Attempt>,
@@ -59,16 +72,25 @@ impl AppView {
         self.good_service(service) == self.service(service)
     }
 
-    fn good_service(&self, name: &str) -> Option<&ServiceTarget> {
+    pub(super) fn good_service(&self, name: &str) -> Option<&ServiceTarget> {
         self.revisions.get(self.last_good.as_ref()?)?.get(name)
     }
 
-    /// True for a job that ran for the last good revision, and whose member or task has gone since.
-    pub(super) fn is_past_job(&self, service: &str) -> bool {
-        let good = self.good_service(service).map(|target| &target.fingerprint);
-        is_job(service)
-            && good == self.service(service).map(|target| &target.fingerprint)
-            && !self.tasks.iter().any(|task| task.service == service)
+    /// True if the revision that must run adds the service, or changes what its tasks run.
+    pub(super) fn is_changed(&self, service: &str) -> bool {
+        let fingerprint = |target: Option<&ServiceTarget>| target.map(|it| it.fingerprint.clone());
+        fingerprint(self.good_service(service)) != fingerprint(self.service(service))
+    }
+
+    /// The tasks of a service that run what the revision says.
+    pub(super) fn current_tasks<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = &'a TaskView> {
+        let fingerprint = self.service(service).map(|target| &target.fingerprint);
+        self.tasks
+            .iter()
+            .filter(move |task| task.service == service && Some(&task.fingerprint) == fingerprint)
     }
 
     /// True if a service keeps the tasks of a failed update, because its file says so.
@@ -125,12 +147,50 @@ pub struct ServiceTarget {
     pub delay: Duration,
     /// What happens when a new task does not become ready.
     pub on_failure: FailureAction,
+    /// Whether its tasks write data that must not get lost.
+    pub has_data: bool,
+    /// Whether the file itself says how a task shows that it is ready.
+    pub has_healthcheck: bool,
+    /// The unnamed volumes of each slot. They bind only its task.
+    pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
+    /// Members that lack a path which it mounts.
+    pub lacking: BTreeSet<NodeId>,
+    /// Whether a person has chosen the member of its replicas.
+    pub is_moved: bool,
+    /// None for a server.
+    pub job: Option<JobKind>,
+    /// The hash of its command, if ending with status 0 would show it to be a job.
+    pub command_hash: Option<String>,
+}
+
+impl ServiceTarget {
+    /// All that binds the task of a slot to a member.
+    pub(super) fn binds_of(&self, slot: u32) -> impl Iterator<Item = &HostResource> {
+        self.binds.iter().chain(self.slot_binds.get(&slot).into_iter().flatten())
+    }
+
+    /// True if one of its tasks cannot go to another member.
+    pub fn is_bound(&self) -> bool {
+        !self.binds.is_empty() || !self.slot_binds.is_empty()
+    }
+}
+
+/// Why a service is a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobKind {
+    /// Another service waits for its success, and so does a deploy.
+    Awaited,
+    /// Only its schedule or a person starts it.
+    Scheduled,
+    /// It has ended with status 0 before.
+    Observed,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostResource {
     /// A volume, by its name on the machine.
     Volume(String),
+    /// An absolute path, or one of the project folder.
     Folder(String),
     /// The right to run a service that must never run twice.
     Exclusive(String),
@@ -146,6 +206,24 @@ impl HostResource {
             Self::Port(port) => port.to_string(),
         }
     }
+
+    /// True if both are the same, or one folder is inside the other.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Folder(one), Self::Folder(other)) => paths_overlap(one, other),
+            _ => self == other,
+        }
+    }
+
+    /// The members that have it, or a part of it, according to `volumes`.
+    pub(super) fn owners<'a>(
+        &self,
+        volumes: &'a BTreeMap<String, NodeId>,
+    ) -> impl Iterator<Item = NodeId> + use<'a> {
+        let key = self.key();
+        let is_part = move |other: &str| other == key || paths_overlap(other, &key);
+        volumes.iter().filter(move |(other, _)| is_part(other)).map(|(_, node)| *node)
+    }
 }
 
 /// A dependency on another service of the app.
@@ -153,6 +231,8 @@ impl HostResource {
 pub struct Need {
     pub service: String,
     pub condition: Condition,
+    /// Whether it is awaited even after it has failed.
+    pub is_required: bool,
 }
 
 impl fmt::Display for Need {
@@ -190,6 +270,19 @@ pub struct TaskView {
     pub holds: BTreeSet<HostResource>,
     /// Why it is not ready, if that is known.
     pub problem: String,
+    pub program: ProgramState,
+    /// Time since it was ordered, or since its member's agent started.
+    pub age: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProgramState {
+    #[default]
+    NotBegun,
+    Running,
+    /// It has run. It may be started again.
+    Exited,
 }
 
 impl TaskView {
@@ -205,6 +298,15 @@ impl TaskView {
     pub fn is_failing(&self) -> bool {
         matches!(self.state, TaskState::Unready { has_failed: true, .. })
             || self.restarts >= FAILING_RESTARTS
+    }
+
+    /// True if it will not become ready in time, or has ended.
+    pub(super) fn has_given_up(&self, target: &ServiceTarget) -> bool {
+        match self.state {
+            TaskState::Unready { lasted, .. } if lasted >= target.ready_timeout => true,
+            TaskState::Ended { .. } => true,
+            _ => self.is_failing(),
+        }
     }
 
     pub fn is_serving(&self) -> bool {
@@ -223,6 +325,8 @@ pub enum TaskState {
         /// True if waiting does not help: it cannot be started, or its health check failed too often.
         has_failed: bool,
     },
+    /// Its engine has not started it again, as after a boot. It waits for [`super::Step::Resume`].
+    Held,
     /// It can take requests.
     Ready { lasted: Duration },
     /// Its program has ended and is not started again.

@@ -3,7 +3,7 @@ use std::time::Duration;
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::{
-    Condition, Need, ServicePlan, Step, TaskState, dry_run, plan, plan_all,
+    Condition, Need, ProgramState, ServicePlan, Step, TaskState, dry_run, plan, plan_all,
 };
 
 fn target(replicas: u32) -> ServiceTarget {
@@ -32,6 +32,8 @@ fn task(service: &str, slot: u32, node: NodeId) -> TaskView {
         restarts: 0,
         holds: BTreeSet::new(),
         problem: String::new(),
+        program: ProgramState::Running,
+        age: Duration::ZERO,
     }
 }
 
@@ -253,7 +255,11 @@ fn image_runs_only_on_architectures_that_it_exists_for() {
 
 #[test]
 fn dry_run_goes_on_after_a_service_that_must_complete() {
-    let needs = vec![Need { service: "migrate".to_owned(), condition: Condition::Completed }];
+    let needs = vec![Need {
+        service: "migrate".to_owned(),
+        condition: Condition::Completed,
+        is_required: true,
+    }];
     let view = view(&[("migrate", target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
     assert_eq!(dry_run(view, &members(1)).len(), 2);
 }
@@ -261,7 +267,8 @@ fn dry_run_goes_on_after_a_service_that_must_complete() {
 #[test]
 fn service_fails_over_without_the_job_that_ran_before_it() {
     let job = "web.pre-start-1";
-    let needs = vec![Need { service: job.to_owned(), condition: Condition::Completed }];
+    let needs =
+        vec![Need { service: job.to_owned(), condition: Condition::Completed, is_required: true }];
     let view = view(&[(job, target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
     let steps = plan(&view, &members(1)).steps;
     assert!(matches!(&steps[..], [Step::Start { service, .. }] if service == "web"), "{steps:?}");
@@ -283,4 +290,72 @@ fn restored_data_wins_over_the_member_that_comes_back() {
         plan(&view, &members(2)).steps,
         [Step::Drain { task: "db.1".to_owned(), node: node(1) }]
     );
+}
+
+fn folders(paths: &[&str]) -> BTreeSet<HostResource> {
+    paths.iter().map(|path| HostResource::Folder((*path).to_owned())).collect()
+}
+
+#[test]
+fn folder_inside_recorded_data_is_on_its_member() {
+    for (path, is_inside) in [("./data/db", true), (".", true), ("./database", false)] {
+        let mut view = view(&[("db", ServiceTarget { binds: folders(&[path]), ..target(1) })]);
+        view.home = Some(node(1));
+        view.volumes.insert("./data".to_owned(), node(3));
+        assert_eq!(starts(&plan(&view, &members(3))) == [node(3)], is_inside, "{path}");
+    }
+}
+
+#[test]
+fn new_data_goes_beside_the_data_that_another_service_mounts_with_it() {
+    let bound = |paths| ServiceTarget { binds: folders(paths), ..target(1) };
+    let mut view = view(&[("a", bound(&["./new"])), ("b", bound(&["./new", "./old"]))]);
+    view.home = Some(node(1));
+    view.volumes.insert("./old".to_owned(), node(3));
+    assert_eq!(starts(&plan(&view, &members(3))), [node(3), node(3)]);
+}
+
+#[test]
+fn each_replica_waits_for_the_member_of_its_unnamed_volume() {
+    let slot_binds = BTreeMap::from([(1, volume("one")), (2, volume("two"))]);
+    let mut view = view(&[("db", ServiceTarget { slot_binds, ..target(2) })]);
+    view.volumes.extend([("one".to_owned(), node(1)), ("two".to_owned(), node(3))]);
+    let mut members = members(3);
+    members.get_mut(&node(1)).unwrap().is_alive = false;
+    let plan = plan(&view, &members);
+    assert_eq!(starts(&plan), [node(3)]);
+    assert!(plan.waiting[0].reason.contains("has its data (one)"), "{:?}", plan.waiting);
+}
+
+#[test]
+fn tasks_avoid_members_that_lack_their_path() {
+    let web = ServiceTarget { lacking: [node(1), node(3)].into(), ..target(2) };
+    assert_eq!(starts(&plan(&view(&[("web", web)]), &members(3))), [node(2), node(2)]);
+}
+
+#[test]
+fn replicas_spread_again_when_it_is_quiet_and_never_fewer_serve() {
+    let (mut view, members) = (view(&[("web", target(3))]), members(3));
+    view.tasks = vec![task("web", 1, node(1)), task("web", 2, node(2)), task("web", 3, node(2))];
+    let busy = plan(&view, &members);
+    assert!(busy.steps.is_empty() && busy.uneven.contains("web"));
+    view.is_quiet = true;
+    assert_eq!(starts(&plan(&view, &members)), [node(3)]);
+    let new = TaskView { id: "new".to_owned(), ..task("web", 3, node(3)) };
+    view.tasks.push(TaskView { state: TaskState::Starting, ..new.clone() });
+    assert_eq!(plan(&view, &members).steps, []);
+    view.tasks[3] = TaskView { state: TaskState::Ready { lasted: Duration::ZERO }, ..new };
+    let drain = Step::Drain { task: "web.3".to_owned(), node: node(2) };
+    assert_eq!(plan(&view, &members).steps, [drain]);
+    view.tasks.remove(2);
+    let even = plan(&view, &members);
+    assert!(even.steps.is_empty() && even.uneven.is_empty());
+}
+
+#[test]
+fn replicas_that_a_person_has_moved_stay_together() {
+    let mut view = view(&[("web", ServiceTarget { is_moved: true, ..target(2) })]);
+    view.tasks = vec![task("web", 1, node(2)), task("web", 2, node(2))];
+    view.is_quiet = true;
+    assert_eq!(plan(&view, &members(3)).steps, []);
 }

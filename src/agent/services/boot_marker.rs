@@ -1,0 +1,43 @@
+//! Keeps the engine from starting a container after a boot, before what it depends on is there.
+//!
+//! Docker has no restart policy for "when it ends, but not at a boot". So such a container mounts an empty
+//! file that lives in memory. After a boot the file is gone, the engine's start fails, and the container
+//! waits until raptor has made the file again and resumes it. While the machine is up, the engine restarts
+//! it as usual, also without the agent.
+
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use raptor_model::TaskSpec;
+use raptor_model::service::{RestartCondition, Runtime};
+use raptor_runtime::BOOT_MARKER;
+use rustix::process::geteuid;
+
+/// The option of `docker create` that makes a container wait at a boot. None if it needs not wait, or if
+/// the file cannot be made.
+pub(super) fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
+    let service = &spec.service;
+    let waits = (is_job || !service.depends_on.is_empty())
+        && service.runtime != Runtime::Process
+        && service.restart.condition != RestartCondition::Never;
+    let source = waits.then(create)??;
+    Some(format!("--mount=type=bind,source={},target={BOOT_MARKER},readonly", source.display()))
+}
+
+/// All members of a user share the file. `/run` comes first, because other users cannot write there.
+pub(super) fn create() -> Option<PathBuf> {
+    let user = geteuid().as_raw();
+    let in_memory = ["/run", "/dev/shm"].into_iter().map(Path::new).filter(|it| is_tmpfs(it));
+    in_memory.map(|folder| folder.join(format!("raptor-boot-{user}"))).find(|path| {
+        // It is there already for all tasks but the first.
+        let _ = OpenOptions::new().write(true).create_new(true).open(path);
+        fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == user)
+    })
+}
+
+fn is_tmpfs(folder: &Path) -> bool {
+    /// `TMPFS_MAGIC` of statfs(2).
+    const TMPFS: i128 = 0x0102_1994;
+    rustix::fs::statfs(folder).is_ok_and(|found| i128::from(found.f_type) == TMPFS)
+}

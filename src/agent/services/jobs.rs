@@ -1,0 +1,86 @@
+//! The jobs of an app between the document, the planner and the API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::deploy::set;
+use raptor_api::{DocumentChange, JobReport};
+use raptor_model::{AppRecord, JobState, JobTrigger, ServiceSpec, Timestamp};
+use raptor_planner::services::desired::command_hash;
+use raptor_planner::services::plan::JobRuns;
+use raptor_planner::services::{AppView, ServicePlan};
+use serde_json::json;
+
+use crate::services::app::{KnownApp, KnownReports};
+
+/// A scheduled run that has not begun within this time is skipped.
+const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);
+
+pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
+    let mut triggers = record.job_triggers.clone();
+    triggers.retain(|_, trigger| !trigger.is_scheduled || now.since(trigger.at) < SCHEDULE_WINDOW);
+    triggers
+}
+
+pub(super) fn runs(record: &AppRecord) -> JobRuns {
+    let mut runs = JobRuns::new();
+    for (service, slots) in &record.job_runs {
+        let slots = slots.iter().filter_map(|(slot, run)| Some((slot.parse().ok()?, *run)));
+        runs.extend(slots.map(|(slot, run)| ((service.clone(), slot), run)));
+    }
+    runs
+}
+
+/// What a plan has decided about jobs, and the triggers of those whose time has come.
+pub(super) fn changes(
+    app: &KnownApp,
+    view: &AppView,
+    plan: &ServicePlan,
+    now: Timestamp,
+) -> Vec<DocumentChange> {
+    let (name, record) = (&view.name, &app.record);
+    let mut changes = Vec::new();
+    for ((service, slot), run) in &plan.job_runs {
+        changes.push(set(name, &["job_runs", service, &slot.to_string()], json!(run)));
+    }
+    for (service, hash) in &plan.job_commands {
+        // Those of the kept revisions stay, so that a rollback knows its jobs.
+        let kept = record.all_specs().filter_map(|spec| command_hash(spec.services.get(service)?));
+        let known = record.job_commands.get(service);
+        let kept = kept.filter(|kept| kept == hash || known.is_some_and(|it| it.contains(kept)));
+        changes.push(set(name, &["job_commands", service], json!(kept.collect::<BTreeSet<_>>())));
+    }
+    // A revision that is on its way, or has never been ready, may lack what its jobs need.
+    let accepted = app.target_spec().filter(|_| view.last_good.as_ref() == Some(view.target()));
+    for (service, spec) in accepted.into_iter().flat_map(|spec| &spec.services) {
+        let last = record.job_triggers.get(service).map(|trigger| trigger.at);
+        if let Some(at) = spec.schedule.as_ref().and_then(|schedule| schedule.due(now, last))
+            && !view.stopped.contains(service)
+        {
+            let trigger = JobTrigger { at, revision: view.target().clone(), is_scheduled: true };
+            changes.push(set(name, &["job_triggers", service], json!(trigger)));
+        }
+    }
+    changes
+}
+
+/// The last run of a job. Of several replicas, the one that needs most attention speaks for all.
+pub(super) fn report(
+    record: &AppRecord,
+    service: &str,
+    spec: &ServiceSpec,
+    members: &KnownReports,
+) -> JobReport {
+    let runs = record.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
+    let states = runs.map(|run| {
+        let is_lost = run.state.is_active() && !members.contains_key(&run.node);
+        (run.trigger, if is_lost { JobState::Unknown } else { run.state })
+    });
+    let last =
+        states.max_by_key(|(at, state)| (*at, state.is_active(), *state != JobState::Succeeded));
+    JobReport {
+        state: last.map(|(_, state)| state),
+        at: last.and_then(|(at, _)| at),
+        schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
+    }
+}

@@ -1,0 +1,136 @@
+//! Which jobs a deploy runs. No I/O.
+
+use std::collections::BTreeSet;
+
+use raptor_model::{AppRecord, AppSpec, Attempt, JobTrigger, Revision, Timestamp};
+use raptor_planner::services::desired::{is_pre_start, job_kind, with_jobs};
+use raptor_planner::services::plan::JobKind;
+use serde_json::json;
+
+use crate::DocumentChange;
+use crate::deploy::{app_path, set};
+
+/// What a person has asked a deploy for.
+#[derive(Debug, Clone, Copy)]
+pub struct Selection<'a> {
+    /// The services that were named; empty: all.
+    pub only: &'a [String],
+    /// The services of the file that have a profile.
+    pub behind_profile: &'a BTreeSet<String>,
+}
+
+/// The jobs that run for a deploy of `spec` as `attempt`: those that are named, and all others if the app
+/// changes. A `pre_start` command runs when its service changes.
+pub fn due_jobs(
+    record: Option<&AppRecord>,
+    spec: &AppSpec,
+    attempt: &Attempt,
+    Selection { only, behind_profile }: Selection<'_>,
+) -> BTreeSet<String> {
+    let empty = AppRecord::default();
+    let record = record.unwrap_or(&empty);
+    let changes_app =
+        *attempt != record.desired && record.last_good.as_ref() != Some(attempt.revision());
+    let good = record.last_good.as_ref().and_then(|good| record.spec(good)).map(with_jobs);
+    let spec = with_jobs(spec);
+    let is_awaited_by_selection = |name: &String| {
+        let mut services = spec.services.iter();
+        services.any(|(other, service)| {
+            service.depends_on.contains_key(name) && (only.is_empty() || only.contains(other))
+        })
+    };
+    let is_due = |name: &&String| match job_kind(record, &spec, name) {
+        None => false,
+        Some(_) if is_pre_start(name) => {
+            changes_app
+                && good.as_ref().and_then(|it| it.services.get(*name)) != spec.services.get(*name)
+        }
+        Some(JobKind::Scheduled) => false,
+        Some(_) if only.contains(name) => true,
+        Some(_) => {
+            let has_never_run = !record.job_runs.contains_key(*name);
+            let is_meant = only.is_empty() && !behind_profile.contains(*name);
+            changes_app && (is_meant || has_never_run || is_awaited_by_selection(name))
+        }
+    };
+    spec.services.keys().filter(is_due).cloned().collect()
+}
+
+/// The changes that ask for one run of a job. It runs although a person has stopped the run before.
+pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [DocumentChange; 2] {
+    let trigger = JobTrigger { at, revision: revision.clone(), is_scheduled: false };
+    [
+        set(app, &["job_triggers", job], json!(trigger)),
+        DocumentChange::Unset { path: app_path(app, &["stopped", job]) },
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::service::{Dependency, DependencyCondition, LifecycleCommand};
+    use raptor_model::{JobRun, JobState, ServiceSpec};
+    use raptor_planner::services::desired::command_hash;
+
+    use super::*;
+
+    /// `web` awaits `migrate` and has a `pre_start`; `seed` and `reset` have ended by themselves.
+    fn app(version: &str) -> AppSpec {
+        let condition = DependencyCondition::CompletedSuccessfully;
+        let web = ServiceSpec {
+            depends_on: [("migrate".to_owned(), Dependency { condition, ..Dependency::default() })]
+                .into(),
+            pre_start: vec![LifecycleCommand::default()],
+            ..ServiceSpec::default()
+        };
+        let other =
+            ServiceSpec { command: Some(vec![version.to_owned()]), ..ServiceSpec::default() };
+        let mut spec = AppSpec::default();
+        spec.services.extend([("web".to_owned(), web), ("other".to_owned(), other)]);
+        spec.services
+            .extend(["migrate", "seed", "reset"].map(|it| (it.to_owned(), ServiceSpec::default())));
+        spec
+    }
+
+    fn deployed() -> AppRecord {
+        let (spec, node) = (app("1"), raptor_model::identity::testing::key(1).node_id());
+        let run = JobRun { trigger: None, node, state: JobState::Succeeded };
+        let hash = command_hash(&ServiceSpec::default()).unwrap();
+        AppRecord {
+            desired: Attempt::new(&spec.revision(), 1),
+            last_good: Some(spec.revision()),
+            revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
+            job_commands: ["seed", "reset"].map(|it| (it.to_owned(), [hash.clone()].into())).into(),
+            job_runs: ["migrate", "seed", "reset"]
+                .map(|it| (it.to_owned(), [("1".to_owned(), run)].into()))
+                .into(),
+            ..AppRecord::default()
+        }
+    }
+
+    fn due(record: Option<&AppRecord>, version: &str, only: &[&str]) -> String {
+        let (spec, behind_profile) = (app(version), &["reset".to_owned()].into());
+        let only: Vec<String> = only.iter().map(|name| (*name).to_owned()).collect();
+        let attempt = Attempt::new(&spec.revision(), 1);
+        let jobs = due_jobs(record, &spec, &attempt, Selection { only: &only, behind_profile });
+        jobs.into_iter().collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn jobs_run_when_the_app_changes_or_they_are_named() {
+        let record = deployed();
+        assert_eq!(due(None, "1", &[]), "migrate web.pre-start-1");
+        assert_eq!(due(Some(&record), "1", &[]), "");
+        assert_eq!(due(Some(&record), "2", &[]), "migrate seed");
+        assert_eq!(due(Some(&record), "2", &["other"]), "");
+        assert_eq!(due(Some(&record), "2", &["web"]), "migrate");
+        assert_eq!(due(Some(&record), "1", &["reset"]), "reset");
+    }
+
+    #[test]
+    fn same_deploy_again_and_the_good_file_after_a_failure_run_no_job() {
+        let mut record = deployed();
+        record.desired = Attempt::new(&app("2").revision(), 1);
+        assert_eq!(due(Some(&record), "2", &[]), "");
+        assert_eq!(due(Some(&record), "1", &[]), "");
+    }
+}

@@ -1,0 +1,93 @@
+//! The times at which the clock starts a job.
+
+use croner::Cron;
+use croner::parser::{CronParser, Seconds, Year};
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+
+use crate::time::Timestamp;
+
+const MINUTE_MS: u64 = 60_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Five fields of cron, or a word such as `@daily`.
+    pub cron: String,
+    /// A name of the IANA time zone database; none: UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timezone: Option<String>,
+}
+
+impl Schedule {
+    /// The error is for people.
+    pub fn check(&self) -> Result<(), String> {
+        self.parse().map(drop)
+    }
+
+    /// The start of the minute of `now`, if the job must run in it. `last` is when it was last asked to. A
+    /// time that summer time skips is missed, and a daily one that it repeats counts once.
+    pub fn due(&self, now: Timestamp, last: Option<Timestamp>) -> Option<Timestamp> {
+        let (cron, zone) = self.parse().ok()?;
+        let minute_of = |time: Timestamp| time.as_millis() / MINUTE_MS * MINUTE_MS;
+        let local = |time: Timestamp| {
+            let millis = i64::try_from(minute_of(time)).ok()?;
+            Some(zone.to_datetime(jiff::Timestamp::from_millisecond(millis).ok()?))
+        };
+        let is_due =
+            cron.is_time_matching(&local(now)?).ok()? && last.and_then(local) != local(now);
+        is_due.then(|| Timestamp::from_millis(minute_of(now)))
+    }
+
+    fn parse(&self) -> Result<(Cron, TimeZone), String> {
+        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+        let cron = parser.build().parse(&self.cron);
+        let cron = cron.map_err(|error| format!("{:?} is not a schedule: {error}", self.cron))?;
+        let zone = self.timezone.as_ref().map_or(Ok(TimeZone::UTC), |name| {
+            TimeZone::get(name).map_err(|_| format!("{name:?} is not a time zone"))
+        })?;
+        Ok((cron, zone))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn schedule(cron: &str, timezone: Option<&str>) -> Schedule {
+        Schedule { cron: cron.to_owned(), timezone: timezone.map(str::to_owned) }
+    }
+
+    fn at(time: &str) -> Timestamp {
+        humantime::parse_rfc3339(time).unwrap().into()
+    }
+
+    #[test]
+    fn job_is_due_once_in_its_minute_and_never_later() {
+        let nightly = schedule("0 3 * * *", None);
+        let start = at("2026-07-01T03:00:00Z");
+        assert_eq!(nightly.due(at("2026-07-01T03:00:59Z"), None), Some(start));
+        assert_eq!(nightly.due(at("2026-07-01T03:00:59Z"), Some(start)), None);
+        assert_eq!(nightly.due(at("2026-07-01T03:01:00Z"), None), None);
+        assert!(nightly.due(at("2026-07-02T03:00:05Z"), Some(start)).is_some());
+    }
+
+    #[test]
+    fn hour_that_a_time_zone_repeats_runs_a_daily_job_once() {
+        let nightly = schedule("30 2 * * *", Some("Europe/Berlin"));
+        assert_eq!(nightly.due(at("2026-07-01T02:30:00Z"), None), None);
+        let first = nightly.due(at("2026-10-25T00:30:00Z"), None);
+        assert!(first.is_some());
+        assert!(nightly.due(at("2026-10-25T01:30:00Z"), None).is_some());
+        assert_eq!(nightly.due(at("2026-10-25T01:30:00Z"), first), None);
+    }
+
+    #[test]
+    fn only_cron_lines_and_known_zones_are_accepted() {
+        assert_eq!(schedule("@daily", Some("UTC")).check(), Ok(()));
+        assert_eq!(schedule("*/5 1-3 * jan mon", None).check(), Ok(()));
+        for cron in ["", "61 * * * *", "* * * * * *", "a b c d e", "@reboot"] {
+            assert!(schedule(cron, None).check().is_err(), "{cron}");
+        }
+        assert!(schedule("0 3 * * *", Some("Mars/Olympus")).check().is_err());
+    }
+}

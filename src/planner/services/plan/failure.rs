@@ -1,0 +1,198 @@
+//! Decides whether an attempt has failed.
+
+use std::time::Duration;
+
+use raptor_model::service::FailureAction;
+
+use crate::services::plan::placement::{MemberViews, Placer, able_members};
+use crate::services::plan::view::{
+    AppView, JobKind, Need, ProgramState, ServiceTarget, TaskState, TaskView,
+};
+use crate::services::plan::{Step, jobs};
+
+/// An update whose program ended so often before it was ready has failed.
+const RESTARTS_MAX: u32 = 3;
+
+/// The same for the first revision of an app. Its services often wait for each other by failing.
+const FIRST_RESTARTS_MAX: u32 = 5;
+
+/// Docker's longest pause before it starts a program again.
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// How long a program is given to start once what it needs is there.
+const START_TIME: Duration = Duration::from_secs(5);
+
+/// After this time, a service without a port or a health check is taken to work.
+const UNCHECKED_START_TIME: Duration = Duration::from_secs(30);
+
+/// The step that ends the attempt, if it cannot become ready. `shortage` names a service without room.
+pub(super) fn find(
+    view: &AppView,
+    members: &MemberViews,
+    shortage: Option<String>,
+) -> Option<Step> {
+    let services = view.revisions.get(view.target())?;
+    let fail = |name: &str, why: String, task: Option<&TaskView>| Step::Fail {
+        attempt: view.desired.clone(),
+        task: task.map(|task| (task.id.clone(), task.node)),
+        reason: format!("{name}: {why}"),
+    };
+    // A rollback would stop it. The first revision stays, unless it replaces a Compose app.
+    let spared: Vec<&TaskView> = view.tasks.iter().filter(|task| is_spared(view, task)).collect();
+    let is_held_back = !spared.is_empty() && (view.last_good.is_some() || view.takeover.is_some());
+    for (name, target) in services.iter().filter(|(_, it)| it.on_failure != FailureAction::Continue)
+    {
+        let found = match target.job {
+            Some(JobKind::Scheduled) => None,
+            Some(_) => jobs::failure(view, members, name).or_else(|| {
+                let task =
+                    view.current_tasks(name).find(|task| task.restarts >= FIRST_RESTARTS_MAX)?;
+                Some((format!("{}, {} times", task.problem, task.restarts), Some(task)))
+            }),
+            // What the last good revision runs, too, shows nothing about this one.
+            None if !view.is_changed(name) => None,
+            None => view
+                .current_tasks(name)
+                .find_map(|task| Some((cause(view, target, task)?, Some(task)))),
+        };
+        if let Some((why, task)) = found
+            && (!is_held_back || spared.iter().all(|spared| Some(*spared) == task))
+        {
+            return Some(fail(name, why, task));
+        }
+    }
+    if is_held_back {
+        return None;
+    }
+    // A global service runs wherever it can, perhaps nowhere.
+    let mut placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
+    placed
+        .find_map(|(name, target)| {
+            let why = able_members(members, target).err();
+            Some(fail(name, why.or_else(|| misplaced_data(view, members, name, target))?, None))
+        })
+        .or_else(|| {
+            Some(Step::Fail { attempt: view.desired.clone(), task: None, reason: shortage? })
+        })
+}
+
+/// True for a new task that runs, has data, and is unready only by a check that its file did not ask for.
+/// It may be migrating a database, so nothing stops it.
+pub(super) fn is_spared(view: &AppView, task: &TaskView) -> bool {
+    let Some(target) = view.service(&task.service) else { return false };
+    target.has_data
+        && !target.has_healthcheck
+        && target.job.is_none()
+        && task.fingerprint == target.fingerprint
+        && view.is_changed(&task.service)
+        && task.program == ProgramState::Running
+        && matches!(task.state, TaskState::Unready { .. })
+}
+
+/// Why a task of a server shows that its revision does not work.
+fn cause(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<String> {
+    let detail = if task.problem.is_empty() { "it is not ready" } else { &task.problem };
+    let is_spared = is_spared(view, task);
+    let (lasted, has_failed) = match task.state {
+        TaskState::Ended { exit_code: 0 } if target.has_ports => {
+            return Some(
+                "its program has ended with status 0, so nothing listens on its port".to_owned(),
+            );
+        }
+        TaskState::Ended { exit_code } if exit_code != 0 => return Some(detail.to_owned()),
+        TaskState::Unready { has_failed: true, .. } if task.program != ProgramState::Running => {
+            return Some(detail.to_owned());
+        }
+        TaskState::Unready { lasted, has_failed, .. } => (lasted, has_failed),
+        _ => return None,
+    };
+    if target.needs.iter().any(|need| is_to_blame(view, need, task)) {
+        None
+    } else if task.restarts >= restarts_max(view, target, task) {
+        Some(match task.restarts {
+            1 => detail.to_owned(),
+            count => format!("{detail}, {count} times"),
+        })
+    } else if is_spared {
+        None
+    } else if has_failed {
+        Some(detail.to_owned())
+    } else {
+        (lasted >= target.ready_timeout).then(|| format!("{detail}, after {} s", lasted.as_secs()))
+    }
+}
+
+/// While the old task is stopped, each further try prolongs an outage.
+fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 {
+    let was_there = |need: &Need| {
+        let Some(other) = view.service(&need.service).filter(|other| other.job.is_none()) else {
+            return true;
+        };
+        let is_sure = other.has_healthcheck || other.has_ports || !view.is_changed(&need.service);
+        let margin = if is_sure { Duration::ZERO } else { UNCHECKED_START_TIME };
+        ready_for(view, &need.service).is_some_and(|lasted| lasted >= task.age + margin)
+    };
+    let is_down = target.is_stop_first && view.good_service(&task.service).is_some();
+    if view.last_good.is_none() {
+        FIRST_RESTARTS_MAX
+    } else if is_down
+        && target.on_failure == FailureAction::Rollback
+        && target.needs.iter().all(was_there)
+    {
+        1
+    } else {
+        RESTARTS_MAX
+    }
+}
+
+/// True if the same deploy starts a dependency, and the task has not had its chance since that is ready.
+/// Should the dependency never be ready, its own failure ends the attempt.
+fn is_to_blame(view: &AppView, need: &Need, task: &TaskView) -> bool {
+    let is_starting = view.service(&need.service).is_some_and(|other| {
+        other.job.is_none() && other.replicas > 0 && other.on_failure != FailureAction::Continue
+    }) && view.is_changed(&need.service);
+    is_starting
+        && ready_for(view, &need.service).is_none_or(|lasted| {
+            // The pause before a restart is never longer than the time for which the task has failed.
+            let alone = task.age.saturating_sub(lasted);
+            !alone.is_zero() && lasted < alone.min(RESTART_DELAY_MAX) + START_TIME
+        })
+}
+
+fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
+    let lasted = |task: &TaskView| match task.state {
+        TaskState::Ready { lasted } => Some(lasted),
+        _ => None,
+    };
+    view.current_tasks(service).filter_map(lasted).max()
+}
+
+/// Why the data of a changed service is not where the revision can run it.
+fn misplaced_data(
+    view: &AppView,
+    members: &MemberViews,
+    name: &str,
+    target: &ServiceTarget,
+) -> Option<String> {
+    if !target.is_bound() || view.is_unchanged(name) {
+        return None;
+    }
+    let placer = Placer::new(view, members);
+    (1..=target.replicas).find_map(|slot| {
+        let node = match placer.place_of_data(target, slot) {
+            Ok(node) => node?,
+            Err(why) => return Some(why),
+        };
+        let member = members.get(&node).filter(|member| !member.is_allowed(node, target))?;
+        let data: Vec<String> = target.binds_of(slot).map(super::HostResource::key).collect();
+        Some(format!(
+            "its data ({}) is on {}, where the file does not let it run; allow that member, or move the data \
+             with `raptor volume backup` and `raptor volume restore --node`",
+            data.join(", "),
+            member.name
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,270 @@
+//! Plans jobs. The document, not a task, says whether a job has run: a trigger asks for one run, and the run
+//! is recorded with its member before its task starts.
+//!
+//! The earlier tasks of a slot are gone before that, so a task in the slot on that member is the run's.
+
+use raptor_model::service::FailureAction;
+use raptor_model::{JobRun, JobState, Timestamp};
+
+use crate::services::plan::placement::{MemberViews, Placer};
+use crate::services::plan::rollout::{Rollout, retire};
+use crate::services::plan::view::{
+    AppView, Condition, EXIT_UNKNOWN, JobKind, JobRuns, Need, ProgramState, ServiceTarget,
+    TaskState, TaskView,
+};
+use crate::services::plan::{ServicePlan, Step, Waiting};
+
+/// The trigger of a job, if it belongs to the revision that must run.
+fn trigger(view: &AppView, service: &str) -> Option<Timestamp> {
+    let trigger = view.job_triggers.get(service)?;
+    (trigger.revision == *view.target()).then_some(trigger.at)
+}
+
+fn runs_of<'a>(view: &'a AppView, service: &'a str) -> impl Iterator<Item = (u32, &'a JobRun)> {
+    let runs = view.job_runs.iter().filter(move |((name, _), _)| name == service);
+    runs.map(|((_, slot), run)| (*slot, run))
+}
+
+/// The runs that answer the trigger of a job. None if it has none.
+fn triggered_runs<'a>(view: &'a AppView, service: &'a str) -> Option<Vec<(u32, &'a JobRun)>> {
+    let trigger = trigger(view, service)?;
+    Some(runs_of(view, service).filter(|(_, run)| run.trigger == Some(trigger)).collect())
+}
+
+fn run_of<'a>(view: &'a AppView, task: &TaskView) -> Option<&'a JobRun> {
+    view.job_runs.get(&(task.service.clone(), task.slot)).filter(|run| run.node == task.node)
+}
+
+fn task_of<'a>(view: &'a AppView, service: &str, slot: u32, run: &JobRun) -> Option<&'a TaskView> {
+    let mut tasks = view.tasks.iter();
+    tasks.find(|task| task.service == service && task.slot == slot && task.node == run.node)
+}
+
+/// True for the task of a run that is under way. Only a person ends it.
+pub(super) fn is_active(view: &AppView, task: &TaskView) -> bool {
+    run_of(view, task).is_some_and(|run| run.state.is_active())
+}
+
+/// The runs whose state has changed, by what their members report.
+pub(super) fn observe(view: &AppView, members: &MemberViews) -> JobRuns {
+    let mut changed = JobRuns::new();
+    for (key @ (service, slot), run) in &view.job_runs {
+        let state = next_state(view, members, (service, *slot), run);
+        if state != run.state {
+            changed.insert(key.clone(), JobRun { state, ..*run });
+        }
+    }
+    changed
+}
+
+fn next_state(
+    view: &AppView,
+    members: &MemberViews,
+    (service, slot): (&str, u32),
+    run: &JobRun,
+) -> JobState {
+    let task = task_of(view, service, slot, run);
+    let target = view.service(service);
+    if view.stopped.contains(service) && run.state != JobState::Succeeded {
+        let is_done = task.is_some_and(|task| task.state == TaskState::Ended { exit_code: 0 });
+        return if is_done && run.state.is_active() {
+            JobState::Succeeded
+        } else {
+            JobState::Stopped
+        };
+    }
+    if !run.state.is_active() {
+        return run.state;
+    }
+    let Some(member) = members.get(&run.node) else { return JobState::Unknown };
+    let is_seen =
+        member.is_alive && (member.has_docker || target.is_some_and(|it| !it.needs_docker));
+    let (state, program) = match task {
+        Some(task) => (task.state, task.program),
+        None if !is_seen => return run.state,
+        None if run.state == JobState::Running => return JobState::Unknown,
+        None => (TaskState::Starting, ProgramState::NotBegun),
+    };
+    match (state, program) {
+        (TaskState::Ended { exit_code: 0 }, _) => JobState::Succeeded,
+        (TaskState::Ended { exit_code: EXIT_UNKNOWN }, _) => JobState::Unknown,
+        (TaskState::Ended { .. }, _)
+        | (TaskState::Unready { has_failed: true, .. }, ProgramState::NotBegun) => JobState::Failed,
+        (_, ProgramState::Running | ProgramState::Exited) => JobState::Running,
+        // A rollback or a later deploy has taken it back before it began.
+        _ if run.state == JobState::Pending && !is_wanted(view, service, run) => JobState::Stopped,
+        _ => run.state,
+    }
+}
+
+/// The trigger of a schedule is gone after a minute, and its run may still be fetching the image.
+fn is_wanted(view: &AppView, service: &str, run: &JobRun) -> bool {
+    let is_scheduled = view.service(service).is_some_and(|it| it.job == Some(JobKind::Scheduled));
+    is_scheduled || run.trigger == trigger(view, service)
+}
+
+/// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.
+pub(super) fn discover(view: &AppView, plan: &mut ServicePlan) {
+    for (name, target) in view.revisions.values().flatten() {
+        let Some(hash) = target.command_hash.as_ref().filter(|_| target.job.is_none()) else {
+            continue;
+        };
+        let is_own =
+            |task: &&TaskView| task.service == *name && task.fingerprint == target.fingerprint;
+        let tasks: Vec<&TaskView> = view.tasks.iter().filter(is_own).collect();
+        let is_done = |task: &&TaskView| task.state == TaskState::Ended { exit_code: 0 };
+        if tasks.is_empty() || tasks.len() < target.replicas as usize || !tasks.iter().all(is_done)
+        {
+            continue;
+        }
+        plan.job_commands.insert(name.clone(), hash.clone());
+        for task in tasks {
+            let run = JobRun {
+                trigger: trigger(view, name),
+                node: task.node,
+                state: JobState::Succeeded,
+            };
+            let key = (name.clone(), task.slot);
+            if view.job_runs.get(&key) != Some(&run) {
+                plan.job_runs.insert(key, run);
+            }
+        }
+    }
+}
+
+/// Why a server must stay as it is: it was a job a moment ago, or its update would take it away from a job
+/// that runs.
+pub(super) fn blocker(view: &AppView, name: &str, target: &ServiceTarget) -> Option<String> {
+    if target.job.is_some() {
+        return None;
+    }
+    let is_outdated =
+        |task: &TaskView| task.service == name && task.fingerprint != target.fingerprint;
+    let is_updated = view.tasks.iter().any(|task| is_outdated(task) && task.is_serving());
+    let uses_it = |job: &String| {
+        let mut targets = view.revisions.values().filter_map(|services| services.get(job));
+        targets.any(|job| job.needs.iter().any(|need| need.service == name))
+    };
+    let mut running = view.tasks.iter().filter(|task| is_active(view, task));
+    let job = running.find(|job| job.service == name || (is_updated && uses_it(&job.service)))?;
+    Some(format!("waits until the job {} has ended", job.service))
+}
+
+/// True if a service need not wait for this job. Once a revision has been ready, its jobs are in the past.
+pub(super) fn is_met(view: &AppView, need: &Need) -> bool {
+    let Some(runs) = triggered_runs(view, &need.service) else { return true };
+    let replicas = view.service(&need.service).map_or(0, |target| target.replicas);
+    let is_enough = |(_, run): &(u32, &JobRun)| match run.state {
+        JobState::Succeeded => true,
+        JobState::Pending => false,
+        JobState::Running => need.condition != Condition::Completed,
+        JobState::Failed | JobState::Stopped | JobState::Unknown => !need.is_required,
+    };
+    view.last_good.as_ref() == Some(view.target())
+        || (runs.len() >= replicas as usize && runs.iter().all(is_enough))
+}
+
+/// Adds the steps that are due. Returns whether the job is done, and whether a deploy goes on without that.
+pub(super) fn plan<'a>(
+    job: &Rollout<'a>,
+    kind: JobKind,
+    placer: &mut Placer<'a>,
+    plan: &mut ServicePlan,
+) -> (bool, bool) {
+    let (view, name) = (job.view, job.name);
+    let places = job.places();
+    plan.replicas.insert(name.to_owned(), u32::try_from(places.len()).unwrap_or(u32::MAX));
+    let trigger = trigger(view, name);
+    let is_due = |slot: u32| {
+        let run = view.job_runs.get(&(name.to_owned(), slot));
+        trigger.is_some() && run.is_none_or(|run| run.trigger != trigger)
+    };
+    for task in &job.tasks {
+        // The task of the last run stays for its log.
+        let is_last = !task.is_alive() && run_of(view, task).is_some() && job.target.replicas > 0;
+        if !is_active(view, task) && (!is_last || (is_due(task.slot) && job.can_start)) {
+            plan.steps.extend(retire(task));
+        }
+    }
+    let earlier = runs_of(view, name).find(|(_, run)| {
+        // Both halves of a split may follow a schedule.
+        let is_lost = kind == JobKind::Scheduled && !answers(job.members, run);
+        run.state.is_active() && run.trigger != trigger && !is_lost
+    });
+    let (mut is_done, mut has_failed) = (true, false);
+    for place in places {
+        let run = view.job_runs.get(&(name.to_owned(), place.slot));
+        if is_due(place.slot) {
+            is_done = false;
+            let is_clear = job.tasks.iter().all(|task| task.slot != place.slot);
+            if earlier.is_some() {
+                let reason = "waits until its last run has ended".to_owned();
+                plan.waiting.push(Waiting { service: name.to_owned(), reason });
+            } else if job.can_start
+                && is_clear
+                && job.start(&[place], &[], placer, plan)
+                && let Some(Step::Start { node, .. }) = plan.steps.last()
+            {
+                let run = JobRun { trigger, node: *node, state: JobState::Pending };
+                plan.job_runs.insert((name.to_owned(), place.slot), run);
+            }
+        } else if let Some(run) = run {
+            let task = task_of(view, name, place.slot, run);
+            if run.state == JobState::Pending && task.is_none() && answers(job.members, run) {
+                // The order has not arrived. It is repeated only to the same member.
+                let (service, revision) = (name.to_owned(), job.revision.clone());
+                plan.steps.push(Step::Start {
+                    service,
+                    slot: place.slot,
+                    revision,
+                    node: run.node,
+                });
+            }
+            if trigger.is_some() && run.state != JobState::Succeeded {
+                has_failed |= !run.state.is_active();
+                // As with a server, a deploy waits only until it has begun well.
+                let has_begun = |task: &TaskView| {
+                    task.age >= job.target.monitor && run.state == JobState::Running
+                };
+                is_done &= kind == JobKind::Observed && task.is_some_and(has_begun);
+            }
+        }
+    }
+    let is_accepted = view.last_good.as_ref() == Some(job.revision);
+    let may_fail = has_failed && job.target.on_failure == FailureAction::Continue;
+    (is_done || is_accepted || kind == JobKind::Scheduled, may_fail)
+}
+
+fn answers(members: &MemberViews, run: &JobRun) -> bool {
+    members.get(&run.node).is_some_and(|member| member.is_alive)
+}
+
+/// Why a job of the attempt cannot succeed, and the task that shows it.
+pub(super) fn failure<'a>(
+    view: &'a AppView,
+    members: &MemberViews,
+    name: &str,
+) -> Option<(String, Option<&'a TaskView>)> {
+    let trigger = trigger(view, name)?;
+    runs_of(view, name).find_map(|(slot, run)| {
+        let task = task_of(view, name, slot, run);
+        let why = match run.state {
+            JobState::Pending | JobState::Running if !answers(members, run) => format!(
+                "the outcome of its last run is unknown: its member does not answer, and may still run it; \
+                 `raptor service stop {}/{name}` gives that run up",
+                view.name
+            ),
+            _ if run.trigger != Some(trigger) => return None,
+            JobState::Failed => task.map_or("it has failed", |task| &task.problem).to_owned(),
+            JobState::Stopped => "somebody has stopped it".to_owned(),
+            JobState::Unknown => "its outcome is unknown: it has begun, and nobody saw it end; check what \
+                                  it has done before you deploy again"
+                .to_owned(),
+            JobState::Pending | JobState::Running | JobState::Succeeded => return None,
+        };
+        Some((why, task))
+    })
+}
+
+#[cfg(test)]
+mod tests;

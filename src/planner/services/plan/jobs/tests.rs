@@ -1,0 +1,249 @@
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use raptor_model::{Attempt, JobTrigger, NodeId, Revision};
+
+use super::*;
+use crate::services::plan::placement::testing::members;
+use crate::services::plan::tests::{target, task};
+
+/// An app whose `web` awaits `job`, with what has happened to it.
+struct World {
+    view: AppView,
+    members: MemberViews,
+    /// Also those on members that do not answer.
+    tasks: Vec<TaskView>,
+    /// The trigger of each program of the job that began.
+    began: Vec<Option<Timestamp>>,
+    failures: Vec<String>,
+    clock: u64,
+}
+
+impl World {
+    fn new() -> Self {
+        let (view, members) = (AppView::default(), members(3));
+        let mut world = Self {
+            view,
+            members,
+            tasks: Vec::new(),
+            began: Vec::new(),
+            failures: Vec::new(),
+            clock: 0,
+        };
+        world.deploy();
+        world
+    }
+
+    fn accepted() -> Self {
+        let mut world = Self::new();
+        world.settle();
+        world.end_job(0);
+        assert_eq!(world.view.last_good.as_ref(), Some(world.view.desired.revision()));
+        world
+    }
+
+    fn deploy(&mut self) {
+        self.clock += 1;
+        let revision = Revision::from(format!("r{}", self.clock));
+        let need =
+            Need { service: "job".to_owned(), condition: Condition::Completed, is_required: true };
+        let web = ServiceTarget { needs: vec![need], ..target(1, &revision) };
+        let job = ServiceTarget { job: Some(JobKind::Awaited), ..target(1, &revision) };
+        let services = BTreeMap::from([("web".to_owned(), web), ("job".to_owned(), job)]);
+        self.view.revisions.insert(revision.clone(), services);
+        self.view.desired = Attempt::new(&revision, 1);
+        self.view.stopped.clear();
+        let at = Timestamp::from_millis(self.clock);
+        self.view
+            .job_triggers
+            .insert("job".to_owned(), JobTrigger { at, revision, is_scheduled: false });
+    }
+
+    /// One round of the coordinator. Its orders are lost unless `orders_arrive`.
+    fn round(&mut self, orders_arrive: bool) {
+        let seen = self.tasks.iter().filter(|task| self.members[&task.node].is_alive);
+        self.view.tasks = seen.cloned().collect();
+        let plan = crate::services::plan(&self.view, &self.members);
+        self.view.job_runs.extend(plan.job_runs);
+        for step in plan.steps.into_iter().filter(|_| orders_arrive) {
+            match step {
+                Step::Start { service, revision, node, .. } => self.start(service, &revision, node),
+                Step::Drain { task, .. } | Step::Stop { task, .. } => {
+                    let is_running =
+                        |it: &TaskView| it.id == task && it.service == "job" && it.is_alive();
+                    let run = self.view.job_runs.values().next().map(|run| run.state);
+                    let is_given_up = matches!(run, Some(JobState::Stopped)) || self.has_lost_job();
+                    assert!(
+                        is_given_up || !self.tasks.iter().any(is_running),
+                        "a job is interrupted"
+                    );
+                    self.tasks.retain(|other| other.id != task);
+                }
+                Step::Accept { revision } => self.view.last_good = Some(revision),
+                Step::Fail { attempt, reason, .. } => {
+                    self.view.failed.insert(attempt);
+                    self.failures.push(reason);
+                }
+                Step::Resume { .. } => {}
+            }
+        }
+    }
+
+    fn has_lost_job(&self) -> bool {
+        self.tasks.iter().any(|task| task.service == "job" && run_of(&self.view, task).is_none())
+    }
+
+    fn start(&mut self, service: String, revision: &Revision, node: NodeId) {
+        self.clock += 1;
+        if service == "job" {
+            let trigger = self.view.job_runs.values().next().unwrap().trigger;
+            assert!(!self.began.contains(&trigger), "{trigger:?} runs twice");
+            assert!(self.job().is_none_or(|job| !job.is_alive()), "two runs overlap");
+            assert_eq!(revision, self.view.desired.revision(), "a job runs for a rollback");
+            self.began.push(trigger);
+        }
+        let state = TaskState::Ready { lasted: Duration::from_secs(600) };
+        self.tasks.push(TaskView {
+            id: self.clock.to_string(),
+            service,
+            node,
+            ..task(1, revision, state)
+        });
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..10 {
+            self.round(true);
+        }
+    }
+
+    fn job(&mut self) -> Option<&mut TaskView> {
+        self.tasks.iter_mut().rfind(|task| task.service == "job")
+    }
+
+    fn end_job(&mut self, exit_code: i32) {
+        self.job().unwrap().state = TaskState::Ended { exit_code };
+        self.settle();
+    }
+
+    fn state(&self) -> JobState {
+        self.view.job_runs.values().next().unwrap().state
+    }
+
+    fn web(&self) -> Vec<&str> {
+        let tasks = self.tasks.iter().filter(|task| task.service == "web");
+        tasks.map(|task| task.fingerprint.as_str()).collect()
+    }
+}
+
+#[test]
+fn finished_job_stays_finished_after_a_prune_and_a_failover() {
+    let mut world = World::accepted();
+    world.tasks.clear();
+    let node = world.view.job_runs.values().next().unwrap().node;
+    world.members.get_mut(&node).unwrap().is_alive = false;
+    world.settle();
+    assert_eq!((world.began.len(), world.web()), (1, vec!["r1"]));
+}
+
+#[test]
+fn failed_job_rolls_back_without_running_the_old_one() {
+    let mut world = World::accepted();
+    world.deploy();
+    world.settle();
+    world.end_job(1);
+    assert_eq!((world.began.len(), world.failures.len(), world.web()), (2, 1, vec!["r1"]));
+    assert_eq!(world.state(), JobState::Failed);
+}
+
+#[test]
+fn later_deploy_and_drain_wait_for_a_running_job() {
+    let mut world = World::new();
+    world.settle();
+    let node = world.job().unwrap().node;
+    world.members.get_mut(&node).unwrap().is_drained = true;
+    world.deploy();
+    world.settle();
+    assert_eq!(world.began.len(), 1);
+    world.end_job(0);
+    assert_eq!((world.began.len(), world.web()), (2, vec![]));
+    assert_ne!(world.job().unwrap().node, node);
+}
+
+#[test]
+fn job_whose_task_vanishes_or_whose_member_dies_has_an_unknown_outcome() {
+    let mut pruned = World::new();
+    pruned.settle();
+    pruned.tasks.clear();
+    pruned.settle();
+    assert_eq!((pruned.state(), pruned.began.len()), (JobState::Unknown, 1));
+
+    let mut lost = World::new();
+    lost.settle();
+    let node = lost.job().unwrap().node;
+    lost.members.get_mut(&node).unwrap().is_alive = false;
+    lost.deploy();
+    lost.settle();
+    assert_eq!(lost.began.len(), 1);
+    for world in [&pruned, &lost] {
+        assert!(world.failures[0].contains("unknown"), "{:?}", world.failures);
+        assert_eq!(world.web(), [] as [&str; 0]);
+    }
+}
+
+#[test]
+fn stopping_a_job_that_hangs_fails_its_deploy() {
+    let mut world = World::accepted();
+    world.deploy();
+    world.settle();
+    world.view.stopped.insert("job".to_owned());
+    world.view.revisions.values_mut().for_each(|it| it.get_mut("job").unwrap().replicas = 0);
+    world.settle();
+    assert!(world.job().is_none());
+    assert_eq!(world.failures, ["job: somebody has stopped it"]);
+    assert_eq!(world.web(), ["r1"]);
+}
+
+#[test]
+fn service_that_ends_well_is_recorded_as_a_job() {
+    let once = ServiceTarget { command_hash: Some("seed".to_owned()), ..target(1, "1") };
+    let ended = task(1, "1", TaskState::Ended { exit_code: 0 });
+    let view = crate::services::plan::tests::update(target(0, "0"), once, vec![ended]);
+    let plan = crate::services::plan(&view, &members(1));
+    assert_eq!(plan.job_commands["web"], "seed");
+    assert_eq!(plan.job_runs[&("web".to_owned(), 1)].state, JobState::Succeeded);
+}
+
+/// [`World::start`] and [`World::round`] have the checks.
+#[test]
+fn no_sequence_of_faults_repeats_overlaps_or_interrupts_a_job() {
+    let mut runs = 0;
+    for seed in 0..200 {
+        let (mut world, mut rng) = (World::new(), SmallRng::seed_from_u64(seed));
+        for _ in 0..200 {
+            let node = *world.members.keys().nth(rng.random_range(0..3)).unwrap();
+            let member = world.members.get_mut(&node).unwrap();
+            match rng.random_range(0..20) {
+                0 => world.deploy(),
+                1 => member.is_alive = false,
+                2..=4 => member.is_alive = true,
+                5 => member.is_drained = !member.is_drained,
+                // A task that has not been reported yet is the one gap, of one round.
+                6 if world.view.job_runs.values().all(|run| run.state != JobState::Pending) => {
+                    world.tasks.retain(|task| task.node != node);
+                }
+                7..=9 => {
+                    if let Some(job) = world.job().filter(|job| job.is_alive()) {
+                        job.state = TaskState::Ended { exit_code: rng.random_range(0..2) };
+                    }
+                }
+                _ => {}
+            }
+            world.round(rng.random_bool(0.8));
+        }
+        runs += world.began.len();
+    }
+    assert!(runs > 600, "only {runs} runs");
+}
