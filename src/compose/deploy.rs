@@ -3,7 +3,7 @@
 use raptor_model::ServiceSpec;
 use raptor_model::service::{
     Constraint, ConstraintSubject, FailureAction, Placement, Replicas, RestartCondition,
-    RestartPolicy, UpdateOrder, UpdatePolicy,
+    RestartPolicy, Runtime, UpdateOrder, UpdatePolicy,
 };
 
 use crate::engine_options::gpus;
@@ -49,16 +49,17 @@ pub(super) fn read(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
     }
     if let Some(node) = map.get("restart_policy") {
         spec.restart = restart_policy(node, notes);
+        let is_endless = spec.restart.condition == RestartCondition::Always;
+        if is_endless
+            && spec.runtime != Runtime::Process
+            && spec.restart.max_attempts.take().is_some()
+        {
+            let reason = "`max_attempts` is ignored: the engine counts only failures";
+            notes.warn(node.place, reason, "Write `condition: on-failure`");
+        }
     }
     if let Some(node) = map.get("update_config") {
         spec.update = update(node, notes);
-    }
-    if let Some(node) = map.get("rollback_config") {
-        notes.warn(
-            node.place,
-            "`rollback_config` is ignored: rollbacks follow `update_config`",
-            "",
-        );
     }
 }
 
@@ -211,16 +212,12 @@ fn resources(node: &Node, spec: &mut ServiceSpec, notes: &mut Notes) {
     };
     if let Some(node) = reserved.get("memory") {
         spec.reserved_memory_bytes = notes.bytes(node).unwrap_or(0);
-    }
-    if let Some(node) = reserved.get("cpus") {
-        spec.reserved_cpu_millis = notes.number::<f64>(node).map_or(0, thousandths);
+        let bytes = (spec.runtime != Runtime::Process).then_some(spec.reserved_memory_bytes);
+        add_flag(spec, "--memory-reservation=", bytes.map(|bytes| bytes.to_string()));
     }
     if let Some(node) = reserved.get("devices") {
         let gpus = gpus(node, notes);
         spec.engine_options.extend(gpus.into_iter().map(|gpus| format!("--gpus={gpus}")));
-    }
-    if let Some(node) = reserved.get("generic_resources") {
-        notes.warn(node.place, "`generic_resources` is ignored", "Use labels and `placement`");
     }
 }
 
@@ -229,9 +226,4 @@ fn add_flag(spec: &mut ServiceSpec, flag: &str, value: Option<String>) {
     let Some(value) = value else { return };
     spec.engine_options.retain(|option| !option.starts_with(flag));
     spec.engine_options.push(format!("{flag}{value}"));
-}
-
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is cut")]
-fn thousandths(cpus: f64) -> u64 {
-    (cpus.clamp(0.0, 1e6) * 1000.0).round() as u64
 }

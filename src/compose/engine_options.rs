@@ -1,6 +1,10 @@
 //! Keys that are only passed on: each becomes a flag of `docker run`.
 
+use raptor_model::service::SECCOMP_FLAG;
+
 use crate::fields::Notes;
+use crate::load::join;
+use crate::read::Reader;
 use crate::yaml::{Map, Node, Value};
 
 #[derive(Clone, Copy, PartialEq)]
@@ -114,6 +118,32 @@ pub(super) fn read(service: &Map, notes: &mut Notes) -> Vec<String> {
     flags
 }
 
+/// Replaces the path of a seccomp profile by its text, because members do not have the file.
+pub(super) fn inline_seccomp(reader: &mut Reader<'_>, service: &Map, flags: &mut [String]) {
+    let Some(node) = service.get("security_opt") else { return };
+    for item in node.items() {
+        let option = item.text().unwrap_or_default();
+        let path = option.strip_prefix("seccomp").and_then(|rest| rest.strip_prefix(['=', ':']));
+        let Some(path) = path.filter(|path| !["unconfined", "builtin"].contains(path)) else {
+            continue;
+        };
+        let reason = match reader.files.read(&join(reader.notes.folder(item.place), path)) {
+            Ok(Some(text)) if text.trim_start().starts_with('{') => {
+                let profile: String = text.lines().map(str::trim).collect();
+                let written = format!("--security-opt={option}");
+                if let Some(flag) = flags.iter_mut().find(|flag| **flag == written) {
+                    *flag = format!("{SECCOMP_FLAG}{profile}");
+                }
+                continue;
+            }
+            Ok(Some(_)) => format!("{path} is not a seccomp profile in JSON"),
+            Ok(None) => format!("the file {path} is not there"),
+            Err(reason) => format!("{path}: {reason}"),
+        };
+        reader.notes.refuse(item.place, reason, "");
+    }
+}
+
 fn values(node: &Node, form: Form, notes: &mut Notes) -> Vec<String> {
     match form {
         Form::Switch => Vec::new(),
@@ -223,6 +253,9 @@ pub(super) fn gpus(node: &Node, notes: &mut Notes) -> Vec<String> {
         }
         if let Some(capabilities) = map.get("capabilities") {
             parts.push(format!("\"capabilities={}\"", notes.strings(capabilities).join(",")));
+        }
+        if let Some(options) = map.get("options") {
+            parts.push(format!("\"options={}\"", values(options, Form::Pairs, notes).join(",")));
         }
         gpus.push(parts.join(","));
     }

@@ -13,6 +13,8 @@ pub struct Build {
     pub dockerfile: Option<String>,
     /// Flags of `docker build`.
     pub options: Vec<String>,
+    /// Whether the file also names an image, which counts if it is there or can be pulled.
+    pub is_fallback: bool,
 }
 
 const KEYS: &[&str] = &[
@@ -54,7 +56,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
         None => reader.notes.folder(node.place).to_owned(),
     };
     let dockerfile = map.get("dockerfile_inline").and_then(|node| reader.notes.text(node));
-    let mut build = Build { context, dockerfile, options: Vec::new() };
+    let mut build = Build { context, dockerfile, ..Build::default() };
     if let Some(dockerfile) = map.get("dockerfile").and_then(|node| reader.notes.text(node)) {
         let is_address = build.context.contains("://");
         let path = if is_address { dockerfile } else { join(&build.context, &dockerfile) };
@@ -123,18 +125,29 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
         ("provenance", "provenance"),
         ("sbom", "sbom"),
         ("isolation", "isolation"),
-        ("ssh", "ssh"),
         ("tags", "tag"),
         ("target", "target"),
     ] {
         let values = map.get(key).map(|node| notes.strings(node)).unwrap_or_default();
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     }
+    for (id, path) in map.get("ssh").map(|node| notes.plain_pairs(node)).unwrap_or_default() {
+        flags.push(if path.is_empty() {
+            format!("--ssh={id}")
+        } else {
+            format!("--ssh={id}={path}")
+        });
+    }
     let platforms = map.get("platforms").map(|node| notes.strings(node)).unwrap_or_default();
     if !platforms.is_empty() {
         flags.push(format!("--platform={}", platforms.join(",")));
     }
-    for (key, flag) in [("no_cache", "--no-cache"), ("pull", "--pull")] {
+    let switches = [
+        ("no_cache", "--no-cache"),
+        ("privileged", "--allow=security.insecure"),
+        ("pull", "--pull"),
+    ];
+    for (key, flag) in switches {
         if map.get(key).and_then(|node| notes.flag(node)) == Some(true) {
             flags.push(flag.to_owned());
         }

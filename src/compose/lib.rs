@@ -7,6 +7,7 @@
 //! It must not do I/O: the caller provides the files, through [`ProjectFiles`].
 
 mod deploy;
+mod differences;
 mod dotenv;
 mod engine_options;
 mod fields;
@@ -54,6 +55,11 @@ pub trait ProjectFiles {
     /// The text of a file; none if there is no such file. The error is for people.
     fn read(&self, path: &str) -> Result<Option<String>, String>;
 
+    /// The same for the file of a secret. Only real files have an owner, and may be binary.
+    fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, String> {
+        Ok(self.read(path)?.map(SecretFile::from))
+    }
+
     /// What is at a path that a service mounts. The error is for people.
     fn inspect(&self, path: &str) -> Result<LocalPath, String>;
 }
@@ -96,6 +102,20 @@ pub enum Content {
     File(String),
     /// In the Compose file itself.
     Inline(Vec<u8>),
+}
+
+pub struct SecretFile {
+    pub content: Zeroizing<Vec<u8>>,
+    pub mode: u32,
+    /// Its user and group.
+    pub owner: Option<(u32, u32)>,
+}
+
+impl From<String> for SecretFile {
+    fn from(text: String) -> Self {
+        let content = Zeroizing::new(text.into_bytes());
+        Self { content, mode: resources::SECRET_MODE, owner: None }
+    }
 }
 
 /// A secret whose value comes from the person's files or variables.

@@ -5,13 +5,16 @@ use raptor_model::ServiceSpec;
 use raptor_model::service::{CarriedFile, FolderOwner, Mount, MountSource, Runtime, VolumeSpec};
 use sha2::{Digest, Sha256};
 
-use crate::fields::parse_bytes;
+use crate::fields::{Notes, parse_bytes};
 use crate::load::{below, join};
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
 use crate::{Content, LocalPath, resources};
 
 const SOCKET: &str = "/var/run/docker.sock";
+/// With Compose's labels, `docker compose down` would remove raptor's containers.
+const SOCKET_ADVICE: &str = "They lack their `container_name` and the labels `com.docker.compose.*`: find \
+                             them by `raptor.app` and `raptor.service`";
 
 /// How the names of files end that people forget to create.
 const FILE_ENDINGS: [&str; 18] = [
@@ -142,12 +145,19 @@ fn long(reader: &mut Reader<'_>, node: &Node) -> Option<Written> {
     if let Some(bind) = map.get("bind").and_then(|node| notes.section(node, &bind)) {
         let options = ["propagation", "selinux"].map(|key| bind.get(key).and_then(Node::text));
         written.options.extend(options.into_iter().flatten().map(str::to_owned));
+        if kind == Kind::Bind {
+            written.options.extend(bind_options(bind, notes));
+        }
     }
     let volume = ["labels", "nocopy", "subpath"];
     if let Some(volume) = map.get("volume").and_then(|node| notes.section(node, &volume)) {
         written.subpath = volume.get("subpath").and_then(|node| notes.text(node));
         if volume.get("nocopy").and_then(|node| notes.flag(node)) == Some(true) {
             written.options.push("nocopy".to_owned());
+        }
+        let labels = volume.get("labels").filter(|_| kind == Kind::Volume);
+        for (key, value) in labels.map(|node| notes.plain_pairs(node)).unwrap_or_default() {
+            written.options.push(format!("volume-label={key}={value}"));
         }
     }
     if let Some(tmpfs) = map.get("tmpfs").and_then(|node| notes.section(node, &["mode", "size"])) {
@@ -157,13 +167,34 @@ fn long(reader: &mut Reader<'_>, node: &Node) -> Option<Written> {
     Some(written)
 }
 
+/// Compose creates a missing source also for the long form, unless the file forbids it.
+fn bind_options(bind: &Map, notes: &mut Notes) -> Vec<String> {
+    let mut options = Vec::new();
+    if bind.get("create_host_path").and_then(|node| notes.flag(node)) == Some(false) {
+        options.push("nocreate".to_owned());
+    }
+    let words = ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));
+    let recursive = bind.get("recursive").and_then(|node| notes.word(node, &words));
+    if let Some(word) = recursive.filter(|word| *word != "enabled") {
+        options.push(format!("bind-recursive={word}"));
+    }
+    // Docker's client demands that the default is written out.
+    if recursive == Some("readonly") && !bind.contains_key("propagation") {
+        options.push("rprivate".to_owned());
+    }
+    options
+}
+
 /// `/run:size=64m,mode=1777`.
 fn tmpfs(text: &str) -> Mount {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let (mut size_bytes, mut mode, mut others) = (0, 0, Vec::new());
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
-            Some(("size", size)) => size_bytes = parse_bytes(size).unwrap_or(0),
+            // The kernel also knows `50%`.
+            Some(("size", size)) if !size.ends_with('%') => {
+                size_bytes = parse_bytes(size).unwrap_or(0)
+            }
             Some(("mode", text)) => mode = u32::from_str_radix(text, 8).unwrap_or(0),
             _ => others.push(option.to_owned()),
         }
@@ -195,8 +226,13 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Option<Mo
     };
     let Written { target, read_only, mut options, kind, .. } = written;
     if let MountSource::Volume { name, .. } = &source {
+        if options.iter().any(|option| option == "Z") {
+            reader.notes.warn(place, "`Z` counts as `z`: a volume has SELinux' shared label", "");
+        }
         // The engine refuses the options of other mounts.
-        options.retain(|option| ["nocopy", "z", "Z"].contains(&option.as_str()));
+        options.retain(|option| {
+            ["nocopy", "z", "Z"].contains(&option.as_str()) || option.starts_with("volume-label=")
+        });
         let volume = reader.reading.app.volumes.get(name);
         let has_files = volume.is_some_and(|volume| !volume.initial_files.is_empty());
         if kind == Kind::Bind && has_files {
@@ -220,7 +256,7 @@ fn bind(reader: &mut Reader<'_>, written: &Written, place: Place) -> Option<Moun
     let path = join(reader.notes.folder(place), &source);
     if path == SOCKET || path == "/run/docker.sock" {
         let reason = "the Docker socket shows only the containers of its own machine";
-        reader.notes.warn(place, reason, "");
+        reader.notes.warn(place, reason, SOCKET_ADVICE);
     }
     let inside = below(&reader.request.folder, &path);
     let is_local = !source.starts_with('/') || inside.is_some() || path == reader.request.folder;

@@ -10,7 +10,7 @@ use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 use crate::fields::{self, Notes};
 use crate::load::{Loader, locate};
 use crate::yaml::{Map, Node, Place};
-use crate::{ProjectFiles, Reading, Request, mounts, resources, service};
+use crate::{ProjectFiles, Reading, Request, differences, mounts, resources, service};
 
 /// How to start services that have a profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
@@ -121,6 +121,7 @@ impl Reader<'_> {
         self.check_dependencies(services, &inactive);
         self.check_replicas(services);
         self.drop_unused();
+        differences::warn(self);
     }
 
     /// Dependencies must exist, and must not form a cycle.

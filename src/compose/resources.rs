@@ -10,12 +10,12 @@ use zeroize::Zeroizing;
 use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
-use crate::{Content, LocalPath, NewSecret, mounts, service};
+use crate::{Content, LocalPath, NewSecret, SecretFile, mounts, service};
 
 /// Permissions of configs that name none.
 const CONFIG_MODE: u32 = 0o444;
 /// Permissions of secrets that name none.
-const SECRET_MODE: u32 = 0o400;
+pub(super) const SECRET_MODE: u32 = 0o444;
 
 /// `external: true`, or the old `external: {name: NAME}`.
 fn external(reader: &mut Reader<'_>, map: &Map) -> (bool, Option<String>) {
@@ -45,6 +45,8 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
             if let Some(node) = map.get("driver_opts") {
                 volume.driver_options = notes.plain_pairs(node);
             }
+            volume.labels =
+                map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
             service::read_volume_x_raptor(map, &mut volume, notes);
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
@@ -76,10 +78,8 @@ pub(super) fn read_networks(reader: &mut Reader<'_>) {
             let notes = &mut reader.notes;
             let internal = map.get("internal").and_then(|node| notes.flag(node));
             network.internal = internal.unwrap_or(false);
-            if let Some(node) = map.get("ipam").filter(|node| node.get("config").is_some()) {
-                let advice = "Use the services' names, which never change";
-                notes.warn(node.place, "`ipam` is ignored: raptor chooses the addresses", advice);
-            }
+            network.labels =
+                map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
         }
         reader.reading.app.networks.insert(key.clone(), network);
     }
@@ -119,6 +119,7 @@ fn grants<'r>(reader: &mut Reader<'r>, service: &Map, section: &str) -> Vec<Gran
         let known = [
             "content",
             "driver",
+            "driver_opts",
             "environment",
             "external",
             "file",
@@ -198,28 +199,35 @@ pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
 pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
     for grant in grants(reader, service, "secrets") {
         let (is_external, name) = external(reader, grant.declared);
-        let secret = if is_external {
-            secret_name(&name.unwrap_or_else(|| grant.key.clone()))
-        } else {
-            let name = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
-            let Some(value) = secret_value(reader, &grant) else { continue };
-            seal(reader, grant.place, &name, value);
-            name
-        };
         let target = join("/run/secrets", grant.target.as_ref().unwrap_or(&grant.key));
-        // A later file replaces what an earlier one put at the same place.
-        spec.secrets.retain(|other| other.target != target);
-        spec.secrets.push(SecretMount {
-            secret,
+        let mut mount = SecretMount {
+            secret: secret_name(&name.unwrap_or_else(|| grant.key.clone())),
             target,
             uid: grant.uid,
             gid: grant.gid,
             mode: grant.mode.unwrap_or(SECRET_MODE),
-        });
+            is_base64: false,
+        };
+        if !is_external {
+            let Some(file) = secret_value(reader, &grant) else { continue };
+            mount.secret = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
+            // Compose mounts the person's file itself. Who names a mode expects the task's user as the owner.
+            let (uid, gid) = file.owner.filter(|_| grant.mode.is_none()).unzip();
+            (mount.uid, mount.gid) = (grant.uid.or(uid), grant.gid.or(gid));
+            mount.mode = grant.mode.unwrap_or(file.mode);
+            let text = std::str::from_utf8(&file.content);
+            mount.is_base64 = text.is_err();
+            let value =
+                text.map_or_else(|_| data_encoding::BASE64.encode(&file.content), str::to_owned);
+            seal(reader, grant.place, &mount.secret, Zeroizing::new(value));
+        }
+        // A later file replaces what an earlier one put at the same place.
+        spec.secrets.retain(|other| other.target != mount.target);
+        spec.secrets.push(mount);
     }
 }
 
-fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<Zeroizing<String>> {
+fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<SecretFile> {
     let Some(node) = grant.declared.get("file") else {
         let value = inline_value(reader, grant.declared);
         if value.is_none() && !grant.declared.contains_key("environment") {
@@ -227,12 +235,12 @@ fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<Zeroizing<
             let reason = format!("the secret {} has no value", grant.key);
             reader.notes.refuse(grant.place, reason, advice);
         }
-        return value.map(Zeroizing::new);
+        return value.map(SecretFile::from);
     };
     let written = reader.notes.text(node)?;
     let path = join(reader.notes.folder(node.place), &written);
-    let reason = match reader.files.read(&path) {
-        Ok(Some(value)) => return Some(Zeroizing::new(value)),
+    let reason = match reader.files.read_secret(&path) {
+        Ok(Some(file)) => return Some(file),
         Ok(None) => format!("the file {written} is not there"),
         Err(reason) => format!("{written}: {reason}"),
     };

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
-    PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder, VolumeSpec,
+    PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder,
+    VolumeSpec,
 };
 use raptor_model::{HashKey, ServiceSpec};
 
@@ -13,7 +14,7 @@ use crate::fields::{self, Notes};
 use crate::load::join;
 use crate::read::{self, Reader};
 use crate::yaml::{Map, Node, Place, Value};
-use crate::{deploy, dotenv, engine_options, image_build, mounts, ports};
+use crate::{Build, deploy, dotenv, engine_options, image_build, mounts, ports};
 
 /// Keys that cannot work here, and what to do instead.
 const REFUSED: [(&str, &str); 4] = [
@@ -37,6 +38,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     }
     spec.environment = environment(reader, map);
     spec.engine_options = engine_options::read(map, &mut reader.notes);
+    engine_options::inline_seccomp(reader, map, &mut spec.engine_options);
     if let Some(node) = map.get("command") {
         spec.command = reader.notes.command(node);
     }
@@ -45,7 +47,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     }
     runtime(reader, name, node, map, &mut spec);
     labels(reader, map, &mut spec);
-    networks(reader, map, &mut spec);
+    networks(reader, name, map, &mut spec);
     if let Some(node) = map.get("ports") {
         spec.ports = ports::read(node, &mut reader.notes);
     }
@@ -53,7 +55,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         spec.ports.extend(ports::read_routes(node, &mut reader.notes));
     }
     if let Some(node) = map.get("expose") {
-        spec.expose = expose(node, &mut reader.notes);
+        spec.expose = expose(node, &spec.ports, &mut reader.notes);
     }
     mounts::read(reader, map, &mut spec);
     dependencies(reader, map, &mut spec);
@@ -63,7 +65,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         ("pre_stop", &mut spec.pre_stop),
     ] {
         if let Some(node) = map.get(key) {
-            *commands = lifecycle(reader, node);
+            *commands = lifecycle(reader, node, key == "pre_start");
         }
     }
     if let Some(node) = map.get("healthcheck") {
@@ -77,6 +79,9 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     }
     deploy::read(map, &mut spec, &mut reader.notes);
     read_x_raptor(map, &mut spec, &mut reader.notes);
+    if spec.runtime == Runtime::Process {
+        drop_engine_options(&mut spec, node.place, &mut reader.notes);
+    }
     if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
         let reason = format!("two tasks of {name} write the same data during an update");
         reader.notes.warn(node.place, reason, "Remove `order: start-first` if it is a database");
@@ -84,15 +89,20 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     spec
 }
 
+fn drop_engine_options(spec: &mut ServiceSpec, place: Place, notes: &mut Notes) {
+    let mut flags = std::mem::take(&mut spec.engine_options);
+    for command in spec.pre_start.iter_mut().chain(&mut spec.post_start).chain(&mut spec.pre_stop) {
+        flags.append(&mut command.engine_options);
+    }
+    if !flags.is_empty() {
+        notes.warn(place, format!("a process ignores {}", flags.join(" ")), "");
+    }
+}
+
 /// `image`, `build` or `provider`: exactly one kind of runtime.
 fn runtime(reader: &mut Reader<'_>, name: &str, node: &Node, map: &Map, spec: &mut ServiceSpec) {
     if let Some(provider) = map.get("provider") {
         process(reader, provider, spec);
-        if !spec.engine_options.is_empty() {
-            let reason = format!("a process ignores {}", spec.engine_options.join(" "));
-            reader.notes.warn(node.place, reason, "");
-            spec.engine_options.clear();
-        }
         return;
     }
     let image = map.get("image").and_then(|node| reader.notes.text(node));
@@ -102,9 +112,11 @@ fn runtime(reader: &mut Reader<'_>, name: &str, node: &Node, map: &Map, spec: &m
         let reason = format!("the service {name} has no `image`");
         reader.notes.refuse(node.place, reason, "Add `image: NAME` or `build: FOLDER`");
     }
+    let is_fallback =
+        image.is_some() && map.get("pull_policy").and_then(Node::text) != Some("build");
     let image = image.unwrap_or_else(|| format!("{}-{name}", reader.reading.app.name));
     if let Some(built) = built {
-        reader.reading.builds.insert(name.to_owned(), built);
+        reader.reading.builds.insert(name.to_owned(), Build { is_fallback, ..built });
     }
     spec.runtime = Runtime::Docker { image, pull: pull.unwrap_or_default() };
 }
@@ -246,10 +258,13 @@ const NETWORK_KEYS: &[&str] = &[
     "priority",
 ];
 
-fn networks(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
     let notes = &mut reader.notes;
     if let Some(node) = map.get("container_name") {
         spec.aliases.extend(notes.text(node));
+    } else if spec.runtime != Runtime::Process {
+        // Compose's name for the first container.
+        spec.aliases.insert(format!("{}-{service}-1", reader.reading.app.name));
     }
     if let Some(node) = map.get("network_mode") {
         spec.network_mode = network_mode(node, notes);
@@ -265,12 +280,6 @@ fn networks(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
                 let Some(settings) = notes.section(node, NETWORK_KEYS) else { continue };
                 if let Some(aliases) = settings.get("aliases") {
                     spec.aliases.extend(notes.strings(aliases));
-                }
-                for key in ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address"] {
-                    if let Some(node) = settings.get(key) {
-                        let advice = "Use the service's name, which never changes";
-                        notes.warn(node.place, format!("`{key}` is ignored"), advice);
-                    }
                 }
             }
         }
@@ -308,7 +317,7 @@ fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
     }
 }
 
-fn expose(node: &Node, notes: &mut Notes) -> BTreeSet<u16> {
+fn expose(node: &Node, published: &[PublishedPort], notes: &mut Notes) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     let mut left = ports::PORTS_MAX;
     for item in node.items() {
@@ -316,7 +325,12 @@ fn expose(node: &Node, notes: &mut Notes) -> BTreeSet<u16> {
         let range = text.split('/').next().unwrap_or_default();
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         match (first.parse::<u16>(), last.parse::<u16>()) {
-            (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
+            (Ok(_), Ok(_)) if text.ends_with("/udp") => {
+                if published.iter().all(|port| port.protocol != PortProtocol::Udp) {
+                    let reason = format!("`expose` does not let other services reach {text}");
+                    notes.warn(item.place, reason, "Publish it in `ports`, such as at 127.0.0.1");
+                }
+            }
             (Ok(first), Ok(last)) => {
                 left = left.saturating_sub((first..=last).len());
                 if left == 0 {
@@ -369,9 +383,12 @@ fn dependencies(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
     }
 }
 
-fn lifecycle(reader: &mut Reader<'_>, node: &Node) -> Vec<LifecycleCommand> {
-    let known =
-        ["command", "environment", "image", "per_replica", "privileged", "user", "working_dir"];
+/// Only a command with a container of its own can have another image.
+fn lifecycle(reader: &mut Reader<'_>, node: &Node, has_container: bool) -> Vec<LifecycleCommand> {
+    let mut known = vec!["command", "environment", "privileged", "user", "working_dir"];
+    if has_container {
+        known.extend(["image", "per_replica"]);
+    }
     let notes = &mut reader.notes;
     let mut commands = Vec::new();
     for item in node.items() {

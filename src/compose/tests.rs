@@ -1,5 +1,7 @@
 mod compose_values;
+mod keys;
 mod kinds;
 mod project;
 mod published;
 mod refusals;
+mod schema;

@@ -18,6 +18,12 @@ use crate::json::Json;
 /// What a process writes where it wants the number of a free port: in its command or environment.
 pub const PORT_VARIABLE: &str = "$PORT";
 
+/// The flag in [`ServiceSpec::engine_options`] that a seccomp profile follows, as JSON.
+pub const SECCOMP_FLAG: &str = "--security-opt=seccomp=";
+
+/// A range may have thousands of ports, and all are tried again and again.
+const READINESS_PORTS_MAX: usize = 64;
+
 /// The network of services that name none.
 const DEFAULT_NETWORK: &str = "default";
 
@@ -108,9 +114,6 @@ pub struct ServiceSpec {
     /// Memory that its member must have free, for each task.
     #[serde(skip_serializing_if = "is_default")]
     pub reserved_memory_bytes: u64,
-    /// Thousandths of a CPU that its member must have free, for each task.
-    #[serde(skip_serializing_if = "is_default")]
-    pub reserved_cpu_millis: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -310,11 +313,31 @@ impl ServiceSpec {
         own.chain(default).filter(move |_| has_networks)
     }
 
-    /// The port that shows whether a task without a health check is ready: the first published one over TCP,
-    /// else the first exposed one.
+    /// A task without a health check is ready when one of these ports accepts: the published ones over TCP,
+    /// else the exposed ones.
+    pub fn readiness_ports(&self) -> Vec<u16> {
+        let published = self.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
+        let mut ports: Vec<u16> =
+            published.map(|port| port.target).take(READINESS_PORTS_MAX).collect();
+        if ports.is_empty() {
+            ports.extend(self.expose.iter().take(READINESS_PORTS_MAX));
+        }
+        ports.dedup();
+        ports
+    }
+
+    /// The first of them: the port of an HTTP check, and of [`PORT_VARIABLE`].
     pub fn readiness_port(&self) -> Option<u16> {
-        let mut published = self.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
-        published.next().map(|port| port.target).or_else(|| self.expose.first().copied())
+        self.readiness_ports().first().copied()
+    }
+
+    /// Its secrets with the names of their files on the member. Each mount has its own mode and owner.
+    pub fn secret_files(&self) -> impl Iterator<Item = (String, &SecretMount)> {
+        self.secrets.iter().enumerate().map(|(index, mount)| {
+            let name = &mount.secret;
+            let is_repeated = self.secrets.iter().take(index).any(|other| other.secret == *name);
+            (if is_repeated { format!("{name}.{index}") } else { name.clone() }, mount)
+        })
     }
 }
 
@@ -532,6 +555,9 @@ pub struct VolumeSpec {
     /// Options of the driver, such as the address of an NFS server.
     #[serde(skip_serializing_if = "is_default")]
     pub driver_options: BTreeMap<String, String>,
+    /// It gets them when it is created.
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -543,6 +569,9 @@ pub struct NetworkSpec {
     /// Whether it has no way out.
     #[serde(skip_serializing_if = "is_default")]
     pub internal: bool,
+    /// It gets them when it is created.
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
 }
 
 impl AppSpec {
@@ -580,7 +609,8 @@ pub struct Mount {
     pub source: MountSource,
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_only: bool,
-    /// The engine's options for this mount, such as `z`, `rslave` or `nocopy`.
+    /// The engine's options for this mount, such as `z`, `rslave`, `nocopy` or `exec`, and fields of
+    /// `--mount`, such as `bind-recursive=disabled`. With `nocreate`, a missing source is an error.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: Vec<String>,
 }
@@ -642,6 +672,9 @@ pub struct SecretMount {
     #[serde(default, skip_serializing_if = "is_default")]
     pub gid: Option<u32>,
     pub mode: u32,
+    /// Whether the file is binary. The cluster stores only text.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_base64: bool,
 }
 
 impl Mount {
@@ -675,7 +708,9 @@ impl Mount {
 pub fn paths_overlap(one: &str, other: &str) -> bool {
     let is_inside = |inner: &str, outer: &str| {
         let rest = inner.strip_prefix(outer.trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../")))
+        rest.is_some_and(|rest| {
+            rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../"))
+        })
     };
     is_inside(one, other) || is_inside(other, one)
 }

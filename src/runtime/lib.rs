@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_model::gateway::ContainerNetwork;
-use raptor_model::service::{NetworkSpec, Runtime};
+use raptor_model::service::{LifecycleCommand, NetworkSpec, Runtime};
 use raptor_model::{
     AppSpec, ClusterId, LogLine, LogQuery, ServiceSpec, TaskId, TaskSpec, TaskStatus,
 };
@@ -74,6 +74,15 @@ pub trait TaskRuntime: Send + Sync {
 
     /// The command that runs `argv` inside a task. It contains no secrets.
     fn exec_command(&self, id: &TaskId, argv: &[String], has_terminal: bool) -> Vec<String>;
+
+    /// The command that runs a `post_start` or `pre_stop` inside a task.
+    fn lifecycle_command(&self, id: &TaskId, command: &LifecycleCommand) -> Vec<String> {
+        let variables = command.environment.iter().map(|(key, value)| format!("{key}={value}"));
+        let program = (!command.environment.is_empty()).then(|| "env".to_owned());
+        let argv: Vec<String> =
+            program.into_iter().chain(variables).chain(command.command.iter().cloned()).collect();
+        self.exec_command(id, &argv, false)
+    }
 
     /// The app's network `key`, which is created if it is not there. None if the gateway can have no
     /// addresses in it.

@@ -33,7 +33,7 @@ impl RestartCounter {
         }
         let is_wanted = match policy.condition {
             RestartCondition::Never => false,
-            RestartCondition::OnFailure => code != Some(0),
+            RestartCondition::Unset | RestartCondition::OnFailure => code != Some(0),
             RestartCondition::Always => true,
         };
         if !is_wanted || policy.max_attempts.is_some_and(|limit| self.attempts >= limit) {
@@ -63,6 +63,7 @@ mod tests {
         };
         for (condition, after_success, after_failure) in [
             (RestartCondition::Never, false, false),
+            (RestartCondition::Unset, false, true),
             (RestartCondition::OnFailure, false, true),
             (RestartCondition::Always, true, true),
         ] {

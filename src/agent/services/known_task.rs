@@ -38,8 +38,8 @@ pub(super) struct KnownTask {
     pub(super) fingerprint: Fingerprint,
     /// The task needs its app until it has stopped, when the document may have another or none.
     app: Option<Arc<AppSpec>>,
-    /// The port that shows that it is ready, if its service names no other check.
-    readiness_port: Option<u16>,
+    /// The ports that show that it is ready, if its service names no other check.
+    readiness_ports: Vec<u16>,
     /// When its runtime starts it again, without a limit.
     comes_back: RestartCondition,
 
@@ -85,7 +85,7 @@ impl KnownTask {
             revision,
             fingerprint,
             app: None,
-            readiness_port: None,
+            readiness_ports: Vec::new(),
             comes_back: RestartCondition::Never,
             hosts: None,
             drain_table: None,
@@ -124,8 +124,9 @@ impl KnownTask {
         if service.restart.max_attempts.is_none() && !runs_once {
             self.comes_back = service.restart.condition;
         }
-        self.readiness_port =
-            service.readiness_port().filter(|_| service.healthcheck.test == HealthTest::Default);
+        if matches!(service.healthcheck.test, HealthTest::Default | HealthTest::Disabled) {
+            self.readiness_ports = service.readiness_ports();
+        }
         self.app = Some(Arc::clone(app));
     }
 
@@ -218,7 +219,9 @@ impl KnownTask {
             // Nobody saw how it ended: it has failed.
             let exit_code = exit.code.unwrap_or(255);
             return match self.comes_back {
-                RestartCondition::OnFailure if exit_code == 0 && exit.reason.is_none() => {
+                RestartCondition::Unset | RestartCondition::OnFailure
+                    if exit_code == 0 && exit.reason.is_none() =>
+                {
                     TaskState::Ended { exit_code }
                 }
                 RestartCondition::Never => TaskState::Ended { exit_code },
@@ -276,15 +279,30 @@ impl KnownTask {
             TaskPhase::Running if self.failures() > 0 && self.last_exit.is_some() => {
                 self.last_exit.as_ref().map(explain).unwrap_or_default()
             }
-            TaskPhase::Running => match self.readiness_port {
-                // The image may have a check.
-                Some(port) if self.runtime == RuntimeKind::Docker => {
-                    format!("its health check or port {port} does not answer")
-                }
-                Some(port) => format!("port {port} does not accept connections"),
-                None if status.health == Health::Unhealthy => "its health check fails".to_owned(),
-                None => "its health check does not answer".to_owned(),
-            },
+            TaskPhase::Running if status.health == Health::Unhealthy => {
+                "its health check fails".to_owned()
+            }
+            TaskPhase::Running => self.awaited_answer(),
+        }
+    }
+
+    fn awaited_answer(&self) -> String {
+        let ports: Vec<String> = self.readiness_ports.iter().map(u16::to_string).collect();
+        let ports = ports.join(" or ");
+        let test =
+            self.service().map(|service| service.healthcheck.test.clone()).unwrap_or_default();
+        match test {
+            HealthTest::Default | HealthTest::Disabled if ports.is_empty() => {
+                "is not ready yet".to_owned()
+            }
+            // The image may have a check.
+            HealthTest::Default if self.runtime == RuntimeKind::Docker => {
+                format!("its health check or port {ports} does not answer")
+            }
+            HealthTest::Default | HealthTest::Disabled => {
+                format!("port {ports} does not accept connections")
+            }
+            _ => "its health check does not answer".to_owned(),
         }
     }
 }

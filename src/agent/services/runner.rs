@@ -251,15 +251,7 @@ impl TaskRunner {
         }
         let id = &self.id;
         for command in commands {
-            let mut argv = Vec::new();
-            if !command.environment.is_empty() {
-                argv.push("env".to_owned());
-                argv.extend(
-                    command.environment.iter().map(|(key, value)| format!("{key}={value}")),
-                );
-            }
-            argv.extend(command.command.iter().cloned());
-            let argv = self.watch.runtime.exec_command(id, &argv, false);
+            let argv = self.watch.runtime.lifecycle_command(id, command);
             match process::output(&argv, Stdio::null(), COMMAND_TIMEOUT, COMMAND_OUTPUT_MAX).await {
                 Ok((0, _)) => {}
                 Ok((status, output)) => {

@@ -116,14 +116,26 @@ impl TaskPreparer {
         let folder = self.secrets_folder(id);
         self.new_folder(&folder)?;
         let (user, group) = user_of(service);
-        for mount in &service.secrets {
-            let path = folder.join(&mount.secret);
-            let written = is_plain(Path::new(&mount.secret))
-                .and_then(|()| fs::write(&path, self.secret(&mount.secret).map_err(other)?))
-                .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(mount.mode)))
-                .and_then(|()| match (mount.uid.or(user), mount.gid.or(group)) {
-                    (None | Some(0), None | Some(0)) => Ok(()),
-                    (user, group) => chown(&path, user, group),
+        for (name, mount) in service.secret_files() {
+            let mut content = self.secret(&mount.secret)?.into_bytes();
+            if mount.is_base64 {
+                let decoded = data_encoding::BASE64.decode(&content);
+                content =
+                    decoded.map_err(|_| format!("secret {}: it is not Base64", mount.secret))?;
+            }
+            let path = folder.join(&name);
+            let written = is_plain(Path::new(&name))
+                .and_then(|()| fs::write(&path, content))
+                .and_then(|()| {
+                    let mode = match chown(&path, mount.uid.or(user), mount.gid.or(group)) {
+                        Ok(()) => mount.mode,
+                        // Only root can give files away. The folder keeps the machine's other users out.
+                        Err(_) if matches!(service.runtime, Runtime::Docker { .. }) => {
+                            mount.mode | 0o444
+                        }
+                        Err(_) => mount.mode | 0o400,
+                    };
+                    fs::set_permissions(&path, Permissions::from_mode(mode))
                 });
             written.map_err(|error| format!("secret {}: {error}", mount.secret))?;
         }

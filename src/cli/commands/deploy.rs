@@ -20,7 +20,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::InputFile;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
-use crate::cli::operations::apps::{Project, build_images};
+use crate::cli::operations::apps::{Project, build_images, drop_needless_builds};
 use crate::cli::operations::confirm::confirm_unless_no;
 use crate::cli::operations::notes;
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -101,6 +101,7 @@ pub(super) async fn run_reading<'a>(
         reading.builds.retain(|service, _| only.contains(service));
     }
     if !globals.dry_run {
+        drop_needless_builds(globals, &connection.client, &mut reading).await;
         build_images(globals, &mut reading.app, &reading.builds).await?;
     }
     let deployment = Rc::new(Deployment::prepare(globals, connection, reading, only).await?);

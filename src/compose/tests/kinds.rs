@@ -40,9 +40,10 @@ fn keys_that_are_passed_on_become_flags_in_a_fixed_order() {
             "--log-driver=local",
             "--log-opt=max-size=10m",
             "--memory=536870912",
+            "--memory-reservation=268435456",
         ]
     );
-    assert_eq!((web.reserved_memory_bytes, web.reserved_cpu_millis), (256 << 20, 500));
+    assert_eq!(web.reserved_memory_bytes, 256 << 20);
 }
 
 #[test]
@@ -91,7 +92,7 @@ secrets:
     assert_eq!(*reading.secrets[0].value, "geheim");
     assert!(!format!("{reading:?}").contains("geheim"));
     assert_eq!(web.secrets[0].target, "/run/secrets/token");
-    assert_eq!((web.secrets[1].secret.as_str(), web.secrets[1].mode), ("db-password", 0o400));
+    assert_eq!((web.secrets[1].secret.as_str(), web.secrets[1].mode), ("db-password", 0o444));
     assert_eq!(web.secrets[1].target, "/run/secrets/db");
     assert_eq!(web.update_order(), UpdateOrder::StopFirst);
 }

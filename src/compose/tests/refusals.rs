@@ -128,7 +128,9 @@ services:
             "compose.yaml:4: no proxy reads the labels `traefik.*` here. The same: x-ports: \
              [\"a.org:PORT/https\"]",
             "compose.yaml:6: `network_mode: host`: its ports are the machine's",
-            "compose.yaml:7: the Docker socket shows only the containers of its own machine",
+            "compose.yaml:7: the Docker socket shows only the containers of its own machine. They lack \
+             their `container_name` and the labels `com.docker.compose.*`: find them by `raptor.app` and \
+             `raptor.service`",
             "compose.yaml:8: `node.role` is ignored: all members have the same role",
         ]
     );

@@ -154,7 +154,7 @@ fn content(
     task.depends_on.clear();
     task.schedule = None;
     task.hash_key = None;
-    (task.reserved_memory_bytes, task.reserved_cpu_millis) = (0, 0);
+    task.reserved_memory_bytes = 0;
     for port in &mut task.ports {
         (port.host_ip, port.published, port.http) = (None, None, None);
     }

@@ -34,6 +34,7 @@ pub(super) struct ContainerArguments {
 pub(super) struct AppNetwork {
     pub(super) name: String,
     pub(super) is_internal: bool,
+    pub(super) labels: BTreeMap<String, String>,
 }
 
 /// The container's name. Members on one computer may share the engine.
@@ -50,6 +51,7 @@ pub(super) fn app_network(
     AppNetwork {
         name: network_name(cluster, app, networks, key),
         is_internal: networks.get(key).is_some_and(|network| network.internal),
+        labels: networks.get(key).map(|network| network.labels.clone()).unwrap_or_default(),
     }
 }
 
@@ -113,8 +115,8 @@ pub(super) fn container(
     for mount in &service.mounts {
         arguments.push(mount_argument(spec, mount)?);
     }
-    for secret in &service.secrets {
-        arguments.push(secret_argument(spec, secret)?);
+    for (file, secret) in service.secret_files() {
+        arguments.push(secret_argument(spec, &file, secret)?);
     }
     if !service.engine_options.iter().any(|option| option.starts_with("--log-driver")) {
         arguments.extend(LOG_OPTIONS.map(str::to_owned));
@@ -140,8 +142,10 @@ pub(super) fn container(
 fn restart(policy: &RestartPolicy) -> String {
     match (policy.condition, policy.max_attempts) {
         (RestartCondition::Never, _) | (_, Some(0)) => "no".to_owned(),
-        (RestartCondition::OnFailure, None) => "on-failure".to_owned(),
-        (RestartCondition::OnFailure, Some(limit)) => format!("on-failure:{limit}"),
+        (RestartCondition::Unset | RestartCondition::OnFailure, None) => "on-failure".to_owned(),
+        (RestartCondition::Unset | RestartCondition::OnFailure, Some(limit)) => {
+            format!("on-failure:{limit}")
+        }
         // Unlike with `always`, a stopped task stays stopped when the engine restarts.
         (RestartCondition::Always, _) => "unless-stopped".to_owned(),
     }
@@ -199,6 +203,14 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
             let path = spec.carried.get(&mount.target).ok_or_else(|| missing(&mount.target))?;
             bind(&path.to_string_lossy())
         }
+        // `--mount` knows no options such as `exec`.
+        MountSource::Tmpfs { size_bytes, mode } if !mount.options.is_empty() => {
+            let mut options = mount.options.clone();
+            options.extend((*size_bytes > 0).then(|| format!("size={size_bytes}")));
+            options.extend((*mode > 0).then(|| format!("mode={mode:o}")));
+            options.extend(mount.read_only.then(|| "ro".to_owned()));
+            return Ok(format!("--tmpfs={}:{}", mount.target, options.join(",")));
+        }
         MountSource::Tmpfs { size_bytes, mode } => {
             let size = (*size_bytes > 0).then(|| format!("tmpfs-size={size_bytes}"));
             let mode = (*mode > 0).then(|| format!("tmpfs-mode={mode:o}"));
@@ -210,6 +222,7 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
     if let (true, Some(source)) = (is_selinux, source_of(spec, mount)) {
         let read_only = mount.read_only.then_some("ro");
         let options = mount.options.iter().map(String::as_str).chain(read_only);
+        let options = options.filter(|option| *option != "nocreate" && !option.contains('='));
         let options = options.collect::<Vec<_>>().join(",");
         return Ok(format!("--volume={source}:{}:{options}", mount.target));
     }
@@ -221,8 +234,7 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
             "shared" | "slave" | "private" | "rshared" | "rslave" | "rprivate" => {
                 fields.push(format!("bind-propagation={option}"));
             }
-            // Hints for Docker on other systems, such as `cached`.
-            _ => {}
+            _ => fields.extend(option.split_once('=').map(|(key, value)| field(key, value))),
         }
     }
     Ok(format!("--mount={}", fields.join(",")))
@@ -230,18 +242,20 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
 
 fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     match &mount.source {
-        MountSource::Volume { name, .. } => Some(volume_name(spec, name)),
         MountSource::HostPath { path } => Some(path.clone()),
         MountSource::File { .. } | MountSource::Folder { .. } => {
             spec.carried.get(&mount.target).map(|path| path.to_string_lossy().into_owned())
         }
-        MountSource::Tmpfs { .. } => None,
+        // The engine gives volumes the shared label anyway, and `--volume` would drop their driver.
+        MountSource::Volume { .. } | MountSource::Tmpfs { .. } => None,
     }
 }
 
 /// The engine creates a volume that is not there with these labels.
 fn volume_fields(spec: &TaskSpec, key: &str, subpath: Option<&str>) -> Vec<String> {
     let mut fields = vec!["type=volume".to_owned()];
+    let labels = spec.volumes.get(key).into_iter().flat_map(|volume| &volume.labels);
+    fields.extend(labels.map(|(key, value)| field("volume-label", &format!("{key}={value}"))));
     if !key.is_empty() {
         fields.push(field("source", &volume_name(spec, key)));
         fields.extend(
@@ -266,9 +280,9 @@ fn volume_labels(spec: &TaskSpec, key: &str) -> [(&'static str, String); 3] {
     ]
 }
 
-fn secret_argument(spec: &TaskSpec, secret: &SecretMount) -> Result<String, TaskCause> {
+fn secret_argument(spec: &TaskSpec, file: &str, secret: &SecretMount) -> Result<String, TaskCause> {
     let folder = spec.secrets.as_ref().ok_or_else(|| missing(&secret.target))?;
-    let source = folder.join(&secret.secret).to_string_lossy().into_owned();
+    let source = folder.join(file).to_string_lossy().into_owned();
     let (source, target) = (field("source", &source), field("target", &secret.target));
     Ok(format!("--mount=type=bind,{source},{target},readonly"))
 }
@@ -306,7 +320,8 @@ pub(super) fn readiness(
         check.start_period_ms = own.start_period_ms.or(image.start_period_ms);
         check.start_interval_ms = own.start_interval_ms.or(image.start_interval_ms);
     }
-    Readiness { check, port: spec.service.readiness_port() }
+    let mut ports = spec.service.readiness_ports().into_iter();
+    Readiness { check, port: ports.next(), other_ports: ports.collect() }
 }
 
 #[cfg(test)]

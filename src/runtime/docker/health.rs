@@ -90,14 +90,16 @@ impl HealthMonitors {
 }
 
 async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) {
-    let Readiness { check, port } = container.readiness();
-    let address = port.and_then(|port| container.addresses().get(&port).copied());
+    let Readiness { check, port, other_ports } = container.readiness();
+    let known = container.addresses();
+    let addresses: Vec<_> =
+        port.iter().chain(&other_ports).filter_map(|port| known.get(port).copied()).collect();
     let test = || async {
         match &check.test {
-            HealthTest::Default | HealthTest::Disabled => match address {
-                Some(address) => accepts(address).await,
-                None => true,
-            },
+            HealthTest::Default | HealthTest::Disabled => {
+                addresses.is_empty()
+                    || join_all(addresses.iter().copied().map(accepts)).await.contains(&true)
+            }
             HealthTest::Command(argv) => {
                 succeeds(engine, &container.id, argv).await.unwrap_or(false)
             }
@@ -105,8 +107,8 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
                 let argv = ["/bin/sh".to_owned(), "-c".to_owned(), line.clone()];
                 succeeds(engine, &container.id, &argv).await.unwrap_or(false)
             }
-            HealthTest::Http(path) => match address {
-                Some(address) => answers_http(address, path).await,
+            HealthTest::Http(path) => match addresses.first() {
+                Some(address) => answers_http(*address, path).await,
                 None => false,
             },
         }

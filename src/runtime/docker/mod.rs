@@ -11,6 +11,7 @@ mod health;
 mod images;
 mod logs;
 mod networks;
+mod seccomp;
 mod status;
 
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hyper::{Method, StatusCode};
 use raptor_model::gateway::ContainerNetwork;
-use raptor_model::service::Runtime;
+use raptor_model::service::{LifecycleCommand, Runtime};
 use raptor_model::{
     AppSpec, ClusterId, LogLine, LogQuery, NodeId, TaskId, TaskPhase, TaskSpec, TaskStatus,
 };
@@ -175,6 +176,7 @@ impl DockerRuntime {
             let name = self.container_of(spec.id.app(), service).await?;
             container.arguments.insert(0, format!("--network=container:{name}"));
         }
+        let _profiles = seccomp::write_profiles(&mut container.arguments, &spec.service)?;
         let initial_files = self.new_volumes(spec).await?;
         self.run_create(&container).await?;
         for (source, target) in initial_files {
@@ -367,6 +369,15 @@ impl TaskRuntime for DockerRuntime {
 
     fn changes(&self) -> watch::Receiver<()> {
         self.shared.events.changes.subscribe()
+    }
+
+    fn lifecycle_command(&self, id: &TaskId, command: &LifecycleCommand) -> Vec<String> {
+        let mut words = vec![self.shared.client.program().to_owned(), "exec".to_owned()];
+        words.extend(command.engine_options.iter().cloned());
+        words.extend(command.environment.iter().map(|(key, value)| format!("--env={key}={value}")));
+        words.push(self.container(id));
+        words.extend(command.command.iter().cloned());
+        words
     }
 
     fn logs(&self, id: &TaskId, query: LogQuery) -> mpsc::Receiver<LogLine> {

@@ -82,14 +82,17 @@ impl DockerRuntime {
     ) -> Result<(), DockerError> {
         let engine = self.engine().await?;
         let _created = self.shared.networks.lock().await;
-        for AppNetwork { name, is_internal } in networks {
+        for AppNetwork { name, is_internal, labels } in networks {
             let path = format!("/networks/{}", encode(name));
             if engine.get::<IgnoredAny>(&path).await?.is_some() {
                 continue;
             }
+            let mut labels = labels.clone();
+            labels.insert("raptor.cluster".to_owned(), cluster.to_string());
+            labels.insert("raptor.app".to_owned(), app.to_owned());
             let body = json!({
                 "Name": name, "CheckDuplicate": true, "Driver": "bridge", "Internal": is_internal,
-                "Labels": {"raptor.cluster": cluster.to_string(), "raptor.app": app},
+                "Labels": labels,
             });
             create(engine, name, &body).await?;
             // Only root can give the gateway addresses.

@@ -18,8 +18,9 @@ pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 #[serde(default)]
 pub(super) struct Readiness {
     pub(super) check: Healthcheck,
-    /// The port that must accept if there is no check.
+    /// The port of an HTTP check. Without a check, it or one of the others must accept.
     pub(super) port: Option<u16>,
+    pub(super) other_ports: Vec<u16>,
 }
 
 /// The needed parts of `GET /containers/ID/json`.

@@ -46,7 +46,7 @@ impl Checks {
         let _ = self.notify.send(change);
     }
 
-    /// The health check, if it is only whether the main port accepts.
+    /// The health check, if it is only whether a port accepts.
     fn needs_only_port(&self) -> bool {
         let check = &self.spec.service.healthcheck;
         matches!(check.test, HealthTest::Default | HealthTest::Disabled)
@@ -54,14 +54,14 @@ impl Checks {
 
     async fn find_address(&self, target: u16) {
         let given = self.ports.get(&target).copied().unwrap_or(target);
-        let is_main = self.spec.service.readiness_port() == Some(target);
+        let shows_readiness = self.spec.service.readiness_ports().contains(&target);
         until_ready(|| async {
             let Some(address) = find(self.group, target, given).await else { return false };
             self.notify(Change::Address(target, address));
             true
         })
         .await;
-        if is_main && self.needs_only_port() {
+        if shows_readiness && self.needs_only_port() {
             self.notify(Change::Health(Health::Healthy));
         }
     }

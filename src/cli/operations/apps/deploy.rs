@@ -389,6 +389,10 @@ const FOLDER_FILES_MAX: usize = 2_000;
 pub struct Project;
 
 impl ProjectFiles for Project {
+    fn read_secret(&self, path: &str) -> Result<Option<raptor_compose::SecretFile>, String> {
+        super::secret_file::read(path).map_err(|error| error.to_string())
+    }
+
     fn read(&self, path: &str) -> Result<Option<String>, String> {
         let file = match fs::File::open(path) {
             Ok(file) => file,

@@ -10,7 +10,7 @@ use raptor_api::transport::file_body;
 use raptor_api::{
     AgentError, ApiClient, ClientError, FindImages, FindLayers, ImageContent, PinImage,
 };
-use raptor_compose::Build;
+use raptor_compose::{Build, Reading};
 use raptor_machines::config::Home;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::{PullPolicy, Runtime};
@@ -302,6 +302,49 @@ impl SavedImage {
 /// Digits of an image's id in its tag.
 const TAG_DIGITS: usize = 12;
 
+fn content_tag(image: &str, id: &str) -> String {
+    let repository = match image.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        _ => image,
+    };
+    let digits: String = id.trim_start_matches("sha256:").chars().take(TAG_DIGITS).collect();
+    format!("{repository}:{digits}")
+}
+
+/// A service with `image` and `build` runs the image if it is there or can be pulled, as under Compose. An
+/// image that raptor has built is built again, because its files may have changed.
+pub async fn drop_needless_builds(
+    globals: &GlobalOptions,
+    client: &ApiClient,
+    reading: &mut Reading,
+) {
+    let docker = DockerImages::new(DOCKER);
+    for (name, service) in &reading.app.services {
+        let Runtime::Docker { image, pull } = &service.runtime else { continue };
+        if !reading.builds.get(name).is_some_and(|build| build.is_fallback) {
+            continue;
+        }
+        // Without Docker here, the members know.
+        let is_found = match docker.inspect(image).await {
+            Ok(Some(here)) => {
+                !matches!(docker.inspect(&content_tag(image, &here.id)).await, Ok(Some(_)))
+            }
+            _ if *pull == PullPolicy::Never => false,
+            _ => {
+                let request =
+                    PinImage { image: image.clone(), last: None, local: None, is_forwarded: false };
+                client.call(&request).await.is_ok()
+            }
+        };
+        if is_found {
+            globals.note(&format!(
+                "{name}: {image} exists, so it is not built; `pull_policy: build` builds it"
+            ));
+            reading.builds.remove(name);
+        }
+    }
+}
+
 /// Builds all images. Each gets a tag that names its content, so that a changed image is a changed revision.
 pub async fn build_images(
     globals: &GlobalOptions,
@@ -313,12 +356,7 @@ pub async fn build_images(
         let Runtime::Docker { image, pull } = &mut service.runtime else { continue };
         globals.note(&format!("{name}: building {image}"));
         let id = build_one(globals, name, image, build).await?;
-        let repository = match image.rsplit_once(':') {
-            Some((repository, tag)) if !tag.contains('/') => repository,
-            _ => image.as_str(),
-        };
-        let digits: String = id.trim_start_matches("sha256:").chars().take(TAG_DIGITS).collect();
-        let tagged = format!("{repository}:{digits}");
+        let tagged = content_tag(image, &id);
         docker_text(name, &["image", "tag", &id, &tagged]).await?;
         (*image, *pull) = (tagged, PullPolicy::Never);
     }

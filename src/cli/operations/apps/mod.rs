@@ -5,6 +5,7 @@
 pub mod change;
 pub mod deploy;
 pub mod images;
+mod secret_file;
 
 use std::str::FromStr;
 
@@ -14,7 +15,7 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 
 pub use deploy::{CHANGE_TIMEOUT, Project, Waited, follow, wait_until};
-pub use images::{LocalImage, build_images, pin_images, push_image};
+pub use images::{LocalImage, build_images, drop_needless_builds, pin_images, push_image};
 
 /// All apps with their services and tasks. Published ports have the address at which this computer reaches
 /// them.

@@ -143,3 +143,23 @@ fn health_check_of_the_image_holds_unless_the_service_has_one() {
     spec.service.healthcheck.test = HealthTest::Disabled;
     assert_eq!(readiness(&spec, Some(&image)).check.test, HealthTest::Disabled);
 }
+
+#[test]
+fn options_of_mounts_reach_the_engine() {
+    let mut spec = spec();
+    let mount = |source, options: &[&str]| Mount {
+        target: "/a".to_owned(),
+        source,
+        read_only: false,
+        options: options.iter().map(|option| (*option).to_owned()).collect(),
+    };
+    let host = || MountSource::HostPath { path: "/srv".to_owned() };
+    spec.service.mounts = vec![
+        mount(MountSource::Tmpfs { size_bytes: 4096, mode: 0o700 }, &["exec", "uid=5"]),
+        mount(host(), &["nocreate", "bind-recursive=disabled"]),
+        mount(host(), &["z", "nocreate"]),
+    ];
+    assert!(has(&spec, "--tmpfs=/a:exec,uid=5,size=4096,mode=700"));
+    assert!(has(&spec, "--mount=type=bind,source=/srv,target=/a,bind-recursive=disabled"));
+    assert!(has(&spec, "--volume=/srv:/a:z"));
+}

@@ -259,7 +259,8 @@ fn container_gets_its_variables_secrets_files_and_volumes() {
     spec.secrets = Some(folder.path().to_owned());
     let target = "/run/secrets/db_password".to_owned();
     let secret = "password".to_owned();
-    spec.service.secrets = vec![SecretMount { secret, target, uid: None, gid: None, mode: 0o400 }];
+    spec.service.secrets =
+        vec![SecretMount { secret, target, uid: None, gid: None, mode: 0o400, is_base64: false }];
     // The folder of a volume is called as its target.
     let initial = folder.path().join("data");
     fs::create_dir(&initial).unwrap();

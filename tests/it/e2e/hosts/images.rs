@@ -186,12 +186,12 @@ secrets: {{password: {{file: ./password}}}}
     fn secret_on(&self, host: &Container) -> Result<(), String> {
         let script = format!(
             "id=$(docker ps --quiet --filter name={}.web.)
-             docker exec $id sh -c 'cat /run/secrets/password; stat -c %a /run/secrets/password'",
+             docker exec $id cat /run/secrets/password",
             self.name
         );
         let output = host.try_input(&["sh", "-eu", "-c", &script], b"");
         let found = String::from_utf8_lossy(&output.stdout).into_owned();
-        if found == format!("{SECRET}400\n") {
+        if found == SECRET {
             return Ok(());
         }
         Err(found + &String::from_utf8_lossy(&output.stderr))

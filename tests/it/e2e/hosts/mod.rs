@@ -25,6 +25,7 @@ mod modules;
 pub(crate) mod partial_connectivity;
 mod relay;
 pub(crate) mod removal;
+mod service_keys;
 mod service_network;
 mod services;
 mod slave;

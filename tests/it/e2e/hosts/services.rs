@@ -10,13 +10,13 @@ use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
 /// An app whose containers and networks are removed with it.
-struct Containers {
-    shop: Shop,
-    name: String,
+pub(super) struct Containers {
+    pub(super) shop: Shop,
+    pub(super) name: String,
 }
 
 impl Containers {
-    fn new(name: &str) -> Self {
+    pub(super) fn new(name: &str) -> Self {
         let name = format!("{name}{}", std::process::id());
         Self { shop: Shop::new(1), name }
     }
@@ -106,16 +106,8 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
     app.shop.deploy(&[]).success();
     let sandbox = &app.shop.sandbox;
     let web = format!("{}/web", app.name);
-    let read = [
-        "service",
-        "exec",
-        &web,
-        "--",
-        "sh",
-        "-c",
-        "cat /run/secrets/password; stat -c %a /run/secrets/password",
-    ];
-    sandbox.raptor(read).success().stdout_is(&format!("{SECRET}400\n"));
+    let read = ["service", "exec", &web, "--", "cat", "/run/secrets/password"];
+    sandbox.raptor(read).success().stdout_is(SECRET);
 
     let container = &app.list(&["ps"])[0];
     let document = sandbox.machine("local-1").join("agent/mutable_config.json");

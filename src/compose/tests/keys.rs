@@ -1,0 +1,85 @@
+//! What the walk through the schema cannot see: which effect a key has, and options inside of texts.
+
+use raptor_model::ServiceSpec;
+use raptor_model::service::{MountSource, RestartCondition};
+
+use crate::tests::project::{Project, accept};
+
+fn web(settings: &str) -> (ServiceSpec, Vec<String>) {
+    let mut reading = accept(&format!("services: {{web: {{image: x, {settings}}}}}"));
+    let warnings = reading.warnings.iter().map(|warning| warning.reason.clone()).collect();
+    (reading.app.services.remove("web").unwrap(), warnings)
+}
+
+#[test]
+fn options_of_mounts_are_kept() {
+    let (service, _) = web("tmpfs: ['/run:exec,size=50%,mode=755'], volumes: [
+        {type: bind, source: /a, target: /a, bind: {create_host_path: false, recursive: disabled}},
+        {type: bind, source: /b, target: /b, bind: {}},
+        {type: volume, target: /c, volume: {labels: {a: b}}}]");
+    let options: Vec<String> = service.mounts.iter().map(|mount| mount.options.join(" ")).collect();
+    assert_eq!(
+        options,
+        ["nocreate bind-recursive=disabled", "", "volume-label=a=b", "exec size=50%"]
+    );
+    assert_eq!(service.mounts[3].source, MountSource::Tmpfs { size_bytes: 0, mode: 0o755 });
+}
+
+#[test]
+fn seccomp_profile_travels_and_a_missing_one_is_refused() {
+    let text =
+        "services: {web: {image: x, security_opt: ['seccomp:./p.json', seccomp=unconfined]}}";
+    let reading = Project::new(&[("compose.yaml", text), ("p.json", "{\n  \"a\": 1\n}\n")]).read();
+    assert_eq!(
+        reading.app.services["web"].engine_options,
+        ["--security-opt=seccomp={\"a\": 1}", "--security-opt=seccomp=unconfined"]
+    );
+    let refusals = Project::new(&[("compose.yaml", text)]).read().refusals;
+    assert_eq!(refusals[0].reason, "the file ./p.json is not there");
+}
+
+#[test]
+fn first_container_has_composes_name_unless_the_file_names_it() {
+    assert!(web("").0.aliases.contains("project-web-1"));
+    assert_eq!(web("container_name: www").0.aliases, ["www".to_owned()].into());
+}
+
+#[test]
+fn any_published_port_shows_readiness_and_else_any_exposed_one() {
+    let ports = |settings: &str| web(settings).0.readiness_ports();
+    assert_eq!(ports("ports: ['8443:443', '53:53/udp', '8080:80'], expose: [1]"), [443, 80]);
+    assert_eq!(ports("ports: ['53:53/udp'], expose: [2, 1]"), [1, 2]);
+}
+
+#[test]
+fn restart_settings_that_the_engine_lacks_get_warnings() {
+    assert_eq!(web("").0.restart.condition, RestartCondition::Unset);
+    let policy =
+        "deploy: {restart_policy: {condition: any, max_attempts: 3, delay: 1s, window: 1m}}";
+    let (service, warnings) = web(policy);
+    assert_eq!((service.restart.max_attempts, warnings.len()), (None, 3), "{warnings:?}");
+    let process = "provider: {type: process, options: {command: a}}";
+    let reading = accept(&format!("services: {{web: {{{process}, {policy}}}}}"));
+    assert_eq!(reading.warnings, []);
+    assert_eq!(reading.app.services["web"].restart.max_attempts, Some(3));
+}
+
+#[test]
+fn process_names_what_only_containers_have() {
+    let (_, warnings) = web("provider: {type: process, options: {command: a}},
+        pre_stop: [{command: b, user: ann}], deploy: {resources: {limits: {pids: 5}}}");
+    let expected =
+        ["`image` is ignored for a process", "a process ignores --pids-limit=5 --user=ann"];
+    assert_eq!(warnings, expected);
+}
+
+#[test]
+fn defaults_and_unused_networks_get_no_warning() {
+    let text = "\
+services:
+  web: {image: x, networks: [a], ports: [{target: 80, mode: ingress}], deploy: {mode: replicated}}
+  tool: {image: x, profiles: [tools], cpu_count: 1}
+networks: {a: {driver: bridge, enable_ipv6: false, external: false}, b: {driver: macvlan}}
+";
+    assert_eq!(accept(text).warnings, []);
+}
