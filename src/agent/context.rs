@@ -36,6 +36,7 @@ use crate::net::{ConnectResult, DialError, PeerClient};
 use crate::presence::Leases;
 use crate::ring::RingState;
 use crate::services::AppsHandle;
+use crate::services::data_guard::DataGuard;
 
 /// Limit of members on which one `exec` runs in parallel.
 const EXEC_CONCURRENT: usize = 64;
@@ -65,6 +66,7 @@ pub struct AgentContext {
     bans: Arc<Bans>,
     images: Images,
     volumes: PathBuf,
+    data_guard: DataGuard,
     ring: Arc<RingState>,
     pub(crate) presence: Arc<Mutex<Leases>>,
 }
@@ -89,6 +91,7 @@ impl AgentContext {
             bans: Arc::new(Bans::new(home, me)),
             images,
             volumes,
+            data_guard: DataGuard::new(home),
             ring,
             presence: Arc::default(),
         }
@@ -125,6 +128,10 @@ impl AgentContext {
 
     pub fn journal(&self) -> &JournalHandle {
         &self.controller.journal
+    }
+
+    pub(crate) fn data_guard(&self) -> &DataGuard {
+        &self.data_guard
     }
 
     pub fn volumes_folder(&self) -> &Path {

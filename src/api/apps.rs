@@ -1,12 +1,13 @@
 //! Apps with their services, volumes and certificates, as the agent's API shows them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::gateway::ListenerReport;
 use raptor_model::{
     Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Revision, ServiceSpec, TaskId,
-    Timestamp,
+    Timestamp, UnnamedVolume,
 };
+use raptor_planner::services::volumes::AppVolume;
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
 
@@ -297,6 +298,9 @@ pub struct MemberTask {
     /// The TCP ports that it has open.
     #[serde(default)]
     pub ports: BTreeSet<u16>,
+    /// Its volumes that the file does not name, by their name on the member.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
 }
 
 /// What the coordinator tells a member to do.
@@ -369,7 +373,7 @@ pub struct LogRecord {
 /// `GET /v1/volumes`: data that outlives tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
-    /// Its name.
+    /// Its name; empty in a row that only says why a member's volumes are unknown.
     pub name: String,
     /// Who keeps it.
     pub driver: VolumeDriver,
@@ -382,9 +386,32 @@ pub struct VolumeReport {
     /// The size of its files; none if the agent cannot read them.
     #[serde(default)]
     pub size_bytes: Option<u64>,
-    /// Why nothing more is known about it: its member does not answer.
+    /// Why nothing more is known about it: it is missing, or its member or engine does not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// True if an app expects it on a member that does not have it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_missing: bool,
+    /// Identifies its Docker engine. Members on one computer may share it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<String>,
+}
+
+impl VolumeReport {
+    /// A volume of which only the name is known.
+    pub fn named(name: &str, driver: VolumeDriver) -> Self {
+        Self {
+            name: name.to_owned(),
+            driver,
+            node: None,
+            path: String::new(),
+            apps: Vec::new(),
+            size_bytes: None,
+            error: None,
+            is_missing: false,
+            engine: None,
+        }
+    }
 }
 
 /// Who keeps a volume.
@@ -395,6 +422,13 @@ pub enum VolumeDriver {
     Docker,
     /// raptor, for processes.
     Folder,
+}
+
+impl VolumeDriver {
+    /// The driver of an app's volume.
+    pub fn of(volume: &AppVolume) -> Self {
+        if volume.is_container { Self::Docker } else { Self::Folder }
+    }
 }
 
 /// `POST /v1/volumes` and `DELETE /v1/volumes`: one volume.

@@ -123,6 +123,7 @@ routes! {
     GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, SLOW;
     POST   "/v1/volumes"                      CreateVolume => (), SLOW;
     DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
+    POST   "/v1/volumes/swap"                 SwapVolume => bool, UNLIMITED;
 
     GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;
     POST   "/v1/images/find"                  FindImages => Vec<ImageReport>, SLOW;
@@ -343,6 +344,16 @@ pub struct CreateVolume(pub VolumeRequest);
 /// Removes a volume with its data.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveVolume(pub VolumeRequest);
+
+/// Exchanges the content of two volumes of one member in one step. The answer is false if it cannot do that:
+/// then no task starts with `volume` until the caller has filled it, and has removed its `restore_marker`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SwapVolume {
+    /// It is created if it is missing.
+    pub volume: VolumeRequest,
+    /// The name of the other one, which has the same driver.
+    pub with: String,
+}
 
 /// The images that apps need, and who has them.
 #[derive(Debug, Serialize, Deserialize)]

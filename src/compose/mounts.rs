@@ -178,13 +178,7 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Option<Mo
         Kind::Tmpfs => MountSource::Tmpfs { size_bytes: written.size_bytes, mode: written.mode },
         Kind::Volume => {
             let is_declared = reader.reading.app.volumes.contains_key(&written.source);
-            if written.source.is_empty() {
-                let reason = format!(
-                    "the volume at {} has no name, so each update deletes its data",
-                    written.target
-                );
-                reader.notes.warn(place, reason, "Write NAME:TARGET to keep the data");
-            } else if !is_declared {
+            if !written.source.is_empty() && !is_declared {
                 let reason = format!("the volume {} is not declared", written.source);
                 let advice = "Add it below `volumes:` at the top level";
                 reader.notes.refuse(place, reason, advice);
@@ -366,6 +360,15 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
                 reader.notes.refuse(item.place, reason, "Name the same volumes in both services");
                 continue;
             };
+            // Only a member knows whether the image has a `VOLUME`.
+            let reason = format!(
+                "`volumes_from` does not share the unnamed volumes of {other}, nor a VOLUME of its image"
+            );
+            reader.notes.warn(
+                item.place,
+                reason,
+                &format!("Write NAME:TARGET for them in {other}"),
+            );
             service.depends_on.entry(other.to_owned()).or_default();
             for mount in &source.mounts {
                 let read_only = mount.read_only || mode == "ro";

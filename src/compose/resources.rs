@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
-use crate::{Content, LocalPath, NewSecret, mounts, service};
+use crate::{Content, LocalPath, NewSecret, mounts};
 
 /// Permissions of configs that name none.
 const CONFIG_MODE: u32 = 0o444;
@@ -45,7 +45,10 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
             if let Some(node) = map.get("driver_opts") {
                 volume.driver_options = notes.plain_pairs(node);
             }
-            service::read_volume_x_raptor(map, &mut volume, notes);
+            if let Some(node) = map.get("x-raptor") {
+                let reason = "raptor keeps no copies of volumes, so a volume takes no `x-raptor`";
+                notes.refuse(node.place, reason, "Remove it, and use `raptor volume backup`");
+            }
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
-    PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder, VolumeSpec,
+    PullPolicy, Runtime, SECRET_REFERENCE, Schedule, UpdateOrder,
 };
 use raptor_model::{HashKey, ServiceSpec};
 
@@ -492,17 +492,6 @@ fn hash_key(map: &Map, spec: &ServiceSpec, notes: &mut Notes) -> Option<HashKey>
     let parsed = notes.text(key)?.parse::<HashKey>();
     let advice = "Use `path`, `uri`, `client`, `header:NAME` or `cookie:NAME`";
     parsed.inspect_err(|error| notes.refuse(key.place, error.to_string(), advice)).ok()
-}
-
-/// `x-raptor: {copies: 1, every: 5m}` at a volume.
-pub(super) fn read_volume_x_raptor(map: &Map, volume: &mut VolumeSpec, notes: &mut Notes) {
-    let Some(map) =
-        map.get("x-raptor").and_then(|node: &Node| notes.section(node, &["copies", "every"]))
-    else {
-        return;
-    };
-    volume.copies = map.get("copies").and_then(|node| notes.number(node)).unwrap_or(0);
-    volume.copy_interval_ms = map.get("every").and_then(|node| notes.duration_ms(node));
 }
 
 /// Nobody reads the labels for Traefik or Caddy here, so this names the `x-ports` line that does the same. An

@@ -41,6 +41,9 @@ pub struct AppRecord {
     /// path, a path of the project folder (`./data`), or the name of an exclusive service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, NodeId>,
+    /// The same for global services, which have data of their own on each member where they have run.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
     /// The volumes that the file does not name, by their name on their member.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,

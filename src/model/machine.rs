@@ -200,6 +200,9 @@ pub struct Lifecycle {
     /// When that was announced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warned_at: Option<Timestamp>,
+    /// The volumes and paths that apps have left on it, each with its app. No rule removes it then.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub left_data: BTreeMap<String, String>,
 }
 
 /// Reads an object inside a record. It counts as removed if a part of it is missing: one member removed it

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::app::{Fingerprint, Revision};
+use crate::app::{Fingerprint, Revision, UnnamedVolume};
 use crate::cluster::ClusterId;
 use crate::service::{NetworkSpec, ServiceSpec, VolumeSpec};
 use crate::time::Timestamp;
@@ -116,6 +116,9 @@ pub struct TaskSpec {
     /// The app's volumes that the service mounts, by key.
     #[serde(default)]
     pub volumes: BTreeMap<String, VolumeSpec>,
+    /// Those of them that the file does not name. Their key is their name.
+    #[serde(default)]
+    pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
     /// The app's networks that the service joins, by key.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
@@ -156,6 +159,8 @@ pub struct TaskStatus {
     pub restarts: u32,
     #[serde(default)]
     pub started_at: Option<Timestamp>,
+    #[serde(default)]
+    pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

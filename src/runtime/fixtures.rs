@@ -18,6 +18,7 @@ pub(super) fn spec(id: &str, command: &[&str]) -> TaskSpec {
             ..ServiceSpec::default()
         },
         volumes: BTreeMap::new(),
+        unnamed_volumes: BTreeMap::new(),
         networks: BTreeMap::new(),
         carried: BTreeMap::new(),
         environment: BTreeMap::new(),

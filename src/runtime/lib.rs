@@ -47,6 +47,16 @@ pub trait TaskRuntime: Send + Sync {
         Ok(())
     }
 
+    /// Where the image of a task, once it is fetched, asks for volumes.
+    async fn image_volumes(&self, _spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
+        Ok(Vec::new())
+    }
+
+    /// Whether its engine has this volume.
+    async fn has_volume(&self, _name: &str) -> Result<bool, TaskError> {
+        Ok(false)
+    }
+
     /// Sets a task up. Nothing of it runs, also after a reboot.
     async fn create(&self, _spec: &TaskSpec) -> Result<(), TaskError> {
         Ok(())

@@ -15,6 +15,7 @@ use raptor_model::{
     AppRecord, AppRecords, AppSpec, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords,
     Timestamp, Tombstones,
 };
+use raptor_planner::services::volumes::data_by_member;
 use raptor_store::document::{
     BACKUPS, Batch, Document, LostUpdate, MemberRecord, TicketRecord, agreed,
 };
@@ -110,19 +111,9 @@ impl FleetRecords {
             records: document.certificates(),
         };
         let (machines, tombstones) = (document.machines(), document.retired());
-        let (drained, data) = (document.drained(), data_of(&apps));
+        let (drained, data) = (document.drained(), data_by_member(&apps, &machines));
         Self { machines, tombstones, config, backups, artefacts, apps, drained, data, certificates }
     }
-}
-
-fn data_of(apps: &AppRecords) -> BTreeMap<NodeId, String> {
-    let mut data = BTreeMap::new();
-    for (app, record) in apps {
-        for (volume, node) in &record.volumes {
-            data.insert(*node, format!("{volume} of {app}"));
-        }
-    }
-    data
 }
 
 /// The files that travel with the apps' revisions. All members keep them, so that each can run the apps.

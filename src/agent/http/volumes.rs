@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::request::{CreateVolume, ListOwnVolumes, ListVolumes, RemoveVolume};
-use raptor_api::{AgentError, VolumeReport, VolumeRequest};
+use raptor_api::request::{CreateVolume, ListOwnVolumes, ListVolumes, RemoveVolume, SwapVolume};
+use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest};
 use raptor_model::{Member, NodeId, Status};
 use raptor_planner::services::volumes::app_volumes;
 use tokio::time::timeout;
@@ -13,19 +13,24 @@ use tokio::time::timeout;
 use crate::AgentContext;
 use crate::handle::Command;
 use crate::http::server::Routes;
-use crate::services::volumes;
+use crate::services::volumes::OwnVolumes;
 
 /// Time limit for another member's volumes. The caller of [`ListVolumes`] must wait longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(list_own).json(list).json(create).json(remove)
+    routes.json(list_own).json(list).json(create).json(remove).json(swap)
+}
+
+async fn own(agent: &AgentContext) -> Result<OwnVolumes, AgentError> {
+    let apps = agent.handle().ask(Command::Apps).await?;
+    let (folder, guard) = (agent.volumes_folder().to_owned(), agent.data_guard().clone());
+    Ok(OwnVolumes { folder, guard, me: agent.me(), apps })
 }
 
 async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
-    let apps = agent.handle().ask(Command::Apps).await?;
     let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
-    Ok(volumes::list(agent.volumes_folder(), agent.me(), cluster, &apps).await)
+    Ok(own(&agent).await?.list(cluster).await)
 }
 
 /// The volumes of all members. Those of a member that does not answer are known from the apps.
@@ -46,42 +51,64 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
         member.map(|member| member.name.clone())
     };
     let apps = agent.handle().ask(Command::Apps).await?;
-    let unreachable = app_volumes(&apps).into_iter().filter_map(|volume| {
-        let node = volume.node.filter(|node| !found.contains_key(node))?;
-        Some(VolumeReport {
-            driver: volumes::driver(&volume),
-            name: volume.name,
-            node: name(node),
-            path: String::new(),
-            apps: vec![volume.app],
-            size_bytes: None,
-            error: Some("its member does not answer".to_owned()),
-        })
-    });
-    let mut all: Vec<VolumeReport> = unreachable.collect();
+    let silent = |node: NodeId, volume: VolumeReport| {
+        let error =
+            if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
+        VolumeReport { node: name(node), error: Some(error.to_owned()), ..volume }
+    };
+    let mut all = Vec::new();
+    for member in members.iter().filter(|member| !found.contains_key(&member.id)) {
+        all.push(silent(member.id, VolumeReport::named("", VolumeDriver::Docker)));
+    }
+    for volume in app_volumes(&apps) {
+        let Some(node) = volume.node.filter(|node| !found.contains_key(node)) else { continue };
+        // Nobody waits for the volume of a global service on a member that is gone.
+        if name(node).is_some() || !volume.placed_by.is_empty() {
+            let named = VolumeReport::named(&volume.name, VolumeDriver::of(&volume));
+            all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
+        }
+    }
     for (node, reports) in found {
         let node = name(node);
         all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));
     }
+    Ok(distinct(all))
+}
+
+/// Sorts the volumes. One of a shared engine stays once: with a member whose apps use it, if any.
+fn distinct(mut all: Vec<VolumeReport>) -> Vec<VolumeReport> {
+    all.sort_by_cached_key(|it| {
+        (it.name.clone(), it.engine.clone(), it.apps.is_empty(), it.node.clone())
+    });
+    all.dedup_by(|one, kept| {
+        one.engine.is_some() && one.engine == kept.engine && one.name == kept.name
+    });
     all.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
-    Ok(all)
+    all
 }
 
 async fn create(agent: AgentContext, request: CreateVolume) -> Result<(), AgentError> {
     let CreateVolume(volume) = &request;
     match other_member(&agent, volume).await? {
         Some(node) => agent.call(node, &request).await,
-        None => volumes::create(agent.volumes_folder(), volume.driver, &volume.name).await,
+        None => own(&agent).await?.create(volume.driver, &volume.name).await,
     }
 }
 
 async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentError> {
     let RemoveVolume(volume) = &request;
-    if let Some(node) = other_member(&agent, volume).await? {
-        return agent.call(node, &request).await;
+    match other_member(&agent, volume).await? {
+        Some(node) => agent.call(node, &request).await,
+        None => own(&agent).await?.remove(volume.driver, &volume.name).await,
     }
-    let apps = agent.handle().ask(Command::Apps).await?;
-    volumes::remove(agent.volumes_folder(), volume.driver, &volume.name, agent.me(), &apps).await
+}
+
+async fn swap(agent: AgentContext, request: SwapVolume) -> Result<bool, AgentError> {
+    let SwapVolume { volume, with } = &request;
+    match other_member(&agent, volume).await? {
+        Some(node) => agent.call(node, &request).await,
+        None => own(&agent).await?.swap(volume.driver, &volume.name, with).await,
+    }
 }
 
 /// The member that the request names, unless it is this one.
@@ -99,6 +126,18 @@ mod tests {
     use raptor_api::Request;
 
     use super::*;
+
+    #[test]
+    fn every_copy_is_listed_and_that_of_a_shared_engine_once() {
+        let copy = |node: &str, engine: &str, apps: &[&str]| VolumeReport {
+            node: Some(node.parse().unwrap()),
+            engine: Some(engine.to_owned()),
+            apps: apps.iter().map(|app| (*app).to_owned()).collect(),
+            ..VolumeReport::named("shop_db", VolumeDriver::Docker)
+        };
+        let (used, fork) = (copy("b", "one", &["shop"]), copy("c", "other", &[]));
+        assert_eq!(distinct(vec![copy("a", "one", &[]), fork.clone(), used.clone()]), [used, fork]);
+    }
 
     #[test]
     fn caller_outwaits_a_member_whose_engine_hangs() {

@@ -31,6 +31,7 @@ use crate::secrets::Vault;
 use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, open_ports, removed_app,
 };
+use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::Serials;
@@ -257,6 +258,7 @@ impl Coordinator {
         let mut placed =
             placed(app, &known.record, &plan.volumes, &nodes(view), &open_ports(app, reports));
         placed.extend(changed_slots(known, view));
+        placed.extend(changed_data(app, known, reports));
         decisions.add(format!("place {app}"), placed);
         for step in &plan.steps {
             tracing::info!(app = app.as_str(), ?step, "app: step");

@@ -261,6 +261,9 @@ impl KnownTask {
             traffic: self.traffic,
             failures: self.failures(),
             ports: status.into_iter().flat_map(|status| status.addresses.keys().copied()).collect(),
+            unnamed_volumes: status
+                .map(|status| status.unnamed_volumes.clone())
+                .unwrap_or_default(),
         }
     }
 
@@ -401,6 +404,7 @@ mod tests {
             addresses: BTreeMap::new(),
             restarts,
             started_at: None,
+            unnamed_volumes: BTreeMap::new(),
         }
     }
 

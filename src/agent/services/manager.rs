@@ -21,6 +21,7 @@ use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use crate::services::app::{KnownApp, KnownApps};
+use crate::services::data_guard::DataGuard;
 use crate::services::gateway::GatewayLink;
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
@@ -45,6 +46,7 @@ pub(super) struct ManagerParts {
     pub(super) apps: AppsHandle,
     pub(super) hooks: AppHooks,
     pub(super) preparer: TaskPreparer,
+    pub(super) guard: DataGuard,
     pub(super) names: ServiceNames,
 }
 
@@ -92,9 +94,10 @@ struct ManagedTask {
 
 impl TaskManager {
     pub(super) fn new(parts: ManagerParts, local: &LocalTasks) -> Self {
-        let ManagerParts { me, socket, apps, hooks, preparer, names } = parts;
+        let ManagerParts { me, socket, apps, hooks, preparer, guard, names } = parts;
         let context = RunnerContext {
             preparer,
+            guard,
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
             records: Arc::clone(&apps.records),

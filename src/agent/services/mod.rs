@@ -6,6 +6,8 @@
 
 mod app;
 mod coordinator;
+pub(crate) mod data_guard;
+mod data_records;
 mod gateway;
 mod handle;
 mod hooks;
@@ -130,6 +132,7 @@ impl AppController {
                 artefacts: ArtefactStore::new(home),
                 vault: Arc::clone(&self.vault),
             },
+            guard: self.context.data_guard().clone(),
             names: ServiceNames::new(
                 &home.gateway_folder(),
                 Arc::clone(&runtimes.docker),

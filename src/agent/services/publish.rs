@@ -347,6 +347,7 @@ mod tests {
             addresses,
             restarts: 0,
             started_at: None,
+            unnamed_volumes: BTreeMap::new(),
         };
         let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status)];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::exec::process;
+use crate::services::data_guard::DataGuard;
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
@@ -48,6 +49,7 @@ const COMMAND_OUTPUT_MAX: usize = 4096;
 
 pub(super) struct RunnerContext {
     pub(super) preparer: TaskPreparer,
+    pub(super) guard: DataGuard,
     pub(super) previous_logs: PreviousLogs,
     pub(super) gateway: GatewayLink,
     pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
@@ -118,6 +120,9 @@ impl TaskRunner {
         let mut spec = outcome.map_err(StepAbort::Failed)?;
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
+        let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
+        let admitted = self.context.guard.admit(runtime, &record, &mut spec);
+        self.unless_stopped(admitted).await?.map_err(StepAbort::Failed)?;
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
         Ok(spec)
     }
@@ -137,6 +142,9 @@ impl TaskRunner {
     /// task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.watch.runtime.create(spec).await?;
+        let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
+        let noted = self.context.guard.note_task(runtime, &record, spec);
+        self.unless_stopped(noted).await?.map_err(StepAbort::Failed)?;
         if self.task.borrow().is_stopping {
             return Err(StepAbort::Stopped);
         }

@@ -239,6 +239,7 @@ mod tests {
             addresses: [(80, ([127, 0, 0, 1], 80).into())].into(),
             restarts: 0,
             started_at: None,
+            unnamed_volumes: [].into(),
         }];
         write(&file, &tasks);
         assert_eq!(read(&file), tasks);

@@ -50,6 +50,7 @@ impl TaskPreparer {
             revision: task.revision.clone(),
             fingerprint: task.fingerprint.clone(),
             volumes: app.volumes.clone(),
+            unnamed_volumes: BTreeMap::new(),
             networks: app.networks.clone(),
             carried: self.carried_files(app, &service)?,
             environment: self.environment(&service)?,

@@ -31,6 +31,7 @@ use tokio::time::sleep;
 
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
+use crate::services::data_guard::DataGuard;
 use crate::services::gateway::{Gateway, Table};
 use crate::services::handle::{AppsHandle, LocalTasks};
 use crate::services::hooks::AppHooks;
@@ -167,6 +168,7 @@ impl TaskRuntime for FakeRuntime {
             addresses: [(80, ([127, 0, 0, 1], 80).into())].into(),
             restarts: 0,
             started_at: None,
+            unnamed_volumes: BTreeMap::new(),
         };
         self.detached(Call::Create, |state| drop(state.tasks.insert(status.id.clone(), status)))
             .await
@@ -396,6 +398,7 @@ impl Cluster {
                 artefacts: ArtefactStore::new(&Home::new(folder)),
                 vault: Arc::clone(&vault),
             },
+            guard: DataGuard::new(&Home::new(folder)),
             names: ServiceNames::new(folder, Arc::clone(&runtimes.docker), cluster()),
         };
         let (orders, queue) = mpsc::channel(1);

@@ -1,81 +1,265 @@
 //! The volumes of this member: folders for processes, and those of the Docker engine.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use raptor_api::error::chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
 use raptor_model::{AppRecords, ClusterId, NodeId};
-use raptor_planner::services::volumes::{AppVolume, app_volumes};
-use raptor_sys::docker::DockerClient;
-use raptor_sys::files::create_folder;
+use raptor_planner::services::volumes::{AppVolume, app_volumes, restore_marker};
+use raptor_sys::docker::{DockerClient, DockerError};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::{FileError, create_folder, sync_folder};
+use raptor_sys::process::boot_id;
+use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
+use rustix::io::Errno;
+use serde::Deserialize;
+use tokio::time::timeout;
 
 use crate::services::DOCKER;
+use crate::services::data_guard::{DataGuard, blocking};
 
 const NAME_LENGTH_MAX: usize = 128;
 
 /// Most files that are counted for the size of a volume.
 const FILES_MAX: usize = 200_000;
 
-/// What the Docker engine says about a volume.
-const INSPECT_FORMAT: &str = "{{.Name}}\t{{.Mountpoint}}\t{{index .Labels \"raptor.volume\"}}\t\
-                              {{index .Labels \"raptor.cluster\"}}";
+/// Less than other members wait for the list, so that they learn that it is the engine which hangs.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(7);
 
-type Users = BTreeMap<(VolumeDriver, String), Vec<String>>;
-
-/// All volumes that the apps of `me` use or that are in `folder`, and those of the Docker engine that
-/// `cluster` has made.
-pub(crate) async fn list(
-    folder: &Path,
-    me: NodeId,
-    cluster: ClusterId,
-    apps: &AppRecords,
-) -> Vec<VolumeReport> {
-    let users = users(me, apps);
-    let mut volumes = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        volumes.insert((VolumeDriver::Folder, name), entry.path());
-    }
-    let names = docker(&["volume", "ls", "--quiet"]).await.unwrap_or_default();
-    let names: Vec<&str> = names.lines().collect();
-    if !names.is_empty() {
-        let arguments =
-            [&["volume", "inspect", "--format", INSPECT_FORMAT, "--"], names.as_slice()].concat();
-        let cluster = cluster.to_string();
-        for line in docker(&arguments).await.unwrap_or_default().lines() {
-            let [name, path, label, owner] = line.split('\t').collect::<Vec<_>>()[..] else {
-                continue;
-            };
-            let key = (VolumeDriver::Docker, name.to_owned());
-            // `raptor volume create` names no cluster.
-            let is_ours = !label.is_empty() && ["", cluster.as_str()].contains(&owner);
-            let is_used_elsewhere = apps_elsewhere(me, apps, name);
-            if users.contains_key(&key) || (is_ours && !is_used_elsewhere) {
-                volumes.insert(key, PathBuf::from(path));
-            }
-        }
-    }
-    let reports = move || {
-        let report = |(key, path): ((VolumeDriver, String), PathBuf)| VolumeReport {
-            apps: users.get(&key).cloned().unwrap_or_default(),
-            name: key.1,
-            driver: key.0,
-            node: None,
-            size_bytes: size(&path),
-            path: path.display().to_string(),
-            error: None,
-        };
-        volumes.into_iter().map(report).collect()
-    };
-    tokio::task::spawn_blocking(reports).await.unwrap_or_default()
+pub(crate) struct OwnVolumes {
+    pub(crate) folder: PathBuf,
+    pub(crate) guard: DataGuard,
+    pub(crate) me: NodeId,
+    pub(crate) apps: Arc<AppRecords>,
 }
 
-/// Whether another member has a volume of this name. Members on one computer share the engine.
-fn apps_elsewhere(me: NodeId, apps: &AppRecords, name: &str) -> bool {
-    let mut volumes = app_volumes(apps).into_iter();
-    volumes.any(|volume| volume.is_container && volume.name == name && volume.node != Some(me))
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EngineVolumes {
+    volumes: Option<Vec<EngineVolume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EngineVolume {
+    name: String,
+    driver: String,
+    mountpoint: String,
+    labels: Option<BTreeMap<String, String>>,
+    options: Option<BTreeMap<String, String>>,
+}
+
+impl OwnVolumes {
+    /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.
+    pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<VolumeReport> {
+        let (used, mut reports) = (app_volumes(&self.apps), Vec::new());
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            let named =
+                VolumeReport::named(&entry.file_name().to_string_lossy(), VolumeDriver::Folder);
+            reports.push(VolumeReport { path: entry.path().display().to_string(), ..named });
+        }
+        let listed = timeout(ENGINE_TIMEOUT, engine_volumes()).await;
+        let (engine, volumes, problem) = match listed {
+            Ok(Ok((engine, volumes))) => (engine, volumes, None),
+            Ok(Err(DockerError::System(SystemError::ProgramMissing { .. }))) => {
+                (None, Vec::new(), None)
+            }
+            Ok(Err(error)) => (None, Vec::new(), Some(chain(&error))),
+            Err(_) => (None, Vec::new(), Some("its Docker engine does not answer".to_owned())),
+        };
+        for EngineVolume { name, mountpoint, labels, .. } in volumes {
+            let labels = labels.unwrap_or_default();
+            // `raptor volume create` names no cluster.
+            let is_ours = labels.contains_key("raptor.volume")
+                && labels.get("raptor.cluster").is_none_or(|owner| *owner == cluster.to_string());
+            if is_ours
+                || used.iter().any(|it| it.name == name)
+                || !self.guard.notes(&name).is_empty()
+            {
+                let named = VolumeReport::named(&name, VolumeDriver::Docker);
+                reports.push(VolumeReport { path: mountpoint, engine: engine.clone(), ..named });
+            }
+        }
+        for volume in used.into_iter().filter(|volume| volume.node == Some(self.me)) {
+            let driver = VolumeDriver::of(&volume);
+            let found = reports.iter_mut().find(|it| it.name == volume.name && it.driver == driver);
+            if let Some(report) = found {
+                report.apps.push(volume.app);
+                continue;
+            }
+            let unknown = problem.clone().filter(|_| volume.is_container);
+            reports.push(VolumeReport {
+                apps: vec![volume.app],
+                is_missing: unknown.is_none(),
+                error: Some(unknown.unwrap_or_else(|| "it is missing".to_owned())),
+                ..VolumeReport::named(&volume.name, driver)
+            });
+        }
+        if problem.is_some() {
+            reports.push(VolumeReport {
+                error: problem,
+                ..VolumeReport::named("", VolumeDriver::Docker)
+            });
+        }
+        let measure = |report: VolumeReport| VolumeReport {
+            size_bytes: size(Path::new(&report.path)),
+            ..report
+        };
+        let measured =
+            tokio::task::spawn_blocking(move || reports.into_iter().map(measure).collect());
+        measured.await.unwrap_or_default()
+    }
+
+    /// Leaves a volume that exists as it is.
+    pub(crate) async fn create(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
+        check_name(name)?;
+        let uses = self.uses(driver, name);
+        if driver == VolumeDriver::Folder {
+            create_folder(&self.folder.join(name))
+                .map_err(|error| AgentError::Unavailable(chain(&error)))?;
+        } else if self.find(driver, name).await?.is_none() {
+            let declared = uses.iter().find_map(|volume| {
+                self.apps
+                    .get(&volume.app)?
+                    .current_specs()
+                    .find_map(|spec| spec.volumes.get(&volume.key))
+            });
+            let declared = declared.cloned().unwrap_or_default();
+            let mut options = vec!["--label=raptor.volume=true".to_owned()];
+            options.extend(declared.driver.map(|driver| format!("--driver={driver}")));
+            options.extend(
+                declared.driver_options.iter().map(|(key, value)| format!("--opt={key}={value}")),
+            );
+            let options: Vec<&str> = options.iter().map(String::as_str).collect();
+            docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat()).await?;
+        }
+        for volume in &uses {
+            let Some(record) = self.apps.get(&volume.app) else { continue };
+            let key = self.guard.key(driver, name);
+            self.guard.note(&key, &volume.app, record).await.map_err(AgentError::Unavailable)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a volume with its data. Refused while an app uses it.
+    pub(crate) async fn remove(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
+        check_name(name)?;
+        let uses =
+            self.uses(driver, name).into_iter().filter(|volume| volume.node == Some(self.me));
+        let apps = uses.map(|volume| volume.app).collect::<Vec<_>>().join(", ");
+        if !apps.is_empty() {
+            return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
+        }
+        match driver {
+            VolumeDriver::Folder => match tokio::fs::remove_dir_all(self.folder.join(name)).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    Err(AgentError::NotFound(format!("there is no volume {name}")))
+                }
+                removed => {
+                    removed.map_err(|error| AgentError::Unavailable(format!("{name}: {error}")))
+                }
+            },
+            VolumeDriver::Docker => docker(&["volume", "rm", "--", name]).await.map(drop),
+        }?;
+        for note in self.guard.notes(&self.guard.key(driver, name)) {
+            // One that stays makes a later start ask for `volume create`.
+            let _ = fs::remove_file(note);
+        }
+        Ok(())
+    }
+
+    /// See [`raptor_api::request::SwapVolume`].
+    pub(crate) async fn swap(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+        with: &str,
+    ) -> Result<bool, AgentError> {
+        check_name(name).and(check_name(with))?;
+        if driver == VolumeDriver::Docker {
+            let filter = format!("--filter=volume={name}");
+            let users = docker(&["ps", "--format={{.Names}}", &filter]).await?.replace('\n', ", ");
+            if !users.is_empty() {
+                return Err(AgentError::Conflict(format!("the volume {name} is used by {users}")));
+            }
+        }
+        let marker = restore_marker(name);
+        if self.find(driver, name).await?.is_none() {
+            // No task may start on the empty one.
+            self.create(driver, &marker).await?;
+            self.create(driver, name).await?;
+        }
+        let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
+        let is_swapped = match folders {
+            (Some(Content::Folder(one)), Some(Content::Folder(other))) => {
+                blocking(move || exchange(&one, &other)).await.map_err(AgentError::Unavailable)?
+            }
+            (_, None) => return Err(AgentError::NotFound(format!("there is no volume {with}"))),
+            _ => false,
+        };
+        if !is_swapped {
+            self.create(driver, &marker).await?;
+        } else if self.find(driver, &marker).await?.is_some() {
+            self.remove(driver, &marker).await?;
+        }
+        Ok(is_swapped)
+    }
+
+    /// None if there is no such volume.
+    async fn find(&self, driver: VolumeDriver, name: &str) -> Result<Option<Content>, AgentError> {
+        if driver == VolumeDriver::Folder {
+            let folder = self.folder.join(name);
+            return Ok(folder.exists().then_some(Content::Folder(folder)));
+        }
+        let (_, volumes) = engine_volumes().await.map_err(|error| unavailable(&error))?;
+        Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {
+            let is_plain =
+                volume.driver == "local" && volume.options.unwrap_or_default().is_empty();
+            if is_plain { Content::Folder(volume.mountpoint.into()) } else { Content::Elsewhere }
+        }))
+    }
+
+    /// How apps use this volume, on whichever member.
+    fn uses(&self, driver: VolumeDriver, name: &str) -> Vec<AppVolume> {
+        let mut uses = app_volumes(&self.apps);
+        uses.retain(|volume| volume.name == name && VolumeDriver::of(volume) == driver);
+        uses
+    }
+}
+
+/// Where the files of a volume are.
+enum Content {
+    Folder(PathBuf),
+    /// Only the engine reaches them.
+    Elsewhere,
+}
+
+/// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
+/// their file system cannot do that.
+fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
+    let Ok(folder) = File::open(new) else { return Ok(false) };
+    syncfs(&folder).map_err(|errno| FileError::new("write", new)(errno.into()))?;
+    match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
+        Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
+        Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
+        Err(errno) => Err(FileError::new("replace", old)(errno.into())),
+    }
+}
+
+/// What identifies the engine, and its volumes. Not the engine's own id: copies of a disk share that.
+async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
+    let client = DockerClient::new(DOCKER);
+    let engine = client.engine().await?;
+    let listed = engine.get::<EngineVolumes>("/volumes").await?;
+    let socket = fs::metadata(engine.host().trim_start_matches("unix://")).ok();
+    let id = socket.map(|socket| format!("{}-{}-{}", boot_id(), socket.dev(), socket.ino()));
+    Ok((id, listed.and_then(|listed| listed.volumes).unwrap_or_default()))
 }
 
 /// The bytes of all files in a folder. None if they cannot be read, or are too many to count.
@@ -91,60 +275,6 @@ fn size(folder: &Path) -> Option<u64> {
     Some(size)
 }
 
-fn users(me: NodeId, apps: &AppRecords) -> Users {
-    let mut users = Users::new();
-    for volume in app_volumes(apps).into_iter().filter(|volume| volume.node == Some(me)) {
-        let key = (driver(&volume), volume.name);
-        users.entry(key).or_default().push(volume.app);
-    }
-    users
-}
-
-pub(crate) fn driver(volume: &AppVolume) -> VolumeDriver {
-    if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
-}
-
-pub(crate) async fn create(
-    folder: &Path,
-    driver: VolumeDriver,
-    name: &str,
-) -> Result<(), AgentError> {
-    check_name(name)?;
-    match driver {
-        VolumeDriver::Folder => create_folder(&folder.join(name))
-            .map_err(|error| AgentError::Unavailable(chain(&error))),
-        VolumeDriver::Docker => {
-            docker(&["volume", "create", "--label", "raptor.volume=true", "--", name])
-                .await
-                .map(drop)
-        }
-    }
-}
-
-/// Removes a volume with its data. Refused while an app uses it.
-pub(crate) async fn remove(
-    folder: &Path,
-    driver: VolumeDriver,
-    name: &str,
-    me: NodeId,
-    apps: &AppRecords,
-) -> Result<(), AgentError> {
-    check_name(name)?;
-    if let Some(apps) = users(me, apps).get(&(driver, name.to_owned())) {
-        let apps = apps.join(", ");
-        return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
-    }
-    match driver {
-        VolumeDriver::Folder => match tokio::fs::remove_dir_all(folder.join(name)).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                Err(AgentError::NotFound(format!("there is no volume {name}")))
-            }
-            removed => removed.map_err(|error| AgentError::Unavailable(format!("{name}: {error}"))),
-        },
-        VolumeDriver::Docker => docker(&["volume", "rm", "--", name]).await.map(drop),
-    }
-}
-
 /// The same names as Docker's.
 fn check_name(name: &str) -> Result<(), AgentError> {
     let is_sound = (1..=NAME_LENGTH_MAX).contains(&name.len())
@@ -156,11 +286,13 @@ fn check_name(name: &str) -> Result<(), AgentError> {
 }
 
 async fn docker(arguments: &[&str]) -> Result<String, AgentError> {
-    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
-        AgentError::Unavailable(match error.refusal() {
-            Some(message) => format!("docker: {message}"),
-            None => chain(&error),
-        })
+    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| unavailable(&error))
+}
+
+fn unavailable(error: &DockerError) -> AgentError {
+    AgentError::Unavailable(match error.refusal() {
+        Some(message) => format!("docker: {message}"),
+        None => chain(error),
     })
 }
 
@@ -168,12 +300,35 @@ async fn docker(arguments: &[&str]) -> Result<String, AgentError> {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn swap_exchanges_the_content_and_creates_a_missing_volume() {
+        let home = tempfile::tempdir().unwrap();
+        let home = raptor_machines::config::Home::new(home.path());
+        let (folder, me) =
+            (home.volumes_folder(), raptor_model::identity::testing::key(1).node_id());
+        let own = OwnVolumes {
+            folder: folder.clone(),
+            guard: DataGuard::new(&home),
+            me,
+            apps: Arc::default(),
+        };
+        for word in ["old", "new"] {
+            own.create(VolumeDriver::Folder, "next").await.unwrap();
+            fs::write(folder.join("next/word"), word).unwrap();
+            assert!(own.swap(VolumeDriver::Folder, "db", "next").await.unwrap());
+            assert_eq!(fs::read_to_string(folder.join("db/word")).unwrap(), word);
+        }
+        assert_eq!(fs::read_to_string(folder.join("next/word")).unwrap(), "old");
+        assert!(!folder.join(restore_marker("db")).exists());
+        assert!(own.swap(VolumeDriver::Folder, "db", "none").await.is_err());
+    }
+
     #[test]
     fn size_counts_the_bytes_of_all_files() {
         let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir(folder.path().join("a")).unwrap();
-        std::fs::write(folder.path().join("a/b"), "four").unwrap();
-        std::fs::write(folder.path().join("c"), "five!").unwrap();
+        fs::create_dir(folder.path().join("a")).unwrap();
+        fs::write(folder.path().join("a/b"), "four").unwrap();
+        fs::write(folder.path().join("c"), "five!").unwrap();
         assert_eq!(size(folder.path()), Some(9));
         assert_eq!(size(&folder.path().join("none")), None);
     }

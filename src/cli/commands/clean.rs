@@ -19,6 +19,7 @@ use crate::cli::connect::{Contexts, Endpoint};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
 
@@ -142,11 +143,16 @@ fn run_below(
              destroy them first: `raptor -c {cluster} destroy --all`"
         ));
     }
+    let data = local_volumes(home);
+    for volume in &data {
+        globals.note(&format!("the volume {volume} is deleted with its machine"));
+    }
     Ok(Outcome::change(plan, async move {
         if !(globals.yes && globals.quiet) {
             print_message(done.lines().trim_end());
         }
-        confirm(globals, &format!("remove these {} entries", done.remove.len())).await?;
+        let question = format!("remove these {} entries", done.remove.len());
+        confirm(globals, &with_lost_data(question, &data)).await?;
         perform(globals, &work, &layout).await?;
         Ok(done.into())
     }))
@@ -234,6 +240,13 @@ async fn uninstall(layout: &InstallPaths) -> Result<Vec<String>, CliError> {
         CliError::user(format!("uninstalling raptor was interrupted: {why}"))
             .with_hint("run `raptor clean` again")
     })
+}
+
+/// The volumes in the homes of the local machines.
+fn local_volumes(home: &Path) -> Vec<String> {
+    let machines = homes(home).unwrap_or_default().into_iter().skip(1);
+    let volumes = machines.filter_map(|home| folders(&Home::new(home).volumes_folder()).ok());
+    volumes.flatten().map(|path| path.display().to_string()).collect()
 }
 
 /// This home, and those of the local machines (`machines/CLUSTER/NAME`).

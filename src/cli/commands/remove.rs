@@ -15,6 +15,7 @@ use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::eviction::{Eviction, evicted_text};
 use crate::cli::operations::machines;
 use crate::cli::operations::removal::{self, Removal};
+use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
 use crate::cli::output::{Report, Text};
@@ -35,11 +36,17 @@ pub struct EvictArguments {
 struct EvictPlan {
     cluster: Name,
     evict: String,
+    /// What exists only on that member.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    data: Vec<String>,
 }
 
 impl Report for EvictPlan {
     fn text(&self, text: &mut Text) {
-        text.line(format!("evict {} from {}", self.evict, self.cluster));
+        text.line(with_lost_data(
+            format!("evict {} from {}", self.evict, self.cluster),
+            &self.data,
+        ));
     }
 }
 
@@ -59,10 +66,12 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
     let eviction = Eviction::prepare(&connection, &node).await?;
-    let plan = EvictPlan { cluster: connection.status.cluster.clone(), evict: node.clone() };
+    let (cluster, data) = (connection.status.cluster.clone(), eviction.data(&connection).await?);
+    let question = with_lost_data(format!("evict {node} from {cluster}"), &data);
+    let plan = EvictPlan { cluster, evict: node.clone(), data };
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, &connection);
-        confirm(globals, &format!("evict {node} from {}", connection.status.cluster)).await?;
+        confirm(globals, &question).await?;
         eviction.perform(globals, &connection).await?;
         Ok(Evicted { evicted: node }.into())
     }))
@@ -72,6 +81,8 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 ///
 /// A machine that you added with `raptor slave` is not destroyed. raptor is uninstalled from it over
 /// SSH, and what modules installed stays. If SSH does not work, run `raptor clean` on that machine.
+///
+/// The plan and the question name the data of services that exists only on these machines.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor destroy web-1 web-2

@@ -6,10 +6,10 @@ use std::io::IsTerminal as _;
 use clap::{Args, Subcommand};
 use raptor_agent::certificates::ROOT_SECRET;
 use raptor_api::deploy::app_path;
-use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes, RemoveVolume};
+use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes};
 use raptor_api::{
     ApiClient, AppState, AppStatus, CertificateStatus, CommandRequest, DocumentChange, ServiceKind,
-    ServiceReport, TaskReport, VolumeReport, VolumeRequest, WriteRequest,
+    ServiceReport, TaskReport, VolumeReport, WriteRequest,
 };
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
@@ -32,7 +32,9 @@ use crate::cli::operations::apps::{
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent, AuditedSession, program_name};
 use crate::cli::operations::secrets::only_of_app;
-use crate::cli::operations::volumes::{describe, own_volumes};
+use crate::cli::operations::volumes::{
+    describe, kept_folders, leave_app_data, own_volumes, remove_volume,
+};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
 use crate::cli::output::{self, AlwaysJson, Report, Table, Text, print};
@@ -105,7 +107,7 @@ pub enum ServiceCommand {
         /// App
         app: String,
 
-        /// Delete the app's volumes with their data, too
+        /// Delete the app's named and unnamed volumes, too; external ones and folders stay
         #[arg(long)]
         volumes: bool,
     },
@@ -432,6 +434,10 @@ impl Changer {
             (Vec::new(), OwnVolumes::Kept(own))
         };
         let mut changes = vec![DocumentChange::Unset { path: app_path(&app, &[]) }];
+        changes.extend(leave_app_data(&document, &app));
+        for sentence in kept_folders(&document, &app, &client.members().await?) {
+            globals.note(&sentence);
+        }
         for secret in only_of_app(&document, &app) {
             changes.push(DocumentChange::Unset { path: secret.to_string() });
         }
@@ -465,8 +471,8 @@ impl Changer {
                         .with_hint(format!("`raptor service tasks {app}` lists them")));
                 }
             }
-            for VolumeReport { name, driver, node, .. } in deleted {
-                client.call(&RemoveVolume(VolumeRequest { name, driver, node })).await?;
+            for volume in &deleted {
+                remove_volume(&client, volume).await?;
             }
             Ok(AppRemoved { removed: app, volumes }.into())
         }))

@@ -4,14 +4,12 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
-use raptor_api::deploy::{app_path, records};
-use raptor_api::request::{CreateVolume, ListVolumes, RemoveVolume};
-use raptor_api::{
-    AppStatus, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
-};
+use raptor_api::deploy::{records, set};
+use raptor_api::request::{CreateVolume, ListVolumes};
+use raptor_api::{AppStatus, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
-use raptor_model::{Name, NodeId};
+use raptor_model::Name;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_store::backup::{BackupLocation, Credentials, store};
 use raptor_store::secrets::age;
@@ -27,7 +25,7 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::secrets;
-use crate::cli::operations::volumes::{VolumeMember, describe, uses};
+use crate::cli::operations::volumes::{VolumeMember, describe, leave, remove_volume, uses};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes};
 
@@ -40,15 +38,19 @@ use crate::cli::output::{Report, Table, Text, bytes};
   raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor
   raptor volume rm shop_db")]
 pub enum VolumeCommand {
-    /// List the volumes of all members, and the apps that use them
+    /// List every copy of the volumes on all members, and the apps that use them
     #[command(after_long_help = "Examples:
   raptor volume ls
   raptor volume ls -o json")]
     Ls,
-    /// Create an empty volume, for files that say `external: true`
+    /// Create an empty volume, for files that say `external: true` or in place of a lost one
+    ///
+    /// A service whose volume is missing does not start; this lets it begin empty. If the volume's member is
+    /// gone, name another: the services that use it move there.
     #[command(after_long_help = "Examples:
   raptor volume create media
-  raptor volume create media --driver folder     for services that run as processes")]
+  raptor volume create media --driver folder     for services that run as processes
+  raptor volume create shop_db --node web-2      its member is gone, and there is no backup")]
     Create(CreateArguments),
     /// Delete a volume and its data
     #[command(after_long_help = "Examples:
@@ -71,7 +73,8 @@ pub enum VolumeCommand {
     Backup(CopyArguments),
     /// Replace the content of a volume by a backup
     ///
-    /// If the member that had the volume is gone, name another: the services that use it move there.
+    /// The backup is unpacked beside the old data and checked before it takes its place. If the member that
+    /// had the volume is gone, name another: the services that use it move there.
     #[command(after_long_help = "Examples:
   raptor service stop shop/db
   raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor
@@ -85,20 +88,20 @@ pub struct CreateArguments {
     /// Name of the volume
     pub name: String,
 
-    /// Who keeps it: the Docker engine for containers, or a folder for processes
-    #[arg(long, value_enum, default_value_t)]
-    pub driver: DriverArgument,
+    /// Who keeps it: the Docker engine for containers, or a folder for processes [default: what its app
+    /// needs, else docker]
+    #[arg(long, value_enum)]
+    pub driver: Option<DriverArgument>,
 
-    /// The member that gets it [default: the one that the command talks to]
+    /// The member that gets it [default: the one that misses it, else the one that the command talks to]
     #[arg(long)]
     pub node: Option<Name>,
 }
 
 /// Who keeps a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DriverArgument {
     /// The Docker engine, for containers
-    #[default]
     Docker,
     /// A folder, for processes
     Folder,
@@ -185,36 +188,22 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResu
     let connection = agent::open(globals).await?;
     match command {
         VolumeCommand::Ls => Ok(connection.client.call(&ListVolumes).await?.into()),
-        VolumeCommand::Create(CreateArguments { name, driver, node }) => {
-            let driver = match driver {
-                DriverArgument::Docker => VolumeDriver::Docker,
-                DriverArgument::Folder => VolumeDriver::Folder,
-            };
-            Ok(Outcome::change(
-                VolumePlan { plan: "create volume", volume: name.clone() },
-                async move {
-                    let node = node.or_else(|| Some(connection.status.name.clone()));
-                    let request = VolumeRequest { name: name.clone(), driver, node: node.clone() };
-                    connection.client.call(&CreateVolume(request)).await?;
-                    Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node }.into())
-                },
-            ))
-        }
+        VolumeCommand::Create(arguments) => create(globals, connection, arguments).await,
         VolumeCommand::Rm { name, node } => {
             let volume =
                 find(&connection.client.call(&ListVolumes).await?, &name, node.as_ref())?.clone();
             Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
                 let what = describe(std::slice::from_ref(&volume));
                 confirm(globals, &format!("delete the volume {what} with its data")).await?;
+                remove_volume(&connection.client, &volume).await?;
                 let VolumeReport { name, driver, node, .. } = volume;
-                let request = VolumeRequest { name: name.clone(), driver, node: node.clone() };
-                connection.client.call(&RemoveVolume(request)).await?;
                 Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
             }))
         }
         VolumeCommand::Backup(arguments) => {
             let volumes = connection.client.call(&ListVolumes).await?;
-            let volume = find(&volumes, &arguments.name, arguments.node.as_ref())?.clone();
+            let node = arguments.node.as_ref().or_else(|| used_on(&volumes, &arguments.name));
+            let volume = find(&volumes, &arguments.name, node)?.clone();
             let plan = VolumePlan { plan: "back up volume", volume: volume.name.clone() };
             Ok(Outcome::change(plan, async move {
                 Ok(back_up(globals, &connection, &volume, &arguments).await?.into())
@@ -234,7 +223,13 @@ fn table(volumes: &[VolumeReport]) -> String {
         let node = volume.node.as_ref().map(ToString::to_string).unwrap_or_default();
         let size = volume.size_bytes.map(bytes).unwrap_or_default();
         let path = volume.error.as_ref().unwrap_or(&volume.path);
-        table.push([&volume.name, &node, driver, &size, &volume.apps.join(","), path]);
+        let apps = volume.apps.join(",");
+        if volume.name.is_empty() {
+            table.push(["?", &node, "", "", "", path]);
+        } else {
+            let apps = if apps.is_empty() { "(unused)" } else { &apps };
+            table.push([&volume.name, &node, driver, &size, apps, path]);
+        }
     }
     table.render()
 }
@@ -251,9 +246,10 @@ fn find<'v>(
     let mut found = volumes.iter().filter(is_there);
     match (found.next(), found.next()) {
         (Some(VolumeReport { node, error: Some(error), .. }), None) => {
-            let node = node.as_ref().map_or("its member", Name::as_str);
-            Err(CliError::user(format!("the volume {name} is on {node}: {error}")).with_hint(
-                "`raptor volume restore --node NAME` brings a backup of it to another member",
+            let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+            Err(CliError::user(format!("the volume {name}{place}: {error}")).with_hint(
+                "`raptor volume restore --node NAME` brings a backup of it to a member, and `raptor volume \
+                 create --node NAME` an empty one",
             ))
         }
         (Some(volume), None) => Ok(volume),
@@ -264,6 +260,13 @@ fn find<'v>(
             Err(CliError::unknown("volume", name, known, "`raptor volume ls` lists them"))
         }
     }
+}
+
+/// The member whose copy the apps use, if there is only one.
+fn used_on<'v>(volumes: &'v [VolumeReport], name: &str) -> Option<&'v Name> {
+    let mut used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
+    let first = used.next()?;
+    first.node.as_ref().filter(|_| used.all(|other| other.node == first.node))
 }
 
 /// The member of a volume, to run programs there.
@@ -333,67 +336,132 @@ async fn restore(
             .with_hint("`raptor secret recovery` says where it is")
     })?;
     let content = age::open(&sealed, &[key]).map_err(|error| failed(&error))?;
-    let found = find(&volumes, &arguments.name, arguments.node.as_ref());
-    let volume = match (found, &arguments.node, uses.first()) {
-        (Ok(volume), _, _) => volume.clone(),
-        (Err(_), Some(node), Some(known)) => new_volume(known, node),
-        (Err(error), _, _) => return Err(error),
-    };
-    check_unused(&client.apps().await?, &uses)?;
+    let volume = restore_target(&volumes, &uses, &arguments)?;
+    // Its tasks wait for it, and cannot start before it is whole.
+    let users = if volume.is_missing { Vec::new() } else { uses.clone() };
+    check_unused(&client.apps().await?, &users)?;
     Ok(Outcome::change(VolumePlan { plan: "restore volume", volume: arguments.name }, async move {
-        confirm(globals, &format!("replace the content of the volume {}", volume.name)).await?;
-        let volume =
-            if volume.path.is_empty() { create(&connection, volume).await? } else { volume };
-        member(&connection, &volume).replace(&volume, &content).await?;
-        record_member(globals, &connection, &volume, &uses).await?;
+        let (client, member) = (&connection.client, member(&connection, &volume));
+        let question = if volume.path.is_empty() {
+            format!(
+                "restore the volume {} on {}, and let its apps use that copy",
+                volume.name, member.node
+            )
+        } else {
+            let what = describe(std::slice::from_ref(&volume));
+            format!("replace the content of the volume {what} on {}", member.node)
+        };
+        confirm(globals, &question).await?;
+        let is_unused = async { check_unused(&client.apps().await?, &users) };
+        member.replace((volume.name.as_str(), volume.driver), &content, is_unused).await?;
+        record_member(globals, &connection, &member.node, &uses).await?;
         let VolumeReport { name, driver, node, .. } = volume;
         Ok(VolumeChanged { change: VolumeChange::Restored(name), driver, node }.into())
     }))
 }
 
+/// The copy that a restore replaces or creates.
+fn restore_target(
+    volumes: &[VolumeReport],
+    uses: &[AppVolume],
+    arguments: &CopyArguments,
+) -> Result<VolumeReport, CliError> {
+    let name = &arguments.name;
+    let node = arguments.node.as_ref().or_else(|| used_on(volumes, name));
+    let there =
+        volumes.iter().find(|it| it.name == *name && node.is_some() && it.node.as_ref() == node);
+    match (there, node, uses.first()) {
+        (Some(fork), Some(node), Some(_)) if fork.apps.is_empty() => {
+            let what = describe(std::slice::from_ref(fork));
+            let error =
+                format!("{node} has another copy of {what}, whose data may exist nowhere else");
+            Err(CliError::user(error).with_hint(format!(
+                "`raptor volume backup {name} TARGET --node {node}` saves it; then delete it with `raptor \
+                 volume rm {name} --node {node}`"
+            )))
+        }
+        (Some(missing), ..) if missing.is_missing => Ok(missing.clone()),
+        (None, Some(node), Some(known)) => Ok(VolumeReport {
+            node: Some(node.clone()),
+            ..VolumeReport::named(name, VolumeDriver::of(known))
+        }),
+        _ => find(volumes, name, node).cloned(),
+    }
+}
+
+async fn create(
+    globals: &GlobalOptions,
+    connection: Connection,
+    arguments: CreateArguments,
+) -> CommandResult<'_> {
+    let CreateArguments { name, driver, node } = arguments;
+    let mut uses = uses(&records(&connection.client.document().await?), &name);
+    let driver = match driver {
+        Some(DriverArgument::Docker) => VolumeDriver::Docker,
+        Some(DriverArgument::Folder) => VolumeDriver::Folder,
+        None => uses.first().map_or(VolumeDriver::Docker, VolumeDriver::of),
+    };
+    uses.retain(|volume| VolumeDriver::of(volume) == driver);
+    let mut copies =
+        if uses.is_empty() { Vec::new() } else { connection.client.call(&ListVolumes).await? };
+    copies.retain(|copy| copy.name == name && copy.driver == driver);
+    let node = node.or_else(|| copies.iter().find(|copy| copy.is_missing)?.node.clone());
+    let node = node.unwrap_or_else(|| connection.status.name.clone());
+    let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
+    let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
+    let question = match copies
+        .iter()
+        .find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy))
+    {
+        Some(VolumeReport { node: Some(owner), error: None, .. }) => {
+            return Err(CliError::user(format!(
+                "the volume {name} exists on {owner}, and is in use"
+            ))
+            .with_hint("`raptor volume backup` and `raptor volume restore --node NAME` move it"));
+        }
+        Some(VolumeReport { error: Some(error), .. }) => {
+            let copy = if copies.iter().any(is_here) { "the unused copy" } else { "an empty one" };
+            Some(format!(
+                "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
+            ))
+        }
+        _ => None,
+    };
+    Ok(Outcome::change(VolumePlan { plan: "create volume", volume: name.clone() }, async move {
+        if let Some(question) = question {
+            confirm(globals, &question).await?;
+        }
+        let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
+        connection.client.call(&CreateVolume(request)).await?;
+        record_member(globals, &connection, &node, &uses).await?;
+        Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) }.into())
+    }))
+}
+
+/// Writes that the member `node` has a volume. Its services follow, and the copy that they had stays.
 async fn record_member(
     globals: &GlobalOptions,
     connection: &Connection,
-    volume: &VolumeReport,
+    node: &Name,
     uses: &[AppVolume],
 ) -> Result<(), CliError> {
-    let members = connection.client.members().await?;
-    let new = members.iter().find(|member| Some(&member.name) == volume.node.as_ref());
-    let Some(new) = new else { return Ok(()) };
-    let changes = move_changes(uses, new.id);
+    let (members, document) =
+        (connection.client.members().await?, connection.client.document().await?);
+    let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
+    let (mut note, mut changes) = (String::new(), Vec::new());
+    for volume in uses.iter().filter(|it| it.node != Some(new.id) && !it.placed_by.is_empty()) {
+        let AppVolume { app, name, .. } = volume;
+        changes
+            .extend(volume.placed_by.iter().map(|key| set(app, &["volumes", key], json!(new.id))));
+        changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
+        note = format!("the volume {name} is on {node}");
+    }
     if !changes.is_empty() {
-        let request = WriteRequest {
-            note: format!("the volume {} is on {}", volume.name, new.name),
-            changes,
-        };
+        let request = WriteRequest { note, changes };
         connection.client.write(&request).await?;
         globals.note(&request.note);
     }
     Ok(())
-}
-
-/// A volume of an app that its member does not have yet.
-fn new_volume(known: &AppVolume, node: &Name) -> VolumeReport {
-    VolumeReport {
-        name: known.name.clone(),
-        driver: if known.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder },
-        node: Some(node.clone()),
-        path: String::new(),
-        apps: Vec::new(),
-        size_bytes: None,
-        error: None,
-    }
-}
-
-/// Creates a volume, and finds its folder.
-async fn create(connection: &Connection, volume: VolumeReport) -> Result<VolumeReport, CliError> {
-    let VolumeReport { name, driver, node, .. } = volume.clone();
-    connection.client.call(&CreateVolume(VolumeRequest { name, driver, node })).await?;
-    if driver == VolumeDriver::Docker {
-        return Ok(volume);
-    }
-    let volumes = connection.client.call(&ListVolumes).await?;
-    find(&volumes, &volume.name, volume.node.as_ref()).cloned()
 }
 
 /// Refuses to change data under a running service.
@@ -411,16 +479,6 @@ fn check_unused(apps: &[AppStatus], uses: &[AppVolume]) -> Result<(), CliError> 
         }
     }
     Ok(())
-}
-
-/// The changes that say that the member `new` has a volume. Its services follow.
-fn move_changes(uses: &[AppVolume], new: NodeId) -> Vec<DocumentChange> {
-    let moved = uses.iter().filter(|volume| volume.node != Some(new));
-    let change = |moved: &AppVolume| DocumentChange::Set {
-        path: app_path(&moved.app, &["volumes", &moved.name]),
-        value: json!(new),
-    };
-    moved.map(change).collect()
 }
 
 async fn open_target(

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_api::deploy::records;
 use raptor_machines::compute::{self, SecretLookup};
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::machine_records::machines;
@@ -14,6 +15,7 @@ use raptor_model::{
     Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Status, Timestamp,
 };
 use raptor_planner::machines::{ADOPTED, Checked, ClusterState, KnownMember};
+use raptor_planner::services::volumes::data_by_member;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
@@ -53,6 +55,7 @@ impl ClusterSnapshot {
                 machines: machines(&document),
                 members: members.iter().map(|member| known_member(member, now)).collect(),
                 executor: Some(connection.status.node),
+                data: data_by_member(&records(&document), &machines(&document)),
             },
             document: Some(document),
             connection: Some(connection),

@@ -1,8 +1,11 @@
 //! Takes a member out of the cluster, and leaves its machine alone.
 
 use raptor_api::SshInfo;
+use raptor_api::deploy::records;
 use raptor_api::request::GetSshInfo;
+use raptor_machines::executor::machine_records::machines;
 use raptor_model::{EventKind, Member, Name};
+use raptor_planner::services::volumes::data_by_member;
 
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
@@ -28,6 +31,13 @@ impl Eviction {
 
     pub fn name(&self) -> &Name {
         &self.member.name
+    }
+
+    /// The data of services that only this member has, for people.
+    pub async fn data(&self, connection: &Connection) -> Result<Vec<String>, CliError> {
+        let document = connection.client.document().await?;
+        let mut data = data_by_member(&records(&document), &machines(&document));
+        Ok(data.remove(&self.member.node).into_iter().collect())
     }
 
     pub async fn perform(

@@ -28,6 +28,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, forget_names};
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
+use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::operations::{DESTROY_CONCURRENT, user};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
@@ -144,6 +145,7 @@ impl Removal {
             1 => "run this step".to_owned(),
             count => format!("run these {count} steps"),
         };
+        let question = with_lost_data(question, &self.known.world.lost_data(plan));
         confirm(globals, &question).await?;
         // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster,
         // and a member that has died meanwhile could not record what is destroyed.

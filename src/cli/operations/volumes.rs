@@ -1,11 +1,20 @@
-//! Reads and replaces the content of volumes on their members, as archives of `tar`.
+//! Reads and replaces the content of volumes on their members, as archives of `tar`, and tells the document
+//! which machines have data.
 
-use raptor_api::deploy::records;
-use raptor_api::{ApiClient, VolumeDriver, VolumeReport};
-use raptor_model::{AppRecords, Name};
-use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_api::deploy::{app_path, records, set};
+use raptor_api::request::{CreateVolume, ListVolumes, RemoveVolume, SwapVolume};
+use raptor_api::{
+    ApiClient, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
+};
+use raptor_machines::executor::machine_records::machines;
+use raptor_model::{AppRecords, FieldPath, Member, Name, NodeId, RequestId};
+use raptor_planner::services::volumes::{
+    AppVolume, app_data, app_volumes, data_name, project_volume, restore_marker,
+};
 use raptor_store::backup::catalog::ARCHIVE_SIZE_MAX;
-use serde_json::Value;
+use raptor_store::document::MACHINES;
+use raptor_sys::clock::wall_clock;
+use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
@@ -53,22 +62,75 @@ impl VolumeMember<'_> {
         Ok(content)
     }
 
-    /// Replaces all files of a volume. The member must have it.
-    pub async fn replace(&self, volume: &VolumeReport, content: &[u8]) -> Result<(), CliError> {
+    /// Unpacks a backup into a new volume beside `name`, checks it, and swaps the two. `check_unused` runs
+    /// before the swap: the upload may have taken hours.
+    pub async fn replace(
+        &self,
+        (name, driver): (&str, VolumeDriver),
+        content: &[u8],
+        check_unused: impl Future<Output = Result<(), CliError>>,
+    ) -> Result<(), CliError> {
+        let request = |name: &str| VolumeRequest {
+            name: name.to_owned(),
+            driver,
+            node: Some(self.node.clone()),
+        };
+        let staged = format!("{name}.restore-{}", wall_clock().as_millis());
+        let staging = async {
+            self.client.call(&CreateVolume(request(&staged))).await?;
+            self.fill(&request(&staged), content).await?;
+            check_unused.await
+        };
+        if let Err(error) = staging.await {
+            // If it stays, `volume ls` shows it.
+            let _ = self.client.call(&RemoveVolume(request(&staged))).await;
+            return Err(error.with_hint(format!("the volume {name} is as it was")));
+        }
+        let swap = SwapVolume { volume: request(name), with: staged.clone() };
+        let is_swapped = self.client.call(&swap).await.map_err(|error| {
+            CliError::from(error).with_hint(format!(
+                "{name} has all of its old data or all of the backup, and the volume {staged} has the \
+                 other; restore it again to be sure"
+            ))
+        })?;
+        if !is_swapped {
+            let in_place = async {
+                self.empty(&request(name)).await?;
+                self.fill(&request(name), content).await
+            };
+            in_place.await.map_err(|error| {
+                error.with_hint(format!(
+                    "the volume {staged} has the backup; no task starts with {name} until it is \
+                     restored again"
+                ))
+            })?;
+            self.client.call(&RemoveVolume(request(&restore_marker(name)))).await?;
+        }
+        self.client.call(&RemoveVolume(request(&staged))).await.map_err(|error| {
+            let hint = format!(
+                "{name} is restored; `raptor volume rm {staged}` deletes what is left over"
+            );
+            CliError::from(error).with_hint(hint)
+        })
+    }
+
+    /// Unpacks a backup into an empty volume, and checks that no bytes are missing.
+    async fn fill(&self, volume: &VolumeRequest, content: &[u8]) -> Result<(), CliError> {
+        let expected = file_bytes(content)
+            .map_err(|error| CliError::user(format!("the backup is damaged: {error}")))?;
         // Volumes of the two drivers have different archives, and each can take both.
         let header = &content[..content.len().min(HEADER_NAME_LENGTH)];
         let has_folder = header.starts_with(format!("{FOLDER}/").as_bytes());
         match volume.driver {
             VolumeDriver::Folder => {
-                self.run(&["find", &volume.path, "-mindepth", "1", "-delete"], &[]).await?;
+                let path = self.report(volume).await?.path;
                 let strip =
                     if has_folder { "--strip-components=1" } else { "--strip-components=0" };
                 let options = ["--numeric-owner", "--preserve-permissions", strip];
-                let folder = ["--directory", &volume.path];
+                let folder = ["--directory", &path];
                 self.run(&[&["tar", "--extract"], &options[..], &folder].concat(), content).await?;
             }
             VolumeDriver::Docker => {
-                self.empty(&volume.name).await?;
                 let container = self.open(&volume.name).await?;
                 let folder = if has_folder { "" } else { FOLDER };
                 let target = format!("{}:/{folder}", container.id);
@@ -77,11 +139,34 @@ impl VolumeMember<'_> {
                 copied?;
             }
         }
-        Ok(())
+        match self.report(volume).await?.size_bytes {
+            Some(size) if size < expected => Err(CliError::remote(format!(
+                "{}: only {size} of {expected} bytes arrived",
+                self.node
+            ))),
+            _ => Ok(()),
+        }
     }
 
-    /// Creates a volume of the Docker engine again, with its labels and options.
-    async fn empty(&self, name: &str) -> Result<(), CliError> {
+    /// The list names any of the members that share an engine.
+    async fn report(&self, volume: &VolumeRequest) -> Result<VolumeReport, CliError> {
+        let VolumeRequest { name, driver, node } = volume;
+        let mut found = self.client.call(&ListVolumes).await?;
+        found.retain(|it| it.name == *name && it.driver == *driver && it.error.is_none());
+        found.retain(|it| it.node == *node || it.engine.is_some());
+        let found = found.into_iter().max_by_key(|it| it.node == *node);
+        found.ok_or_else(|| {
+            CliError::remote(format!("{} does not list the volume {name}", self.node))
+        })
+    }
+
+    /// A volume of the Docker engine is created again, with its labels and options.
+    async fn empty(&self, volume: &VolumeRequest) -> Result<(), CliError> {
+        if volume.driver == VolumeDriver::Folder {
+            let path = self.report(volume).await?.path;
+            return self.run(&["find", &path, "-mindepth", "1", "-delete"], &[]).await.map(drop);
+        }
+        let name = volume.name.as_str();
         let inspect = ["docker", "volume", "inspect", "--format", "{{json .}}", "--", name];
         let described = self.run(&inspect, &[]).await?;
         let described: Value = serde_json::from_slice(&described)
@@ -144,24 +229,136 @@ struct ReaderContainer {
     image: String,
 }
 
+/// The bytes of all files in an archive.
+fn file_bytes(content: &[u8]) -> std::io::Result<u64> {
+    if !content.ends_with(&EMPTY_ARCHIVE) {
+        return Err(std::io::ErrorKind::UnexpectedEof.into());
+    }
+    let (mut archive, mut total) = (tar::Archive::new(content), 0_u64);
+    for entry in archive.entries()? {
+        let entry = entry?;
+        if entry.header().entry_type().is_file() {
+            total = total.saturating_add(entry.size());
+        }
+    }
+    Ok(total)
+}
+
 fn too_large(name: &str) -> CliError {
     CliError::user(format!("the volume {name} is larger than 1 GiB"))
         .with_hint("copy it with a program of its own, such as a database's dump")
 }
 
-/// The volumes that only `app` has, which go with it.
+/// The volumes that only `app` has, and that `docker compose down --volumes` would delete. Those whose member
+/// does not answer come last.
 pub fn own_volumes(document: &Value, app: &str, known: &[VolumeReport]) -> Vec<VolumeReport> {
     let used = app_volumes(&records(document));
     let is_own = |report: &&VolumeReport| {
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
         users.peek().is_some() && users.all(|volume| volume.app == app && !volume.is_external)
     };
-    known
-        .iter()
-        .filter(|report| report.apps.iter().any(|user| user == app))
-        .filter(is_own)
-        .cloned()
+    let of_app = known.iter().filter(|report| report.apps.iter().any(|user| user == app));
+    let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
+    own.retain(|report| report.name != project_volume(app));
+    own.sort_by_key(|report| report.error.is_some());
+    own
+}
+
+/// What even `service rm --volumes` leaves of an app, as sentences.
+pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
+    let sentence = |(node, name): (NodeId, String)| {
+        let node = &members.iter().find(|member| member.id == node)?.name;
+        if name.starts_with('/') {
+            return Some(format!("{name} stays on {node}; only you delete it there"));
+        }
+        (name == project_volume(app)).then(|| {
+            format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it")
+        })
+    };
+    let data = records(document).get(app).map(|record| app_data(app, record));
+    data.into_iter().flatten().filter_map(sentence).collect()
+}
+
+/// The changes that keep rules from removing the machines with the data of an app whose record goes.
+pub fn leave_app_data(document: &Value, app: &str) -> Vec<DocumentChange> {
+    let data = records(document).get(app).map(|record| app_data(app, record));
+    data.into_iter()
+        .flatten()
+        .filter_map(|(node, name)| leave(document, node, &name, app))
         .collect()
+}
+
+/// None for a member without a machine's record: no rule removes that.
+pub fn leave(document: &Value, node: NodeId, name: &str, app: &str) -> Option<DocumentChange> {
+    let (request_id, _) =
+        machines(document).into_iter().find(|(_, machine)| machine.node == Some(node))?;
+    Some(DocumentChange::Set { path: left_data_path(request_id, name), value: json!(app) })
+}
+
+fn left_data_path(machine: RequestId, name: &str) -> String {
+    FieldPath::root()
+        .join(MACHINES)
+        .join(machine.to_string())
+        .join("left_data")
+        .join(name)
+        .to_string()
+}
+
+/// Deletes a volume with its data, and what the document says about it.
+pub async fn remove_volume(client: &ApiClient, volume: &VolumeReport) -> Result<(), CliError> {
+    let VolumeReport { name, driver, node, .. } = volume;
+    let members = client.members().await?;
+    let Some(member) = members.iter().find(|member| Some(&member.name) == node.as_ref()) else {
+        // It went with its member.
+        return Ok(());
+    };
+    if !volume.is_missing {
+        let request = VolumeRequest { name: name.clone(), driver: *driver, node: node.clone() };
+        client.call(&RemoveVolume(request)).await?;
+    }
+    let changes = forget(&client.document().await?, member.id, name);
+    if !changes.is_empty() {
+        client.write(&WriteRequest { note: format!("delete the volume {name}"), changes }).await?;
+    }
+    Ok(())
+}
+
+fn forget(document: &Value, node: NodeId, name: &str) -> Vec<DocumentChange> {
+    let (apps, mut changes) = (records(document), Vec::new());
+    // The other driver has a volume of the same name.
+    if uses(&apps, name).iter().any(|volume| volume.node == Some(node)) {
+        return changes;
+    }
+    for (request_id, machine) in machines(document) {
+        if machine.node == Some(node) && machine.lifecycle.left_data.contains_key(name) {
+            changes.push(DocumentChange::Unset { path: left_data_path(request_id, name) });
+        }
+    }
+    for (app, record) in &apps {
+        for (key, owner) in &record.volumes {
+            if *owner == node && data_name(app, key) == name {
+                let unset =
+                    |field: &str| DocumentChange::Unset { path: app_path(app, &[field, key]) };
+                changes.push(unset("volumes"));
+                changes.extend(record.unnamed_volumes.get(key).map(|_| unset("unnamed_volumes")));
+            }
+        }
+        for (key, owners) in &record.global_volumes {
+            if owners.contains(&node) && data_name(app, key) == name {
+                let others: Vec<&NodeId> = owners.iter().filter(|owner| **owner != node).collect();
+                changes.push(set(app, &["global_volumes", key], json!(others)));
+            }
+        }
+    }
+    changes
+}
+
+/// Adds the data that a removal of machines takes from the cluster to its plan or question.
+pub fn with_lost_data(text: String, data: &[String]) -> String {
+    if data.is_empty() {
+        return text;
+    }
+    format!("{text}, and give up data that exists nowhere else ({})", data.join("; "))
 }
 
 /// `shop_db (1.2 GB), shop_media (size unknown)`.
@@ -176,4 +373,26 @@ pub fn describe(volumes: &[VolumeReport]) -> String {
 /// How the apps of the document use the volume `name`.
 pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
     app_volumes(apps).into_iter().filter(|volume| volume.name == name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_that_is_cut_off_is_noticed() {
+        let mut builder = tar::Builder::new(Vec::new());
+        for name in ["a", "b"] {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(tar::EntryType::Regular);
+            header.set_size(600);
+            builder.append_data(&mut header, name, [7_u8; 600].as_slice()).unwrap();
+        }
+        let whole = builder.into_inner().unwrap();
+        assert_eq!(file_bytes(&whole).unwrap(), 1200);
+        // Inside a file, and between two.
+        for length in [1024, 1536] {
+            assert!(file_bytes(&whole[..length]).is_err(), "{length}");
+        }
+    }
 }

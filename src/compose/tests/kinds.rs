@@ -202,9 +202,10 @@ services:
 #[test]
 fn settings_that_endanger_data_get_a_warning() {
     let text = "services:
+  backup: {image: x, volumes_from: [db]}
   db: {image: x, volumes: [/srv/db:/db, /cache], deploy: {update_config: {order: start-first}}}";
     let warnings = format!("{:?}", Project::new(&[("compose.yaml", text)]).read().warnings);
-    for part in ["/cache has no name", "two tasks of db write"] {
+    for part in ["does not share the unnamed volumes of db", "two tasks of db write"] {
         assert!(warnings.contains(part), "{warnings}");
     }
 }

@@ -11,6 +11,14 @@ fn refusals(text: &str) -> Vec<String> {
 }
 
 #[test]
+fn copies_of_a_volume_are_refused() {
+    let text = "services: {db: {image: x, volumes: ['db:/db']}}
+volumes: {db: {x-raptor: {copies: 1, every: 10s}}}";
+    let found = refusals(text);
+    assert!(found.len() == 1 && found[0].contains("keeps no copies"), "{found:?}");
+}
+
+#[test]
 fn all_reasons_are_named_at_once_with_their_lines() {
     let text = "\
 services:

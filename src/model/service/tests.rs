@@ -61,5 +61,5 @@ fn data_is_what_a_task_writes_to_the_machine() {
     assert!(!data("/srv/photos", true));
     assert!(!data("/var/run/docker.sock", false));
     assert!(volume("db").is_local_data());
-    assert!(!volume("").is_local_data());
+    assert!(volume("").is_local_data());
 }

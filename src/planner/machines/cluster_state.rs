@@ -52,6 +52,8 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, KnownMember>,
     /// The member that executes plans. It is removed last, if at all.
     pub executor: Option<NodeId>,
+    /// The members that have data of services, and a list of it for people.
+    pub data: BTreeMap<NodeId, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,7 +140,7 @@ impl ClusterState {
     /// Plans to evict a subject's member and destroy its machine. For a machine that was taken over, only the
     /// record is removed.
     pub(super) fn retire(&self, plan: &mut Plan, subject: &MachineRef, reason: &str) {
-        let name = &subject.name;
+        let (name, first) = (&subject.name, plan.steps.len());
         if let Some(node) = subject.node {
             plan.push(PlanAction::Evict { node, name: name.clone() }, reason);
         }
@@ -156,6 +158,32 @@ impl ClusterState {
                 );
             }
         }
+        if let (Some(step), Some(data)) = (plan.steps.get_mut(first), self.data_of(subject)) {
+            step.reason = format!("{}; its data exists nowhere else: {data}", step.reason);
+        }
+    }
+
+    /// Also of a machine whose member was evicted.
+    fn data_of(&self, subject: &MachineRef) -> Option<&String> {
+        self.data.get(&subject.node.or_else(|| self.record(subject)?.1.node)?)
+    }
+
+    /// The data that the cluster loses with the machines of `plan`, for people.
+    pub fn lost_data(&self, plan: &Plan) -> Vec<String> {
+        let is_removed = |subject: &MachineRef| {
+            plan.steps.iter().any(|step| match &step.action {
+                PlanAction::Evict { node, .. } => Some(*node) == subject.node,
+                PlanAction::Destroy { request_id, .. } | PlanAction::Forget { request_id, .. } => {
+                    Some(*request_id) == subject.request_id
+                }
+                _ => false,
+            })
+        };
+        let describe = |subject: &MachineRef| {
+            let data = self.data_of(subject).filter(|_| is_removed(subject))?;
+            Some(format!("{data} on {}", subject.name))
+        };
+        self.subjects().iter().filter_map(describe).collect()
     }
 
     /// The machine or member that `text` names: by its name, by its node id or at least four characters of

@@ -421,3 +421,17 @@ fn the_name_of_a_machine_that_left_is_free_for_an_added_one() {
         assert_eq!(named(taken).unwrap_err(), expected);
     }
 }
+
+#[test]
+fn destroy_names_data_that_exists_nowhere_else() {
+    let alive = |story: Story, number, name| {
+        story.member(number, name, Status::Alive, Duration::ZERO).machine(number, name, "local")
+    };
+    let mut story = alive(alive(Story::founded(), 1, "a"), 2, "b");
+    story.0.data.insert(node(1), "shop_db of shop".to_owned());
+    let plan =
+        |name: &str| plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &story.0).unwrap();
+    assert!(plan("a").to_string().contains("its data exists nowhere else: shop_db of shop"));
+    assert_eq!(story.0.lost_data(&plan("a")), ["shop_db of shop on a"]);
+    assert!(story.0.lost_data(&plan("b")).is_empty());
+}

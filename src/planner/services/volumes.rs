@@ -1,15 +1,25 @@
 //! The volumes of apps: their names, and the members that have them.
 
-use raptor_model::service::{MountSource, Runtime};
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+use data_encoding::HEXLOWER;
+use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, ServiceSpec, TaskSpec, UnnamedVolume,
+};
+use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use crate::services::desired::volume_name;
+
+/// The readable part of an unnamed volume's name is cut here.
+const READABLE_LENGTH_MAX: usize = 80;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppVolume {
     pub app: String,
     pub services: Vec<String>,
-    /// The volume's key in the Compose file.
+    /// The volume's key in the Compose file; empty if it has none.
     pub key: String,
     /// The volume's name on its member.
     pub name: String,
@@ -18,30 +28,54 @@ pub struct AppVolume {
     /// Whether it existed before the app, and outlives it.
     pub is_external: bool,
     pub node: Option<NodeId>,
+    /// The keys of [`AppRecord::volumes`] that name its member; none if each member has its own.
+    pub placed_by: BTreeSet<String>,
 }
 
-/// The volumes of all apps, in the revisions that run or must run.
+/// The volume with the paths of an app's project folder that services write.
+pub fn project_volume(app: &str) -> String {
+    format!("{app}.project")
+}
+
+/// While a volume of this name exists, a restore has not filled the volume `name` completely.
+pub fn restore_marker(name: &str) -> String {
+    format!("{name}.restoring")
+}
+
+/// The volume or the absolute path that a key of [`AppRecord::volumes`] stands for.
+pub fn data_name(app: &str, key: &str) -> String {
+    if key.starts_with('.') { project_volume(app) } else { key.to_owned() }
+}
+
+/// The keys of the named volumes of a service, and of the paths that it writes.
+pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
+    let key = |mount: &Mount| match &mount.source {
+        MountSource::HostPath { path } | MountSource::Project { path, .. } => {
+            mount.is_local_data().then(|| path.clone())
+        }
+        _ => mount.volume().map(|key| volume_name(spec, key)),
+    };
+    service.mounts.iter().filter_map(key).collect()
+}
+
+/// The volumes of all apps, in the revisions that run or must run: one entry for each member that has one.
 pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
     let mut found: Vec<AppVolume> = Vec::new();
     for (app, record) in apps {
-        for (service, mount_key, spec) in mounts(record) {
-            let name = volume_name(spec, &mount_key);
-            let volume = AppVolume {
-                app: app.clone(),
-                services: vec![service.clone()],
-                node: record.volumes.get(&name).copied(),
-                name,
-                is_container: spec.services[&service].runtime != Runtime::Process,
-                is_external: spec.volumes.get(&mount_key).is_some_and(|volume| volume.external),
-                key: mount_key,
-            };
+        let of_app = record.current_specs().flat_map(|spec| {
+            spec.services.keys().flat_map(move |name| service_volumes(app, record, spec, name))
+        });
+        for volume in of_app {
             let is_same = |known: &&mut AppVolume| {
-                (&known.app, &known.name, known.is_container)
-                    == (&volume.app, &volume.name, volume.is_container)
+                (&known.app, &known.name, known.is_container, known.node)
+                    == (&volume.app, &volume.name, volume.is_container, volume.node)
             };
             match found.iter_mut().find(is_same) {
-                Some(known) if known.services.contains(&service) => {}
-                Some(known) => known.services.push(service),
+                Some(known) => {
+                    known.placed_by.extend(volume.placed_by);
+                    known.services.retain(|service| !volume.services.contains(service));
+                    known.services.extend(volume.services);
+                }
                 None => found.push(volume),
             }
         }
@@ -49,27 +83,132 @@ pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
     found
 }
 
-/// Service and key of each volume that is mounted, with the revision.
-fn mounts(record: &AppRecord) -> Vec<(String, String, &AppSpec)> {
+fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) -> Vec<AppVolume> {
+    let Some(service) = spec.services.get(name) else { return Vec::new() };
+    let is_written = |key: &&String| {
+        service.mounts.iter().any(|mount| {
+            matches!(&mount.source, MountSource::Project { path, .. } if paths_overlap(path, key))
+        })
+    };
+    let written = record.volumes.keys().chain(record.global_volumes.keys()).filter(is_written);
+    let unnamed = record.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
+    let keyless = unnamed.map(|(key, _)| key).chain(written).map(|key| ("", key.clone()));
+    let named = service.mounts.iter().filter_map(Mount::volume);
     let mut found = Vec::new();
-    for spec in record.current_specs() {
-        for (name, service) in &spec.services {
-            for mount in &service.mounts {
-                let MountSource::Volume { name: key, .. } = &mount.source else { continue };
-                if !key.is_empty() {
-                    found.push((name.clone(), key.clone(), spec));
-                }
+    for (key, recorded) in named.map(|key| (key, volume_name(spec, key))).chain(keyless) {
+        let volume = AppVolume {
+            app: app.to_owned(),
+            services: vec![name.to_owned()],
+            key: key.to_owned(),
+            name: data_name(app, &recorded),
+            is_container: service.runtime != Runtime::Process && !recorded.starts_with('.'),
+            is_external: spec.volumes.get(key).is_some_and(|volume| volume.external),
+            node: record.volumes.get(&recorded).copied(),
+            placed_by: BTreeSet::new(),
+        };
+        match record.global_volumes.get(&recorded).filter(|_| service.replicas == Replicas::Global)
+        {
+            Some(nodes) => {
+                found.extend(
+                    nodes.iter().map(|node| AppVolume { node: Some(*node), ..volume.clone() }),
+                );
             }
+            None => found.push(AppVolume { placed_by: [recorded].into(), ..volume }),
         }
     }
     found
 }
 
+/// Each volume and written path that an app has or has had, with its member.
+pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
+    // The key of an exclusive service stands for no data, unless a volume has the same name.
+    let is_exclusive = |key: &String| {
+        record.all_specs().any(|spec| spec.services.get(key).is_some_and(|it| it.exclusive))
+            && !record
+                .all_specs()
+                .any(|spec| spec.volumes.keys().any(|it| volume_name(spec, it) == *key))
+    };
+    let pinned = record.volumes.iter().filter(|(key, _)| !is_exclusive(key));
+    let global = record.global_volumes.iter();
+    let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
+    pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
+}
+
+/// The members that have data, each with a list of it for people.
+pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<NodeId, String> {
+    let mut data: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+    for (app, record) in apps {
+        for (node, name) in app_data(app, record) {
+            data.entry(node).or_default().insert(format!("{name} of {app}"));
+        }
+    }
+    for machine in machines.values() {
+        let Some(node) = machine.node else { continue };
+        for (name, app) in &machine.lifecycle.left_data {
+            data.entry(node).or_default().insert(format!("{name} of {app}"));
+        }
+    }
+    let list = |names: BTreeSet<String>| names.into_iter().collect::<Vec<_>>().join(", ");
+    data.into_iter().map(|(node, names)| (node, list(names))).collect()
+}
+
+/// Gives a name to each unnamed volume of a task, so that it outlives the task. `of_image` are the paths of
+/// its image's `VOLUME` lines. A one-off task keeps anonymous volumes, which go with it.
+pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, of_image: &[String]) {
+    if spec.id.slot() == 0 {
+        return;
+    }
+    for path in of_image {
+        let parts: Vec<&str> = path.split('/').filter(|part| !["", "."].contains(part)).collect();
+        let target = format!("/{}", parts.join("/"));
+        if spec.service.mounts.iter().all(|mount| mount.target != target) {
+            let source = MountSource::Volume { name: String::new(), subpath: None };
+            spec.service.mounts.push(Mount {
+                target,
+                source,
+                read_only: false,
+                options: Vec::new(),
+            });
+        }
+    }
+    // A `pre_start` command works on the volumes of its service.
+    let service = spec.id.service().split(".pre-start-").next().unwrap_or_default();
+    let owner = record.spec(&spec.revision).and_then(|app| app.services.get(service));
+    let is_global = owner.unwrap_or(&spec.service).replicas == Replicas::Global;
+    let (app, slot) = (spec.id.app(), if is_global { 0 } else { spec.id.slot() });
+    for mount in &mut spec.service.mounts {
+        let MountSource::Volume { name, .. } = &mut mount.source else { continue };
+        if !name.is_empty() {
+            continue;
+        }
+        let volume =
+            UnnamedVolume { service: service.to_owned(), slot, target: mount.target.clone() };
+        let recorded = record.unnamed_volumes.iter().find(|(_, known)| **known == volume);
+        *name = recorded.map_or_else(
+            || new_name(app, &volume, &json!([spec.cluster, record.created_at]).to_string()),
+            |(known, _)| known.clone(),
+        );
+        let named = VolumeSpec { name: Some(name.clone()), ..VolumeSpec::default() };
+        spec.volumes.insert(name.clone(), named);
+        spec.unnamed_volumes.insert(name.clone(), volume);
+    }
+}
+
+/// `shop_db_1_data_5f0c9a3e12bd`. `origin` tells apps of the same name apart.
+fn new_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
+    let UnnamedVolume { service, slot, target } = volume;
+    let last = target.rsplit('/').next().unwrap_or_default();
+    let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
+    let readable = format!("{app}_{service}_{slot}_{last}");
+    let readable: String = readable.chars().filter(is_plain).take(READABLE_LENGTH_MAX).collect();
+    let digest = Sha256::digest(json!([origin, app, service, slot, target]).to_string().as_bytes());
+    format!("{readable}_{}", HEXLOWER.encode(&digest[..6]))
+}
+
 #[cfg(test)]
 mod tests {
-    use raptor_model::ServiceSpec;
     use raptor_model::identity::testing::key;
-    use raptor_model::service::{Mount, VolumeSpec};
+    use raptor_model::{ClusterId, Timestamp};
 
     use super::*;
 
@@ -108,5 +247,94 @@ mod tests {
             ("photos", "web worker".to_owned(), Some(one)),
         ];
         assert_eq!(found, expected);
+    }
+
+    fn mount(target: &str, source: MountSource) -> Mount {
+        Mount { target: target.to_owned(), source, read_only: false, options: Vec::new() }
+    }
+
+    fn task(id: &str, service: &ServiceSpec) -> TaskSpec {
+        let cluster = ClusterId::derive(7, &"test".parse().unwrap());
+        let spec = json!({"id": id, "cluster": cluster, "revision": "a", "service": service});
+        serde_json::from_value(spec).unwrap()
+    }
+
+    #[test]
+    fn unnamed_volume_belongs_to_a_slot_of_one_life_of_an_app() {
+        let unnamed = MountSource::Volume { name: String::new(), subpath: None };
+        let tmpfs = MountSource::Tmpfs { size_bytes: 0, mode: 0 };
+        let mounts = vec![mount("/cache", unnamed), mount("/tmp", tmpfs)];
+        let service = ServiceSpec { mounts, ..ServiceSpec::default() };
+        let names = |id: &str, service: &ServiceSpec, record: &AppRecord| {
+            let mut spec = task(id, service);
+            name_unnamed_volumes(&mut spec, record, &["/tmp/".to_owned(), "var/db".to_owned()]);
+            let mounted = spec.service.mounts.iter().filter_map(Mount::volume);
+            let mounted: Vec<String> = mounted.map(str::to_owned).collect();
+            assert!(mounted.iter().all(|name| spec.unnamed_volumes.contains_key(name)));
+            mounted
+        };
+        let mut record = AppRecord::default();
+        let first = names("shop.db.1.1", &service, &record);
+        assert_eq!(first.len(), 2);
+        assert!(first[0].starts_with("shop_db_1_cache_") && first[1].starts_with("shop_db_1_db_"));
+        assert_eq!(names("shop.db.1.2", &service, &record), first);
+        assert_eq!(names("shop.db.pre-start-1.1.1", &service, &record), first);
+        assert_ne!(names("shop.db.2.1", &service, &record), first);
+        assert!(names("shop.db.0.1", &service, &record).is_empty());
+        let global = ServiceSpec { replicas: Replicas::Global, ..service.clone() };
+        assert_eq!(names("shop.db.1.1", &global, &record), names("shop.db.2.1", &global, &record));
+
+        record.created_at = Some(Timestamp::from_millis(1));
+        let taken =
+            UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/db".to_owned() };
+        record.unnamed_volumes.insert("98b7c7".to_owned(), taken);
+        let later = names("shop.db.1.1", &service, &record);
+        assert_ne!(later[0], first[0]);
+        assert_eq!(later[1], "98b7c7");
+    }
+
+    #[test]
+    fn data_includes_paths_and_global_services_but_no_exclusive_service() {
+        let [one, two, three] = [1, 2, 3].map(|number| key(number).node_id());
+        let path = "./data".to_owned();
+        let project = MountSource::Project { path, digest: String::new(), is_written: true };
+        let logs = MountSource::Volume { name: "logs".to_owned(), subpath: None };
+        let plain = ServiceSpec::default;
+        let services = [
+            ("db", ServiceSpec { mounts: vec![mount("/data", project)], ..plain() }),
+            ("ledger", ServiceSpec { exclusive: true, ..plain() }),
+            (
+                "agent",
+                ServiceSpec {
+                    mounts: vec![mount("/logs", logs)],
+                    replicas: Replicas::Global,
+                    ..plain()
+                },
+            ),
+        ];
+        let services = services.map(|(name, service)| (name.to_owned(), service)).into();
+        let spec = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
+        let volumes = [("./data", one), ("/srv", one), ("ledger", three)];
+        let record = AppRecord {
+            desired: "a".into(),
+            volumes: volumes.map(|(key, node)| (key.to_owned(), node)).into(),
+            global_volumes: [("shop_logs".to_owned(), [one, two].into())].into(),
+            revisions: [("a".into(), spec.to_canonical_json().into())].into(),
+            ..AppRecord::default()
+        };
+        let apps: AppRecords = [("shop".to_owned(), record)].into();
+        let data = data_by_member(&apps, &MachineRecords::new());
+        assert_eq!(data[&one], "/srv of shop, shop.project of shop, shop_logs of shop");
+        assert_eq!(data[&two], "shop_logs of shop");
+        assert!(!data.contains_key(&three));
+        let found = app_volumes(&apps);
+        let found: Vec<_> = found
+            .iter()
+            .map(|it| (it.name.as_str(), it.is_container, it.placed_by.len()))
+            .collect();
+        assert_eq!(
+            found,
+            [("shop_logs", true, 0), ("shop_logs", true, 0), ("shop.project", false, 1)]
+        );
     }
 }

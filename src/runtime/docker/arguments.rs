@@ -10,6 +10,7 @@ use raptor_model::{ClusterId, NodeId, TaskSpec};
 
 use crate::docker::status::{
     FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL, Readiness, TASK_LABEL,
+    UNNAMED_VOLUMES_LABEL,
 };
 use crate::process::{missing, targets};
 use crate::{TaskCause, network_name, volume_name};
@@ -156,6 +157,7 @@ fn labels(spec: &TaskSpec, node: &NodeId, readiness: &Readiness) -> Vec<String> 
         (REVISION_LABEL, spec.revision.to_string()),
         (FINGERPRINT_LABEL, spec.fingerprint.to_string()),
         (READINESS_LABEL, readiness),
+        (UNNAMED_VOLUMES_LABEL, serde_json::json!(spec.unnamed_volumes).to_string()),
         ("raptor.cluster", spec.cluster.to_string()),
         ("raptor.app", spec.id.app().to_owned()),
         ("raptor.service", spec.id.service().to_owned()),

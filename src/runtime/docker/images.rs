@@ -401,6 +401,7 @@ struct RootFs {
 #[serde(rename_all = "PascalCase")]
 struct ImageConfig {
     healthcheck: Option<ImageHealthcheck>,
+    volumes: Option<BTreeMap<String, serde_json::Value>>,
 }
 
 /// Times are nanoseconds; 0 stands for the default.
@@ -439,6 +440,11 @@ impl Image {
             Some(_) => image.to_owned(),
             None => reference.pinned(self.registry_digest(&reference).unwrap_or(&self.id)),
         }
+    }
+
+    /// The paths of its `VOLUME` lines, as they were written.
+    pub(super) fn volumes(self) -> Vec<String> {
+        self.config.and_then(|config| config.volumes).unwrap_or_default().into_keys().collect()
     }
 
     pub(super) fn healthcheck(&self) -> Option<Healthcheck> {

@@ -307,6 +307,18 @@ impl TaskRuntime for DockerRuntime {
         self.fetch_image(spec, stage).await.map_err(TaskError::new(spec.id.clone(), START))
     }
 
+    async fn image_volumes(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
+        let request = image_request(spec).map_err(TaskError::new(spec.id.clone(), START))?;
+        let image = self.shared.images.fetched(request.image).await;
+        image.map(Image::volumes).map_err(TaskError::new(spec.id.clone(), START))
+    }
+
+    async fn has_volume(&self, name: &str) -> Result<bool, TaskError> {
+        let path = format!("/volumes/{}", encode(name));
+        let found = async { self.engine().await?.get::<serde::de::IgnoredAny>(&path).await };
+        found.await.map(|found| found.is_some()).map_err(TaskError::new(None, "look for a volume"))
+    }
+
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         match self.create_container(spec).await {
             // Another call for the same task was faster.

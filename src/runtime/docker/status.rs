@@ -13,6 +13,8 @@ pub(super) const REVISION_LABEL: &str = "raptor.revision";
 pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
 /// The [`Readiness`] of a task as JSON, for an agent that starts later.
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
+/// [`TaskStatus::unnamed_volumes`] as JSON.
+pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
@@ -200,6 +202,7 @@ impl Container {
             "restarting" => TaskPhase::Restarting { exit: self.exit() },
             _ => TaskPhase::Exited { exit: self.exit() },
         };
+        let unnamed = self.config.labels.get(UNNAMED_VOLUMES_LABEL);
         Some(TaskStatus {
             id: self.task()?,
             revision: self.config.labels.get(REVISION_LABEL)?.as_str().into(),
@@ -214,6 +217,9 @@ impl Container {
             addresses: self.addresses(),
             restarts: self.restart_count,
             started_at: time(&self.state.started_at),
+            unnamed_volumes: unnamed
+                .and_then(|json| serde_json::from_str(json).ok())
+                .unwrap_or_default(),
         })
     }
 }

@@ -205,9 +205,19 @@ impl TaskFolder {
     }
 
     pub(super) fn status(&self) -> io::Result<TaskStatus> {
-        let TaskSpec { id, revision, fingerprint, .. } = self.spec()?;
+        let TaskSpec { id, revision, fingerprint, unnamed_volumes, .. } = self.spec()?;
         let ProcessState { phase, health, restarts, started_at, addresses, .. } = self.state();
-        Ok(TaskStatus { id, revision, fingerprint, phase, health, addresses, restarts, started_at })
+        Ok(TaskStatus {
+            id,
+            revision,
+            fingerprint,
+            phase,
+            health,
+            addresses,
+            restarts,
+            started_at,
+            unnamed_volumes,
+        })
     }
 
     /// Becomes the task's supervisor; none if another process is.

@@ -95,6 +95,54 @@ fn volume_of_a_dead_member_is_restored_on_another() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
+fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
+    let shop = Shop::new(2);
+    shop.write("keeper.sh", KEEPER);
+    shop.write("compose.yaml", COMPOSE);
+    shop.deploy(&[]).success();
+    let sandbox = &shop.sandbox;
+    let is_first = volume(sandbox, "local-1").is_some();
+    let [old, new] = if is_first { ["local-1", "local-2"] } else { ["local-2", "local-1"] };
+    for command in ["destroy", "evict"] {
+        sandbox.raptor([command, old, "--dry-run"]).success().stdout_contains("shop_data of shop");
+        sandbox.raptor([command, old]).run().status(1).stderr_contains("give up data");
+    }
+
+    let (fork, copies) =
+        (sandbox.machine(new).join("volumes/shop_data"), sandbox.path().join("copies"));
+    fs::create_dir_all(&fork).unwrap();
+    assert_eq!(volume(sandbox, new).unwrap()["apps"], Value::Array(Vec::new()));
+    sandbox.raptor(["volume", "backup", "shop_data", copies.to_str().unwrap()]).success();
+    let restore = ["volume", "restore", "shop_data", &only_file(&copies), "--node", new, "--yes"];
+    sandbox.raptor(restore).run().status(1).stderr_contains(&format!("{new} has another copy"));
+    sandbox.raptor(["volume", "rm", "shop_data", "--node", new, "--yes"]).success();
+
+    let create = ["volume", "create", "shop_data", "--node", new];
+    sandbox.raptor(create).run().status(1).stderr_contains("is in use");
+    sandbox.kill_machine(old);
+    sandbox.wait_for_status(new, old, "failed");
+    sandbox.raptor(["volume", "ls"]).success().stdout_contains("its member does not answer");
+    sandbox.raptor(create).run().status(1).stderr_contains("give up the volume shop_data");
+    sandbox.raptor(create).args(["--yes"]).success();
+    wait_until(LIMIT, "the service on the other member", || {
+        let row = shop.service("db");
+        if row["ready"] == 1 && row["nodes"][0] == new { Ok(()) } else { Err(row.to_string()) }
+    });
+
+    // The copy that was given up, and what a removed app leaves, still count as data.
+    sandbox.raptor(["service", "rm", "shop"]).success();
+    for node in [old, new] {
+        sandbox
+            .raptor(["destroy", node, "--dry-run"])
+            .success()
+            .stdout_contains("shop_data of shop");
+    }
+    sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).success();
+    assert!(!sandbox.raptor(["destroy", new, "--dry-run"]).success().stdout.contains("shop_data"));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
 fn volumes_go_with_their_app_if_asked() {
     let shop = Shop::new(1);
     shop.write("keeper.sh", KEEPER);

@@ -24,6 +24,7 @@ pub fn task(id: &str, command: &[&str]) -> TaskSpec {
         fingerprint: "".into(),
         service,
         volumes: BTreeMap::new(),
+        unnamed_volumes: BTreeMap::new(),
         networks: BTreeMap::new(),
         carried: BTreeMap::new(),
         environment: BTreeMap::new(),

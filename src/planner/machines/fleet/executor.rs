@@ -440,6 +440,10 @@ impl MachineOperation {
         if self.stage == OperationStage::Evicting && is_kept(view, request_id) {
             return None;
         }
+        let removes = matches!(self.stage, OperationStage::Marking | OperationStage::Evicting);
+        if removes && view.data_to_keep(request_id).is_some() {
+            return None;
+        }
         let (compute_type, now) = (self.compute_type.clone(), view.now);
         Some(match (self.stage, &self.record) {
             (OperationStage::Creating, Some(record)) => {

@@ -1,4 +1,5 @@
-//! Removes machines: dead ones, expired ones, and those marked for removal.
+//! Removes machines: dead ones, expired ones, and those marked for removal. A machine with data goes only
+//! when its lifetime ends.
 //!
 //! Orphans are machines that a compute type lists and the document does not know. They are adopted, or
 //! destroyed if they had been destroyed before.
@@ -32,6 +33,16 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
             continue;
         }
         match (unit.request_id, unit.node) {
+            // The mark is older than the data, or comes from a member that did not know of it.
+            (Some(request_id), _) if builder.view.data_to_keep(request_id).is_some() => {
+                let action = FleetAction::CancelRemoval { request_id, name: unit.name.clone() };
+                if let Some(by) = builder.chosen(&request_id.to_string(), None) {
+                    if is_undecided(builder, &unit) {
+                        builder.keep(index);
+                    }
+                    builder.push(by, action, None, "it has data");
+                }
+            }
             (Some(request_id), _) if needed.contains(&index) => {
                 let action = FleetAction::CancelRemoval { request_id, name: unit.name.clone() };
                 if let Some(by) = builder.chosen(&request_id.to_string(), None) {
@@ -171,6 +182,16 @@ pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
     let limit = Duration::from_millis(builder.view.limits.destroy_stopped_after_ms);
     for unit in builder.units.clone() {
         let Some((request_id, record)) = unit.ours() else { continue };
+        let data = unit.node.and_then(|node| builder.view.data.get(&node));
+        if let (MachinePhase::Dead, Some(data)) = (unit.state, data) {
+            let name = unit.name;
+            let message = format!(
+                "{name} is down and has data ({data}), so it stays: start it again, or \
+                 `raptor destroy {name}` deletes both"
+            );
+            builder.wait(None, BlockReason::HasData, message);
+            continue;
+        }
         let (reason, failed) = match unit.state {
             MachinePhase::Unclaimed => ("nobody has created it since it was requested", true),
             MachinePhase::Dead if record.lifecycle.stopped_at.is_some() => {

@@ -41,7 +41,7 @@ pub struct FleetView {
     pub listings: BTreeMap<String, DriverListing>,
     /// Requests that this member is working on.
     pub busy: BTreeSet<RequestId>,
-    /// The members that have data of services, and the name of some of it.
+    /// The members that have data of services, and a list of it for people.
     pub data: BTreeMap<NodeId, String>,
     /// Time since the members last changed.
     pub settled_for: Duration,
@@ -133,6 +133,15 @@ impl FleetView {
             let drives = seen.scope(compute_type);
             drives.is_some_and(|drives| scope.is_none_or(|scope| scope == drives))
         })
+    }
+
+    /// The data of the member on a machine, unless a person has destroyed the machine or its lifetime ends.
+    pub(super) fn data_to_keep(&self, request_id: RequestId) -> Option<&String> {
+        let record = self.machines.get(&request_id)?;
+        let node = record.node.filter(|node| self.members.contains_key(node))?;
+        let ends =
+            record.lifecycle.warned_at.is_some() || self.tombstones.contains_key(&request_id);
+        self.data.get(&node).filter(|_| !ends)
     }
 
     pub fn name_of(&self, node: NodeId) -> String {
@@ -268,7 +277,7 @@ pub(super) fn inventory(view: &FleetView, mass_failure: bool) -> Vec<MachineStat
             node: Some(*node),
             member: Some(member),
             born_at: member.added_at,
-            state: if is_left_over(view, member) {
+            state: if is_left_over(view, *node, member) {
                 MachinePhase::Destroying
             } else {
                 member_state(view, member, None, mass_failure)
@@ -279,10 +288,10 @@ pub(super) fn inventory(view: &FleetView, mass_failure: bool) -> Vec<MachineStat
 }
 
 /// Whether a member without a record belongs to a machine that was destroyed or created again.
-fn is_left_over(view: &FleetView, member: &SeenMember) -> bool {
+fn is_left_over(view: &FleetView, node: NodeId, member: &SeenMember) -> bool {
     let Some(request_id) = member.request_id else { return false };
     let has_another = view.machines.get(&request_id).is_some_and(|record| record.node.is_some());
-    has_another || view.tombstones.contains_key(&request_id)
+    (has_another && !view.data.contains_key(&node)) || view.tombstones.contains_key(&request_id)
 }
 
 fn recorded_state(
@@ -322,13 +331,18 @@ fn member_state(
     if let Some(left) = view.restarts_within(member).filter(|_| !has_lease && !is_stopped) {
         return MachinePhase::Restarting { left };
     }
+    // One with data has run. As a machine in creation it could be given up.
+    let is_new =
+        record.and_then(|record| record.node).is_none_or(|node| !view.data.contains_key(&node));
     match member.status {
         Status::Alive => MachinePhase::Alive,
         // Two signs agree: it does not answer, and its compute type lists it as stopped.
         Status::Suspect if is_stopped => MachinePhase::Dead,
         Status::Suspect => MachinePhase::Suspect,
-        Status::Booting if has_lease => MachinePhase::Creating,
-        Status::Booting if !is_stopped && !view.is_missing(member) => MachinePhase::Creating,
+        Status::Booting if is_new && has_lease => MachinePhase::Creating,
+        Status::Booting if is_new && !is_stopped && !view.is_missing(member) => {
+            MachinePhase::Creating
+        }
         Status::Booting | Status::Failed | Status::Left => {
             let millis = if mass_failure {
                 view.limits.mass_failure_hold_ms

@@ -187,3 +187,64 @@ fn one_remaining_member_marks_all_surplus_machines_for_removal() {
     let all = by(0);
     assert_eq!(all, [all[0]; 4]);
 }
+
+fn with_data(mut story: FleetScenario, number: u8) -> FleetScenario {
+    story.0.data.insert(node(number), "shop_db of shop".to_owned());
+    story
+}
+
+#[test]
+fn stopped_machine_with_data_is_replaced_and_left_to_a_person() {
+    let mut story = with_data(FleetScenario::of(3).rule("default", 3, Some(3)), 3);
+    story.record(3).lifecycle.stopped_at = Some(ago(999));
+    let mut story = story.status(3, Status::Failed, 999);
+    assert_eq!(requested(&story), 1);
+    story.add(4);
+    let waiting = "waiting: local-3 is down and has data (shop_db of shop), so it stays: start it \
+                   again, or `raptor destroy local-3` deletes both";
+    assert_eq!(unasked(&story), [waiting]);
+    // It returns, and is the newest.
+    story.record(3).lifecycle.stopped_at = None;
+    story.record(3).created_at = ago(9);
+    let lines = unasked(&story.status(3, Status::Alive, 999));
+    assert!(lines.len() == 1 && lines[0].starts_with("remove local-4"), "{lines:?}");
+}
+
+#[test]
+fn no_plan_removes_a_machine_with_data() {
+    let statuses = Status::ALL.into_iter().flat_map(|status| [(status, 1), (status, 99_999)]);
+    for ((status, seconds), facts) in statuses.flat_map(|it| (0..32).map(move |facts| (it, facts)))
+    {
+        let holds = |bit: u8| facts & (1_u8 << bit) != 0;
+        let wanted = if holds(0) { 1 } else { 5 };
+        let story = FleetScenario::of(4).rule("default", wanted, Some(wanted));
+        let mut story = with_data(story.status(4, status, seconds), 4);
+        story.record(4).lifecycle.stopped_at = holds(1).then_some(ago(999));
+        if holds(2) {
+            story.retire(4, "surplus", false);
+        }
+        if holds(3) {
+            let lease = raptor_model::CreationLease { holder: node(9), at: NOW, attempt: 9 };
+            story.record(4).lifecycle.lease = Some(lease);
+        }
+        if holds(4) {
+            story.0.listings.get_mut("local").unwrap().machines.remove(&request_id(4));
+        }
+        for line in lines_of_all(3, || FleetScenario(story.0.clone())) {
+            let removes = ["remove", "destroy", "evict", "forget machine"]
+                .iter()
+                .any(|verb| line.starts_with(&format!("{verb} local-4")));
+            assert!(!removes, "{status} for {seconds} s, {facts:05b}: {line}");
+        }
+    }
+}
+
+#[test]
+fn mark_is_cancelled_for_data_unless_the_lifetime_is_over() {
+    let mut story = with_data(FleetScenario::of(3).rule("default", 2, None), 3);
+    story.retire(3, "it expired", false);
+    assert_eq!(unasked(&story), ["keep local-3 after all (it has data)"]);
+    story.record(3).lifecycle.expires_at = Some(ago(9));
+    story.record(3).lifecycle.warned_at = Some(ago(99));
+    assert_eq!(unasked(&story), ["destroy local-3 on local (it expired)"]);
+}

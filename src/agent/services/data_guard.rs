@@ -1,0 +1,295 @@
+//! Keeps a task from starting on empty data where it had data before.
+//!
+//! The member notes each volume and written path once it has existed for an app. A note is an empty file
+//! called `HASH.APP.CREATED`: it appears in one step, and counts for no later app of the same name.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use raptor_api::VolumeDriver;
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
+use raptor_model::{AppRecord, TaskSpec, Timestamp};
+use raptor_planner::services::volumes::{name_unnamed_volumes, project_volume, restore_marker};
+use raptor_runtime::TaskRuntime;
+use raptor_sys::files::{FileError, create_folder, open_or_create, sync_folder};
+
+use crate::services::runtime_watch::explain;
+
+/// As Docker creates a missing path.
+const PATH_MODE: u32 = 0o755;
+
+/// Errors are for people.
+#[derive(Debug, Clone)]
+pub(crate) struct DataGuard {
+    volumes: PathBuf,
+    notes: PathBuf,
+}
+
+impl DataGuard {
+    pub(crate) fn new(home: &Home) -> Self {
+        Self { volumes: home.volumes_folder(), notes: home.services_folder().join("data-notes") }
+    }
+
+    /// Names the unnamed volumes of a task whose image is there, checks its data, and creates new paths.
+    pub(super) async fn admit(
+        &self,
+        runtime: &dyn TaskRuntime,
+        record: &AppRecord,
+        spec: &mut TaskSpec,
+    ) -> Result<(), String> {
+        let of_image = runtime.image_volumes(spec).await.map_err(|error| explain(&error))?;
+        name_unnamed_volumes(spec, record, &of_image);
+        for (driver, key, name) in volumes(spec) {
+            let marker = restore_marker(&name);
+            if self.has_volume(runtime, driver, &marker).await? {
+                return Err(format!(
+                    "a restore of the volume {name} has not ended: run `raptor volume restore` again, or \
+                     accept what is there with `raptor volume rm {marker}`"
+                ));
+            }
+            // Such a volume only leads to its data, as on an NFS server. A new one leads to the same.
+            let leads_on = |it: &VolumeSpec| it.driver_options.contains_key("device");
+            if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
+                continue;
+            }
+            // The document learns of an unnamed volume only when it exists.
+            let is_recorded =
+                record.unnamed_volumes.contains_key(&name) && record.volumes.contains_key(&name);
+            let note = self.note_path(&self.key(driver, &name), spec.id.app(), record);
+            if (is_recorded || exists(&note).await)
+                && !self.has_volume(runtime, driver, &name).await?
+            {
+                return Err(format!(
+                    "the volume {name} is missing: `raptor volume restore {name} FILE` brings a backup \
+                     back, and `raptor volume create {name}` begins with an empty one"
+                ));
+            }
+        }
+        for mount in &spec.service.mounts {
+            if let MountSource::HostPath { path } = &mount.source
+                && !exists(Path::new(path)).await
+            {
+                self.create_path(record, spec, mount, path).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn create_path(
+        &self,
+        record: &AppRecord,
+        spec: &TaskSpec,
+        mount: &Mount,
+        path: &str,
+    ) -> Result<(), String> {
+        let is_new = spec.service.replicas == Replicas::Global
+            || record.host_paths.get(path).is_some_and(|known| known.is_new);
+        if exists(&self.note_path(path, spec.id.app(), record)).await {
+            return Err(format!(
+                "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {path}` there"
+            ));
+        }
+        if !is_new || mount.options.iter().any(|option| option == "nocreate") {
+            return Err(format!("{path} does not exist on its member: mount or create it there"));
+        }
+        let folder = PathBuf::from(path);
+        blocking(move || {
+            let missing: Vec<&Path> =
+                folder.ancestors().take_while(|path| !path.exists()).collect();
+            fs::create_dir_all(&folder).map_err(FileError::new("create", &folder))?;
+            for path in missing {
+                let opened = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
+                opened.map_err(FileError::new("create", path))?;
+                // The note must not survive a power failure that the folder does not.
+                sync_folder(path.parent().unwrap_or(path))?;
+            }
+            Ok(())
+        })
+        .await?;
+        self.note(path, spec.id.app(), record).await
+    }
+
+    /// Notes the data of a task that is set up and does not run yet.
+    pub(super) async fn note_task(
+        &self,
+        runtime: &dyn TaskRuntime,
+        record: &AppRecord,
+        spec: &TaskSpec,
+    ) -> Result<(), String> {
+        for (driver, _, name) in volumes(spec) {
+            if driver == VolumeDriver::Folder {
+                // The runtime of processes would do so only as it starts the program.
+                create_folder(&self.volumes.join(&name)).map_err(|error| chain(&error))?;
+            }
+            if self.has_volume(runtime, driver, &name).await? {
+                self.note(&self.key(driver, &name), spec.id.app(), record).await?;
+            }
+        }
+        for mount in &spec.service.mounts {
+            if let (MountSource::HostPath { path }, true) = (&mount.source, mount.is_local_data()) {
+                self.note(path, spec.id.app(), record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What the notes call a volume: the name of one of Docker, else its path.
+    pub(super) fn key(&self, driver: VolumeDriver, name: &str) -> String {
+        match driver {
+            VolumeDriver::Docker => name.to_owned(),
+            VolumeDriver::Folder => self.volumes.join(name).display().to_string(),
+        }
+    }
+
+    pub(super) async fn note(
+        &self,
+        key: &str,
+        app: &str,
+        record: &AppRecord,
+    ) -> Result<(), String> {
+        let (folder, note) = (self.notes.clone(), self.note_path(key, app, record));
+        blocking(move || {
+            if note.exists() {
+                return Ok(());
+            }
+            create_folder(&folder)?;
+            open_or_create(&note).map_err(FileError::new("create", &note))?;
+            sync_folder(&folder)
+        })
+        .await
+    }
+
+    /// The notes of all apps about `key`, also of removed apps.
+    pub(super) fn notes(&self, key: &str) -> Vec<PathBuf> {
+        let hash = digest_of(key.as_bytes());
+        let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
+        let notes = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&hash));
+        notes.map(|entry| entry.path()).collect()
+    }
+
+    fn note_path(&self, key: &str, app: &str, record: &AppRecord) -> PathBuf {
+        let created = record.created_at.map_or(0, Timestamp::as_millis);
+        self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
+    }
+
+    async fn has_volume(
+        &self,
+        runtime: &dyn TaskRuntime,
+        driver: VolumeDriver,
+        name: &str,
+    ) -> Result<bool, String> {
+        match driver {
+            VolumeDriver::Docker => runtime.has_volume(name).await.map_err(|error| explain(&error)),
+            VolumeDriver::Folder => Ok(exists(&self.volumes.join(name)).await),
+        }
+    }
+}
+
+/// The volumes in which a task has data: the driver, the key in the file and the name of each.
+fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
+    let is_process = spec.service.runtime == Runtime::Process;
+    let driver = if is_process { VolumeDriver::Folder } else { VolumeDriver::Docker };
+    let volume = |mount: &Mount| {
+        if let MountSource::Project { is_written: true, .. } = mount.source {
+            return Some((VolumeDriver::Folder, String::new(), project_volume(spec.id.app())));
+        }
+        let key = mount.volume()?;
+        let name = spec.volumes.get(key).and_then(|declared| declared.name.clone());
+        Some((driver, key.to_owned(), name.unwrap_or_else(|| format!("{}_{key}", spec.id.app()))))
+    };
+    spec.service.mounts.iter().filter_map(volume).collect()
+}
+
+/// What the agent may not look at counts as there: the engine may have more rights.
+async fn exists(path: &Path) -> bool {
+    !tokio::fs::metadata(path).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
+) -> Result<T, String> {
+    let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
+    done.map_err(|error| chain(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
+    use serde_json::json;
+
+    use super::*;
+    use crate::services::testing::FakeRuntime;
+
+    /// What a runner does before the program of a process with this mount starts.
+    async fn start(
+        guard: &DataGuard,
+        record: &AppRecord,
+        source: &MountSource,
+        option: &str,
+    ) -> Result<(), String> {
+        let (target, options) = ("data".to_owned(), vec![option.to_owned()]);
+        let mounts = vec![Mount { target, source: source.clone(), read_only: false, options }];
+        let service = ServiceSpec { runtime: Runtime::Process, mounts, ..ServiceSpec::default() };
+        let cluster = ClusterId::derive(7, &"test".parse().unwrap());
+        let spec =
+            json!({"id": "shop.db.1.1", "cluster": cluster, "revision": "a", "service": service});
+        let mut spec: TaskSpec = serde_json::from_value(spec).unwrap();
+        let runtime = FakeRuntime::default();
+        guard.admit(&runtime, record, &mut spec).await?;
+        guard.note_task(&runtime, record, &spec).await
+    }
+
+    #[tokio::test]
+    async fn volume_that_has_existed_is_not_replaced_by_an_empty_one() {
+        let volume = |name: &str| MountSource::Volume { name: name.to_owned(), subpath: None };
+        let path = "./data".to_owned();
+        let project = MountSource::Project { path, digest: String::new(), is_written: true };
+        for source in [volume("db"), volume(""), project] {
+            let home = tempfile::tempdir().unwrap();
+            let (guard, record) = (DataGuard::new(&Home::new(home.path())), AppRecord::default());
+            start(&guard, &record, &source, "").await.unwrap();
+            start(&guard, &record, &source, "").await.unwrap();
+            fs::remove_dir_all(&guard.volumes).unwrap();
+            let error = start(&guard, &record, &source, "").await.unwrap_err();
+            assert!(error.contains("is missing") && !guard.volumes.exists(), "{error}");
+            let next = AppRecord { created_at: Some(Timestamp::from_millis(1)), ..record };
+            start(&guard, &next, &source, "").await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn volume_that_is_half_restored_stops_the_start() {
+        let home = tempfile::tempdir().unwrap();
+        let guard = DataGuard::new(&Home::new(home.path()));
+        fs::create_dir_all(guard.volumes.join(restore_marker("shop_db"))).unwrap();
+        let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+        let error = start(&guard, &AppRecord::default(), &source, "").await.unwrap_err();
+        assert!(error.contains("has not ended"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn path_is_created_once_and_only_if_no_member_had_it() {
+        let home = tempfile::tempdir().unwrap();
+        let (guard, folder) =
+            (DataGuard::new(&Home::new(home.path())), home.path().join("opt/data"));
+        let path = folder.display().to_string();
+        let (source, mut record) =
+            (MountSource::HostPath { path: path.clone() }, AppRecord::default());
+        assert!(start(&guard, &record, &source, "").await.is_err());
+        record
+            .host_paths
+            .insert(path, HostPathRecord { is_new: true, ..HostPathRecord::default() });
+        assert!(start(&guard, &record, &source, "nocreate").await.is_err());
+        assert!(!folder.exists());
+        start(&guard, &record, &source, "").await.unwrap();
+        assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, PATH_MODE);
+        fs::remove_dir(&folder).unwrap();
+        let error = start(&guard, &record, &source, "").await.unwrap_err();
+        assert!(error.contains("mkdir -p") && !folder.exists(), "{error}");
+    }
+}

@@ -1,0 +1,103 @@
+//! Volumes that the file does not name live as long as under Compose, and none comes back empty.
+
+use crate::e2e::services::Shop;
+use crate::e2e::text;
+use crate::support::docker::{LABEL, docker, image_with, run_name, try_docker};
+use crate::support::sandbox::CONVERGENCE_LIMIT;
+use crate::support::wait::wait_until;
+
+/// An app whose image has a `VOLUME`. Dropping it removes what it has made.
+struct Database {
+    shop: Shop,
+    name: String,
+}
+
+impl Database {
+    fn deploy(&self, word: &str) {
+        let name = &self.name;
+        let file = format!(
+            "name: {name}
+services:
+  db:
+    image: {name}
+    command: sleep 1000
+    environment: {{WORD: {word}}}
+    labels: {{{LABEL}: {}}}
+    stop_grace_period: 0s
+    volumes: [/cache]
+",
+            run_name()
+        );
+        self.shop.write("compose.yaml", &file);
+        self.shop.deploy(&[]).success();
+    }
+
+    fn shell(&self, script: &str) -> String {
+        let db = format!("{}/db", self.name);
+        let run =
+            self.shop.sandbox.raptor(["service", "exec", &db, "--", "sh", "-c", script]).success();
+        run.stdout.trim().to_owned()
+    }
+
+    fn list(&self, what: &[&str]) -> Vec<String> {
+        let filter = format!("name={}", self.name);
+        let found = docker(&[what, &["--quiet", "--filter", &filter]].concat());
+        found.lines().map(str::to_owned).collect()
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        let _removed = self.shop.sandbox.raptor(["service", "rm", &self.name]).run();
+        let _ = try_docker(&["image", "rm", &self.name]);
+        for kind in ["volume", "network"] {
+            for name in self.list(&[kind, "ls"]) {
+                let _ = try_docker(&[kind, "rm", &name]);
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn unnamed_volumes_outlive_tasks_and_a_pruned_one_stops_the_start() {
+    let app = Database { shop: Shop::new(1), name: format!("unnamed{}", std::process::id()) };
+    docker(&["tag", &image_with("VOLUME /var/lib/db"), &app.name]);
+    let (sandbox, db) = (&app.shop.sandbox, format!("{}/db", app.name));
+    app.deploy("one");
+    app.shell("echo a >/var/lib/db/f; echo b >/cache/f");
+    app.deploy("two");
+    sandbox.raptor(["service", "restart", &db]).success();
+    assert_eq!(app.shell("cat /var/lib/db/f /cache/f"), "a\nb");
+
+    sandbox.raptor(["service", "stop", &db]).success();
+    let volumes = app.list(&["volume", "ls"]);
+    let pruned = volumes.iter().find(|name| name.contains("_db_1_db_")).unwrap();
+    wait_until(CONVERGENCE_LIMIT, "the end of the container", || {
+        try_docker(&["volume", "rm", pruned])
+    });
+    sandbox.raptor(["volume", "ls"]).success().stdout_contains("it is missing");
+    let starting = sandbox.raptor(["service", "start", &db]).start();
+    wait_until(CONVERGENCE_LIMIT, "the reason", || {
+        let service = app.shop.service("db").to_string();
+        if service.contains(&format!("raptor volume create {pruned}")) {
+            Ok(())
+        } else {
+            Err(service)
+        }
+    });
+    assert!(!app.list(&["volume", "ls"]).contains(pruned));
+    sandbox.raptor(["volume", "create", pruned]).success();
+    starting.finish(CONVERGENCE_LIMIT).success();
+    assert_eq!(app.shell("ls /var/lib/db; cat /cache/f"), "b");
+
+    // As after `docker compose down`: the next ones are empty, and the old ones stay.
+    sandbox.raptor(["service", "rm", &app.name]).success();
+    app.deploy("two");
+    assert_eq!(app.shell("ls /cache"), "");
+    sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
+    let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+    let names = rows.as_array().unwrap().iter().map(|row| text(&row["name"]));
+    let left: Vec<String> = names.filter(|name| name.starts_with(&app.name)).collect();
+    assert!(left.len() == 2 && volumes.iter().all(|name| left.contains(name)), "{left:?}");
+}
