@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
-use crate::{Content, LocalPath, NewSecret, SecretFile, mounts, service};
+use crate::{Content, LocalPath, NewSecret, SecretFile, mounts};
 
 /// Permissions of configs that name none.
 const CONFIG_MODE: u32 = 0o444;
@@ -47,7 +47,10 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
             }
             volume.labels =
                 map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
-            service::read_volume_x_raptor(map, &mut volume, notes);
+            if let Some(node) = map.get("x-raptor") {
+                let reason = "raptor keeps no copies of volumes, so a volume takes no `x-raptor`";
+                notes.refuse(node.place, reason, "Remove it, and use `raptor volume backup`");
+            }
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
     }

@@ -32,6 +32,7 @@ use crate::secrets::Vault;
 use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, open_ports, removed_app,
 };
+use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
 use crate::services::jobs;
@@ -280,6 +281,7 @@ impl Coordinator {
             placed(app, &known.record, &plan.volumes, &nodes(view), &open_ports(app, reports));
         placed.extend(changed_slots(known, view));
         placed.extend(changed_unready(&known.record, view));
+        placed.extend(changed_data(app, known, reports));
         decisions.add(format!("place {app}"), placed);
         decisions.add(format!("jobs of {app}"), jobs::changes(known, view, plan, wall_clock()));
         for step in &plan.steps {

@@ -7,6 +7,8 @@
 mod app;
 mod boot_marker;
 mod coordinator;
+pub(crate) mod data_guard;
+mod data_records;
 mod gateway;
 mod handle;
 mod hooks;
@@ -132,6 +134,7 @@ impl AppController {
                 artefacts: ArtefactStore::new(home),
                 vault: Arc::clone(&self.vault),
             },
+            guard: self.context.data_guard().clone(),
             names: ServiceNames::new(
                 &home.gateway_folder(),
                 Arc::clone(&runtimes.docker),
