@@ -65,6 +65,7 @@ pub struct AgentContext {
     bans: Arc<Bans>,
     images: Images,
     volumes: PathBuf,
+    services: PathBuf,
     ring: Arc<RingState>,
     pub(crate) presence: Arc<Mutex<Leases>>,
 }
@@ -89,6 +90,7 @@ impl AgentContext {
             bans: Arc::new(Bans::new(home, me)),
             images,
             volumes,
+            services: home.services_folder(),
             ring,
             presence: Arc::default(),
         }
@@ -129,6 +131,10 @@ impl AgentContext {
 
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
+    }
+
+    pub(crate) fn services_folder(&self) -> &Path {
+        &self.services
     }
 
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {

@@ -1,15 +1,13 @@
 //! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
 
 use raptor_model::service::Replicas;
-use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, Member, NodeId, Revision,
-};
-use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_model::{AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, NodeId, Revision};
+use raptor_planner::services::survey::DataPlan;
 use raptor_store::document::APPS;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{AppState, AppStatus, DocumentChange, VolumeDriver, VolumeReport};
+use crate::{AppState, AppStatus, DocumentChange};
 
 /// The apps in `document`. Leaves out those that cannot be read.
 pub fn records(document: &Value) -> AppRecords {
@@ -93,59 +91,35 @@ pub fn choose_services<'n>(
     Ok(spec)
 }
 
-/// The volumes of `spec` whose member the app's record does not name.
-pub fn unplaced_volumes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<AppVolume> {
-    let next = AppRecord {
-        desired: Attempt::new(&spec.revision(), 1),
-        revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
-        volumes: record.map(|record| record.volumes.clone()).unwrap_or_default(),
-        ..AppRecord::default()
-    };
-    let mut volumes = app_volumes(&[(spec.name.clone(), next)].into());
-    volumes.retain(|volume| volume.node.is_none());
-    volumes
-}
-
-/// The changes that name the member of each `unplaced` volume which exists, so that services start where
-/// their data is; and warnings. `service rm` has left such a volume, `volume create` has made it, or another
-/// app uses it.
-pub fn place_volumes(
-    spec: &AppSpec,
-    unplaced: &[AppVolume],
-    existing: &[VolumeReport],
-    members: &[Member],
-) -> (Vec<DocumentChange>, Vec<String>) {
-    let (mut changes, mut warnings) = (Vec::new(), Vec::new());
-    for volume in unplaced {
-        let found: Vec<_> =
-            existing.iter().filter(|report| can_serve(report, volume, spec)).collect();
-        // One that is in use has the data that counts; of the others, the largest probably has.
-        let best = found.iter().max_by_key(|report| (!report.apps.is_empty(), report.size_bytes));
-        let node = best.and_then(|best| best.node.as_ref());
-        let Some(member) = members.iter().find(|member| Some(&member.name) == node) else {
-            continue;
-        };
-        if found.len() > 1 {
-            warnings.push(format!(
-                "several members have the volume {}; the app uses that of {}. `x-machines` in the file \
-                 chooses another",
-                volume.name, member.name
-            ));
+/// The changes that bring what the survey has found into the app's record.
+pub fn data_changes(app: &str, record: Option<&AppRecord>, plan: &DataPlan) -> Vec<DocumentChange> {
+    let new = AppRecord::default();
+    let (record, mut changes) = (record.unwrap_or(&new), Vec::new());
+    for (key, node) in &plan.volumes {
+        if record.volumes.get(key) != Some(node) {
+            changes.push(set(app, &["volumes", key], json!(node)));
         }
-        changes.push(set(&spec.name, &["volumes", &volume.name], json!(member.id)));
     }
-    (changes, warnings)
-}
-
-/// True if `report` is this volume, on a member where all its services may run.
-fn can_serve(report: &VolumeReport, volume: &AppVolume, spec: &AppSpec) -> bool {
-    let Some(node) = &report.node else { return false };
-    report.name == volume.name
-        && (report.driver == VolumeDriver::Docker) == volume.is_container
-        && volume.services.iter().all(|service| {
-            let allowed = &spec.services[service].placement.members;
-            allowed.is_empty() || allowed.contains(node.as_str())
-        })
+    for (path, state) in &plan.host_paths {
+        if record.host_paths.get(path).cloned().unwrap_or_default() != *state {
+            // Objects are merged, so a default value must be written, too.
+            let value = json!({"lacking": state.lacking, "is_new": state.is_new});
+            changes.push(set(app, &["host_paths", path], value));
+        }
+    }
+    for (name, volume) in &plan.unnamed_volumes {
+        // Compose may have made another one since the attempt before.
+        for (old, _) in
+            record.unnamed_volumes.iter().filter(|(old, it)| *old != name && *it == volume)
+        {
+            for section in ["unnamed_volumes", "volumes"] {
+                changes.push(DocumentChange::Unset { path: app_path(app, &[section, old]) });
+            }
+        }
+        changes.push(set(app, &["unnamed_volumes", name], json!(volume)));
+    }
+    changes.extend(plan.takeover.iter().map(|takeover| set(app, &["takeover"], json!(takeover))));
+    changes
 }
 
 /// How a deploy ended.
@@ -252,6 +226,20 @@ mod tests {
         assert_eq!(chosen.services["web"].replicas, Replicas::Count(2));
         assert_eq!(chosen.services["db"].replicas, Replicas::Count(1));
         assert_eq!(choose_services(None, &app(2), &["wbe".to_owned()]).err(), Some("wbe"));
+    }
+
+    #[test]
+    fn only_what_differs_from_the_record_is_written() {
+        let path = |is_new| {
+            let state = raptor_model::HostPathRecord { is_new, ..Default::default() };
+            [("/srv/a.b".to_owned(), state)].into()
+        };
+        let record = AppRecord { host_paths: path(true), ..AppRecord::default() };
+        let plan = |is_new| DataPlan { host_paths: path(is_new), ..DataPlan::default() };
+        assert_eq!(data_changes("shop", Some(&record), &plan(true)), []);
+        let cleared =
+            set("shop", &["host_paths", "/srv/a.b"], json!({"lacking": [], "is_new": false}));
+        assert_eq!(data_changes("shop", Some(&record), &plan(false)), [cleared]);
     }
 
     #[test]

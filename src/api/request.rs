@@ -12,6 +12,7 @@ use hyper::Method;
 use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
+use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
 use raptor_store::document::HistoryEntry;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -119,6 +120,7 @@ routes! {
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
     GET    "/v1/apps/{app}/logs"              LogsRequest => JsonLines<LogRecord>, UNLIMITED;
+    POST   "/v1/survey"                       Survey => Vec<MemberInventory>, SLOW;
     GET    "/v1/certificates"                 ListCertificates => Vec<CertificateStatus>, QUICK;
     GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, SLOW;
     POST   "/v1/volumes"                      CreateVolume => (), SLOW;
@@ -140,6 +142,7 @@ routes! {
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
+    POST   "/v1/survey/own"                   SurveyMember => Inventory, SLOW;
     POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
     GET    "/v1/ring/token"                   OfferToken => TokenChallenge, QUICK;
     POST   "/v1/ring/token"                   PassToken => (), QUICK;
@@ -389,6 +392,10 @@ pub struct GetOwnCommand(pub CommandRequest);
 /// The log of the member's own tasks. `null` follows the lines that were there when it was asked.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnLogs(pub LogsRequest);
+
+/// Like its content, but only for the member that is asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SurveyMember(pub Survey);
 
 /// Renews a lease with the member that keeps the list of those who are present. The answer is that list.
 #[derive(Debug, Serialize, Deserialize)]

@@ -77,6 +77,10 @@ pub enum LocalPath {
 pub struct Reading {
     /// The app. It is only complete if nothing was refused.
     pub app: AppSpec,
+    /// The project's folder, an absolute path.
+    pub folder: String,
+    /// Its Compose files.
+    pub files: Vec<String>,
     /// Images to build before the deploy, by service.
     pub builds: BTreeMap<String, Build>,
     /// The bytes that travel with the revision, by their SHA-256.

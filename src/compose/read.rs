@@ -45,6 +45,8 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let mut notes = std::mem::take(&mut loader.notes);
     let mut reading = Reading::default();
     reading.app.name.clone_from(&name);
+    reading.folder.clone_from(&request.folder);
+    reading.files.clone_from(&request.files);
     if name.is_empty() {
         let reason = "the app has no name, and the folder's has no letter that a name may have";
         notes.refuse(Place::default(), reason, "Add `name: NAME`, or: raptor deploy --app NAME");

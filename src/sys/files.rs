@@ -157,6 +157,12 @@ pub fn sha256(mut reader: impl Read) -> io::Result<String> {
     }
 }
 
+/// The same text for all paths that lead to one file or folder of one computer: `BOOT:DEVICE:INODE`.
+pub fn file_id(path: &Path) -> Option<String> {
+    let metadata = fs::metadata(path).ok()?;
+    Some(format!("{}:{}:{}", crate::process::boot_id(), metadata.dev(), metadata.ino()))
+}
+
 /// The log is rotated at this size, in bytes.
 pub const LOG_SIZE_MAX: u64 = 4 * 1024 * 1024;
 

@@ -15,6 +15,7 @@ pub(super) const PROBLEMS: &str = "problems";
 pub enum Subsystem {
     Bans,
     Journal,
+    Takeover,
 }
 
 impl Core {
@@ -34,6 +35,9 @@ impl Core {
         }));
         let own = self.problems.get(&Subsystem::Bans).map(|own| (self.own_name(), own.clone()));
         problems.extend(bans::warnings(self.problems_of_others(Subsystem::Bans).chain(own)));
+        let own = self.problems.get(&Subsystem::Takeover).map(|own| (self.own_name(), own.clone()));
+        let takeovers = self.problems_of_others(Subsystem::Takeover).chain(own);
+        problems.extend(takeovers.map(|(name, problem)| format!("{name}: {problem}")));
         problems
     }
 

@@ -24,7 +24,7 @@ use crate::certificates::add_notes;
 use crate::handle::Command;
 use crate::http::app_logs;
 use crate::http::server::Routes;
-use crate::services::coordinator;
+use crate::services::{coordinator, survey};
 
 /// How long to wait for a new coordinator, and the time between two questions.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(7);
@@ -45,6 +45,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(list)
         .json(watch)
         .json(plan)
+        .json(survey::ask_all)
+        .json(survey::answer)
         .json(command)
         .lines(logs)
         .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })

@@ -29,6 +29,7 @@ use crate::services::publish::{Publisher, listeners};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
+use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
 /// How often a runtime that does not answer is asked, if an app needs it.
@@ -46,6 +47,7 @@ pub(super) struct ManagerParts {
     pub(super) hooks: AppHooks,
     pub(super) preparer: TaskPreparer,
     pub(super) names: ServiceNames,
+    pub(super) takeovers: Arc<Takeovers>,
 }
 
 pub(super) struct TaskManager {
@@ -92,12 +94,13 @@ struct ManagedTask {
 
 impl TaskManager {
     pub(super) fn new(parts: ManagerParts, local: &LocalTasks) -> Self {
-        let ManagerParts { me, socket, apps, hooks, preparer, names } = parts;
+        let ManagerParts { me, socket, apps, hooks, preparer, names, takeovers } = parts;
         let context = RunnerContext {
             preparer,
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
             records: Arc::clone(&apps.records),
+            takeovers,
             wake: Arc::new(Notify::new()),
         };
         let mut runtimes = BTreeMap::new();

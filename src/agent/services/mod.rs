@@ -6,6 +6,7 @@
 
 mod app;
 mod coordinator;
+mod foreign_containers;
 mod gateway;
 mod handle;
 mod hooks;
@@ -17,6 +18,8 @@ mod publish;
 mod runner;
 mod runtime_watch;
 mod service_names;
+pub(crate) mod survey;
+mod takeover;
 mod task_spec;
 #[cfg(test)]
 mod testing;
@@ -46,6 +49,7 @@ use crate::services::hooks::{AppHooks, run_hooks};
 use crate::services::logs::PreviousLogs;
 use crate::services::manager::{ManagerParts, TaskManager};
 use crate::services::service_names::ServiceNames;
+use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
 pub(crate) use gateway::start_gateway;
@@ -119,7 +123,10 @@ impl AppController {
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
+        let link = Arc::new(self.context.clone());
+        let takeovers = Takeovers::new(*me, *cluster, home.services_folder(), apps.clone(), link);
         let parts = ManagerParts {
+            takeovers: Arc::clone(&takeovers),
             me: *me,
             socket: home.socket_file(),
             apps: apps.clone(),
@@ -145,7 +152,10 @@ impl AppController {
             gateway,
             previous_logs,
         });
-        TaskManager::new(parts, local).run(queue).await;
+        tokio::join!(
+            TaskManager::new(parts, local).run(queue),
+            takeovers.run(self.context.handle())
+        );
     }
 
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {

@@ -21,6 +21,7 @@ use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
 use crate::services::runtime_watch::{RuntimeWatch, explain};
+use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
@@ -51,6 +52,7 @@ pub(super) struct RunnerContext {
     pub(super) previous_logs: PreviousLogs,
     pub(super) gateway: GatewayLink,
     pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
+    pub(super) takeovers: Arc<Takeovers>,
     /// Makes the manager publish and report again.
     pub(super) wake: Arc<Notify>,
 }
@@ -109,6 +111,7 @@ impl TaskRunner {
 
     /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
     async fn prepare(&self, app: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
+        let (takeovers, revision) = (&self.context.takeovers, Arc::clone(&app));
         let preparer = self.context.preparer.clone();
         self.unless_stopped(preparer.wait_for_files(&app, self.id.service())).await?;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
@@ -119,6 +122,8 @@ impl TaskRunner {
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
+        self.unless_stopped(takeovers.fetch_images(&revision)).await?;
+        takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
         Ok(spec)
     }
 

@@ -38,6 +38,7 @@ use crate::services::logs::PreviousLogs;
 use crate::services::manager::{ManagerParts, TaskManager};
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::service_names::ServiceNames;
+use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
 pub(super) fn cluster() -> ClusterId {
@@ -386,6 +387,7 @@ impl Cluster {
             docker: Arc::new(member.docker.clone()),
         };
         let parts = ManagerParts {
+            takeovers: Takeovers::new(me, cluster(), folder.to_owned(), apps.clone(), self.clone()),
             me,
             socket: folder.join("agent.sock"),
             apps: apps.clone(),

@@ -21,7 +21,7 @@ use crate::cli::input_file::InputFile;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images};
-use crate::cli::operations::confirm::confirm_unless_no;
+use crate::cli::operations::confirm::{confirm, confirm_unless_no};
 use crate::cli::operations::notes;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
@@ -32,6 +32,9 @@ use crate::cli::output::{Report, Text};
 /// raptor reads compose.yaml in this folder, starts what is new and replaces what has changed, without
 /// dropping a request: a new task must be ready before its predecessor stops. If the new revision does not
 /// get ready, the old one stays.
+///
+/// If Docker Compose runs the app on a member, raptor shows its containers and its data, asks, and takes them
+/// over in place. Without a terminal that needs --yes.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor deploy                        compose.yaml in this folder
@@ -106,21 +109,21 @@ pub(super) async fn run_reading<'a>(
     let deployment = Rc::new(Deployment::prepare(globals, connection, reading, only).await?);
     warn(globals, &deployment.warnings);
     if let Some(deployed) = deployment.already_deployed().await? {
+        if !globals.dry_run {
+            deployment.record_data().await?;
+        }
         return Ok(deployed.into());
     }
     let planned = Rc::clone(&deployment);
     Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
         globals.note_for_people(summary(&deployment.summary()).trim_end());
-        let (volumes, warnings) = deployment.place_volumes().await?;
-        warn(globals, &warnings);
-        if std::io::stdin().is_terminal() {
+        if let Some(question) = &deployment.data.question {
+            confirm(globals, question).await?;
+        } else if std::io::stdin().is_terminal() {
             confirm_unless_no(globals, "deploy").await?;
         }
         let progress = progress(globals);
-        Ok(deployment
-            .perform(globals, volumes, detach, progress.as_ref(), &interrupt)
-            .await?
-            .into())
+        Ok(deployment.perform(globals, detach, progress.as_ref(), &interrupt).await?.into())
     }))
 }
 
@@ -226,7 +229,7 @@ impl Report for DeployPlan {
 }
 
 /// The services of a deploy, one in a line.
-fn summary(DeployPlan { app, revision, changes, .. }: &DeployPlan) -> String {
+fn summary(DeployPlan { app, revision, changes, data, .. }: &DeployPlan) -> String {
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
     let what = if count == 1 { "service changes" } else { "services change" };
@@ -235,6 +238,9 @@ fn summary(DeployPlan { app, revision, changes, .. }: &DeployPlan) -> String {
     for ServiceChange { service, change, details, replicas } in changes {
         let details = details.join(", ");
         let _ = writeln!(text, "  {} {service:width$}  {replicas}  {details}", change.mark());
+    }
+    for finding in data {
+        let _ = writeln!(text, "  {finding}");
     }
     text
 }
@@ -290,13 +296,23 @@ impl Report for Deployed {
 }
 
 /// What runs after a failed deploy, and what the person can do.
-fn remedy(Deployed { app, result, running, .. }: &Deployed, kind: FailureKind) -> Option<String> {
+fn remedy(deployed: &Deployed, kind: FailureKind) -> Option<String> {
+    let Deployed { app, result, running, is_compose_back, .. } = deployed;
     let more = match kind {
         FailureKind::NoNodes => "`raptor members` lists the members".to_owned(),
         _ => format!("`raptor logs {app}` shows more"),
     };
     match result {
         DeployResult::RolledBack => Some(format!("{running} runs as before; {more}")),
+        DeployResult::NotReady if *is_compose_back == Some(true) => Some(format!(
+            "Compose's containers run again as before; `raptor logs {app} --previous` shows more, \
+             `raptor deploy` tries again"
+        )),
+        DeployResult::NotReady if is_compose_back.is_some() => Some(
+            "Compose's containers do not run yet; their member keeps trying, and `raptor status` says \
+             what fails"
+                .to_owned(),
+        ),
         DeployResult::NotReady => {
             Some(format!("raptor keeps trying: {more}, `raptor service rm {app}` removes it"))
         }

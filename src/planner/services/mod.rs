@@ -3,6 +3,7 @@
 pub mod changes;
 pub mod desired;
 pub mod plan;
+pub mod survey;
 pub mod volumes;
 
 pub use changes::{ChangeKind, ServiceChange, changes};

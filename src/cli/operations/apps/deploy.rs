@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use raptor_api::deploy::{self, DeployOutcome, DeployResult, records};
-use raptor_api::request::{ListVolumes, PutArtefact};
+use raptor_api::request::PutArtefact;
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
@@ -18,6 +18,7 @@ use raptor_model::service::{CarriedFile, FolderOwner};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, Progress, Revision, SecretRecord,
 };
+use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ServiceChange, Step, changes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::sha256;
@@ -28,6 +29,7 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 use crate::cli::operations::secrets;
@@ -48,6 +50,7 @@ pub struct Deployment {
     images: Vec<LocalImage>,
     /// True if `writes` change nothing but who wanted the revision.
     is_same: bool,
+    pub data: DataPlan,
     pub warnings: Vec<String>,
 }
 
@@ -56,6 +59,9 @@ pub struct DeployPlan {
     pub app: String,
     pub revision: Revision,
     pub changes: Vec<ServiceChange>,
+    /// The volumes, folders and containers that it finds on the members.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<String>,
     pub steps: Vec<Step>,
 }
 
@@ -68,6 +74,9 @@ pub struct Deployed {
     pub published: Vec<String>,
     pub services: Vec<ServiceReport>,
     pub error: Option<DeployFailure>,
+    /// After a failed takeover: whether Compose's containers were seen to run again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_compose_back: Option<bool>,
     /// The revision that runs, which is another one after a rollback.
     #[serde(skip)]
     pub running: Revision,
@@ -101,7 +110,8 @@ impl Deployment {
         let started = Instant::now();
         let client = &connection.client;
         let document = client.document().await?;
-        let record = deploy::records(&document).remove(&reading.app.name);
+        let apps = deploy::records(&document);
+        let record = apps.get(&reading.app.name).cloned();
         let old = record.as_ref().and_then(deploy::running_spec);
         let mut writes =
             file_secrets(globals, &connection, &document, record.as_ref(), &mut reading).await?;
@@ -109,7 +119,8 @@ impl Deployment {
             let known = reading.app.services.keys().map(String::as_str);
             CliError::unknown("service", name, known, "the file lists them")
         })?;
-        let mut warnings = Vec::new();
+        let mut data = find_data(&connection, &apps, &reading, &mut spec).await?;
+        let mut warnings = std::mem::take(&mut data.warnings);
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
 
         // Folders of the machine are on the member that the first deploy talked to.
@@ -134,6 +145,7 @@ impl Deployment {
             contents,
             images,
             is_same,
+            data,
             warnings,
         })
     }
@@ -155,6 +167,7 @@ impl Deployment {
             app: self.spec.name.clone(),
             revision: self.attempt.revision().clone(),
             changes: changes(self.record.as_ref().and_then(deploy::running_spec), &self.spec),
+            data: self.data.findings.clone(),
             steps: Vec::new(),
         }
     }
@@ -169,22 +182,24 @@ impl Deployment {
         Ok(DeployPlan { steps, ..self.summary() })
     }
 
-    /// Finds volumes that are older than the app. Returns the changes for [`Self::perform`], and warnings.
-    pub async fn place_volumes(&self) -> Result<(Vec<DocumentChange>, Vec<String>), CliError> {
-        let unplaced = deploy::unplaced_volumes(self.record.as_ref(), &self.spec);
-        if unplaced.is_empty() {
-            return Ok((Vec::new(), Vec::new()));
+    fn data_changes(&self) -> Vec<DocumentChange> {
+        deploy::data_changes(&self.spec.name, self.record.as_ref(), &self.data)
+    }
+
+    /// Records which members have the app's paths now, for a revision that is deployed already.
+    pub async fn record_data(&self) -> Result<(), CliError> {
+        let changes = self.data_changes();
+        if !changes.is_empty() {
+            let note = format!("record where the data of {} is", self.spec.name);
+            self.connection.client.write(&WriteRequest { note, changes }).await?;
         }
-        let client = &self.connection.client;
-        let (existing, members) = tokio::try_join!(client.call(&ListVolumes), client.members())?;
-        Ok(deploy::place_volumes(&self.spec, &unplaced, &existing, &members))
+        Ok(())
     }
 
     /// Copies files and images to the cluster, writes the revision, and follows it unless `detach` is set.
     pub async fn perform(
         &self,
         globals: &GlobalOptions,
-        volumes: Vec<DocumentChange>,
         detach: bool,
         progress: &dyn Progress,
         interrupt: &Interrupt,
@@ -202,7 +217,8 @@ impl Deployment {
             push_image(globals, client, image, progress).await?;
         }
         let note = format!("deploy {app} {}", self.attempt.revision());
-        let request = WriteRequest { note, changes: [self.writes.clone(), volumes].concat() };
+        let request =
+            WriteRequest { note, changes: [self.writes.clone(), self.data_changes()].concat() };
         let revision = self.attempt.revision();
         let event =
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
@@ -220,7 +236,12 @@ impl Deployment {
             && self.plan().await.is_ok_and(|plan| {
                 plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
             });
-        let deployed = self.result(outcome, has_no_member);
+        let mut deployed = self.result(outcome, has_no_member);
+        if let Some(takeover) = self.data.takeover.as_ref().filter(|_| is_given_up) {
+            globals.note_for_people("waiting for Compose's containers to run again");
+            deployed.is_compose_back =
+                Some(wait_for_compose(client, app, takeover.node, interrupt).await);
+        }
         let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
         if !is_given_up {
             journal::record(client, vec![event("deployed").with_error(error)]).await;
@@ -249,6 +270,7 @@ impl Deployment {
             published: services.iter().flat_map(|service| service.published.clone()).collect(),
             services,
             error: error.map(|message| DeployFailure { kind, message, log }),
+            is_compose_back: None,
             running,
         }
     }

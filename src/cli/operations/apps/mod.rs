@@ -5,6 +5,7 @@
 pub mod change;
 pub mod deploy;
 pub mod images;
+mod survey;
 
 use std::str::FromStr;
 

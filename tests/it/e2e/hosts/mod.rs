@@ -31,6 +31,7 @@ mod slave;
 pub(crate) mod slave_failures;
 mod slow_engine;
 mod systemd;
+mod takeover;
 mod vagrant;
 
 use std::time::Duration;

@@ -1,0 +1,349 @@
+//! The survey before a deploy: which of the app's data the members have already, and what follows from it.
+//!
+//! A member that does not answer is unknown. It never counts as one that has nothing.
+
+mod places;
+mod takeover;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::service::{
+    ConstraintSubject, Mount, MountSource, Replicas, Runtime, paths_overlap,
+};
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, Name, NodeId, ServiceSpec, Takeover,
+    UnnamedVolume,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::services::desired::volume_name;
+
+pub use takeover::{find_takeover, use_in_place};
+
+/// `POST /v1/survey`: what every member is asked.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Survey {
+    pub app: String,
+    /// By their keys in [`AppRecord::volumes`].
+    pub data: BTreeMap<String, DataKind>,
+    /// Whether a decision depends on the answers. Otherwise a slow member is not waited for.
+    pub is_needed: bool,
+    /// Whether to look at the volumes and containers of the Docker engines.
+    pub asks_engines: bool,
+    /// The identity of the deploy's folder: boot id, device and inode.
+    pub folder_id: Option<String>,
+    /// The SHA-256 of its first Compose file.
+    pub file_digest: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DataKind {
+    DockerVolume,
+    FolderVolume,
+    HostPath,
+    /// A written path of the project folder.
+    ProjectPath,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberInventory {
+    pub node: NodeId,
+    pub name: Name,
+    pub labels: Labels,
+    /// None if it does not answer.
+    pub inventory: Option<Inventory>,
+}
+
+/// One member's answer to a [`Survey`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inventory {
+    /// The same for members that share their files and their engine.
+    pub computer: String,
+    pub engine: EngineState,
+    /// The data that is there.
+    pub found: BTreeMap<String, Found>,
+    /// Of that, the volumes that Compose has made.
+    pub compose_volumes: BTreeSet<String>,
+    /// The running containers that write some of it, and are no tasks of this cluster.
+    pub writers: Vec<Container>,
+    /// Those with the app's name or the deploy's folder, and the one that it has taken over before.
+    pub projects: Vec<ComposeProject>,
+    /// True while Compose's containers are stopped for a takeover that is neither accepted nor undone.
+    pub is_taking_over: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EngineState {
+    #[default]
+    NotAsked,
+    Answered,
+    NotInstalled,
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Found {
+    Empty,
+    /// Also what cannot be looked into.
+    Data,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComposeProject {
+    pub name: String,
+    pub folder: String,
+    pub is_same_folder: bool,
+    pub has_same_file: bool,
+    pub was_taken_over: bool,
+    /// Running or stopped; without those of `docker compose run`.
+    pub containers: Vec<Container>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Container {
+    pub id: String,
+    pub name: String,
+    pub image: String,
+    pub is_running: bool,
+    /// Compose's service and number; empty and 0 for other containers.
+    pub service: String,
+    pub number: u32,
+    pub mounts: Vec<ContainerMount>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerMount {
+    /// The name of a volume, or an absolute path.
+    pub source: String,
+    pub target: String,
+    pub is_written: bool,
+}
+
+impl Container {
+    /// Whether it runs and can write this volume or absolute path. Tools that mount all of `/` do not count.
+    pub fn writes(&self, key: &str) -> bool {
+        let is_it = |mount: &ContainerMount| {
+            mount.is_written && mount.source != "/" && paths_overlap(&mount.source, key)
+        };
+        self.is_running && key != "/" && self.mounts.iter().any(is_it)
+    }
+}
+
+impl Survey {
+    /// The questions before `spec` is deployed. It has no evidence for a takeover yet.
+    pub fn new(spec: &AppSpec, record: &AppRecord) -> Self {
+        let mut claims = claims(spec, record);
+        claims.retain(|_, claim| claim.is_new || claim.kind == DataKind::HostPath);
+        let has_containers = spec.services.values().any(is_container);
+        let is_needed = claims.values().any(|claim| claim.is_new)
+            || (has_containers && record.last_good.is_none());
+        Self {
+            app: spec.name.clone(),
+            data: claims.into_iter().map(|(key, claim)| (key, claim.kind)).collect(),
+            is_needed,
+            asks_engines: is_needed && has_containers,
+            ..Self::default()
+        }
+    }
+}
+
+impl MemberInventory {
+    fn found(&self, key: &str) -> Option<Found> {
+        self.inventory.as_ref()?.found.get(key).copied()
+    }
+
+    fn engine(&self) -> EngineState {
+        self.inventory.as_ref().map_or(EngineState::Unknown, |inventory| inventory.engine)
+    }
+
+    fn projects(&self) -> &[ComposeProject] {
+        self.inventory.as_ref().map_or(&[][..], |inventory| &inventory.projects)
+    }
+
+    fn shares_computer(&self, other: &Self) -> bool {
+        let both = self.inventory.as_ref().zip(other.inventory.as_ref());
+        both.is_some_and(|(one, other)| one.computer == other.computer)
+    }
+
+    /// Its processor is not known here, and is taken to fit.
+    fn may_run(&self, service: &ServiceSpec) -> bool {
+        let placement = &service.placement;
+        let is_allowed = placement.constraints.iter().all(|constraint| {
+            let value = match &constraint.subject {
+                ConstraintSubject::Name => self.name.to_string(),
+                ConstraintSubject::Id => self.node.to_string(),
+                ConstraintSubject::Label(key) => self.labels.get(key).cloned().unwrap_or_default(),
+                ConstraintSubject::Architecture | ConstraintSubject::OperatingSystem => {
+                    return true;
+                }
+            };
+            (value == constraint.value) != constraint.negated
+        });
+        is_allowed
+            && (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
+            && (self.engine() != EngineState::NotInstalled || !is_container(service))
+    }
+}
+
+/// What a deploy knows.
+pub struct Situation<'a> {
+    pub spec: &'a AppSpec,
+    /// The default for a new app.
+    pub record: &'a AppRecord,
+    pub apps: &'a AppRecords,
+    /// Of several that share a computer, the first is chosen.
+    pub members: &'a [MemberInventory],
+    pub takeover: Option<&'a Takeover>,
+    /// The result of [`use_in_place`].
+    pub in_place: &'a BTreeSet<String>,
+    /// The project's folder on the person's computer.
+    pub folder: &'a str,
+}
+
+impl Situation<'_> {
+    fn pending_takeover(&self) -> Option<&Takeover> {
+        self.takeover.filter(|_| self.record.last_good.is_none())
+    }
+}
+
+/// The entries for the app's record, and what the person must know.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DataPlan {
+    pub volumes: BTreeMap<String, NodeId>,
+    pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
+    pub host_paths: BTreeMap<String, HostPathRecord>,
+    /// Set if this deploy stops Compose's containers.
+    pub takeover: Option<Takeover>,
+    /// What the app finds and uses, as lines of the plan.
+    pub findings: Vec<String>,
+    /// What needs an explicit yes.
+    pub question: Option<String>,
+    pub warnings: Vec<String>,
+    pub refusals: Vec<String>,
+}
+
+pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
+    let (claims, mut plan) = (claims(situation.spec, situation.record), DataPlan::default());
+    let taken =
+        situation.pending_takeover().and_then(|it| takeover::plan(situation, it, &mut plan));
+    if situation.record.last_good.is_none() {
+        takeover::check_namesakes(situation, taken, &claims, &mut plan);
+    }
+    for (key, claim) in &claims {
+        places::plan(situation, (key.as_str(), claim), taken, &mut plan);
+    }
+    plan
+}
+
+/// The volumes and absolute paths that the tasks of a service write.
+pub fn written_data(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
+    let Some(own) = spec.services.get(service) else { return Vec::new() };
+    let mounts = own.mounts.iter().filter(|mount| mount.is_local_data());
+    let named = mounts.filter_map(|mount| data_of(spec, own, mount)).map(|(key, _)| key);
+    let unnamed = record.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
+    named.chain(unnamed.map(|(name, _)| name.clone())).collect()
+}
+
+/// A volume or path that services mount.
+struct Claim<'a> {
+    kind: DataKind,
+    services: Vec<&'a ServiceSpec>,
+    /// The services that must run on the one member which has it.
+    pinned: Vec<&'a ServiceSpec>,
+    is_written: bool,
+    /// An external volume, or a path that nobody may create.
+    must_exist: bool,
+    /// True unless the last good revision uses it in the same way.
+    is_new: bool,
+}
+
+type Claims<'a> = BTreeMap<String, Claim<'a>>;
+
+fn claims<'a>(spec: &'a AppSpec, record: &AppRecord) -> Claims<'a> {
+    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+    let (old, mut claims) = (good.map(mounted).unwrap_or_default(), mounted(spec));
+    for (key, claim) in &mut claims {
+        claim.is_new = old.get(key).is_none_or(|old| claim.is_written && !old.is_written);
+    }
+    claims
+}
+
+fn mounted(spec: &AppSpec) -> Claims<'_> {
+    let mut claims = Claims::new();
+    for service in spec.services.values() {
+        for mount in &service.mounts {
+            let Some((key, kind)) = data_of(spec, service, mount) else { continue };
+            let volume = mount.volume().and_then(|name| spec.volumes.get(name));
+            let must_exist = volume.is_some_and(|volume| volume.external)
+                || mount.options.iter().any(|option| option == "nocreate")
+                || (kind == DataKind::HostPath && is_socket_or_device(&key));
+            let claim = claims.entry(key).or_insert_with(|| Claim {
+                kind,
+                services: Vec::new(),
+                pinned: Vec::new(),
+                is_written: false,
+                must_exist: false,
+                is_new: true,
+            });
+            let is_written = kind == DataKind::ProjectPath || mount.is_local_data();
+            claim.services.push(service);
+            if service.replicas != Replicas::Global && (is_written || kind != DataKind::HostPath) {
+                claim.pinned.push(service);
+            }
+            claim.is_written |= is_written;
+            claim.must_exist |= must_exist;
+        }
+    }
+    claims
+}
+
+fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(String, DataKind)> {
+    match &mount.source {
+        MountSource::Volume { name, .. } if !name.is_empty() => {
+            let kind =
+                if is_container(service) { DataKind::DockerVolume } else { DataKind::FolderVolume };
+            Some((volume_name(spec, name), kind))
+        }
+        MountSource::HostPath { path } => Some((path.clone(), DataKind::HostPath)),
+        MountSource::Project { path, .. } if !mount.read_only => {
+            Some((path.clone(), DataKind::ProjectPath))
+        }
+        _ => None,
+    }
+}
+
+fn is_container(service: &ServiceSpec) -> bool {
+    service.runtime != Runtime::Process
+}
+
+/// A folder in its place would keep the real one from appearing.
+fn is_socket_or_device(path: &str) -> bool {
+    let is_of_kernel = ["/dev/", "/proc/", "/sys/"].iter().any(|prefix| path.starts_with(prefix));
+    (is_of_kernel && !path.starts_with("/dev/shm/"))
+        || matches!(path.rsplit(['.', '_']).next(), Some("sock" | "socket"))
+}
+
+/// The first member of each computer.
+fn one_per_computer<'a>(
+    members: impl IntoIterator<Item = &'a MemberInventory>,
+) -> Vec<&'a MemberInventory> {
+    let mut distinct: Vec<&MemberInventory> = Vec::new();
+    for member in members {
+        if !distinct.iter().any(|other| other.shares_computer(member)) {
+            distinct.push(member);
+        }
+    }
+    distinct
+}
+
+fn names(members: &[&MemberInventory]) -> String {
+    members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,193 @@
+//! Decides for one volume or path where it is, who lacks it, and whether it may be created.
+
+use raptor_model::NodeId;
+use raptor_model::service::Replicas;
+
+use crate::services::survey::{
+    Claim, ComposeProject, DataKind, DataPlan, EngineState, Found, MemberInventory, Situation,
+    names, one_per_computer,
+};
+
+struct Place<'a> {
+    situation: &'a Situation<'a>,
+    key: &'a str,
+    claim: &'a Claim<'a>,
+    /// The member that a takeover or the record has chosen.
+    fixed: Option<NodeId>,
+    /// The members on which it may be used, and those of them whose answer is missing.
+    possible: Vec<&'a MemberInventory>,
+    silent: Vec<&'a MemberInventory>,
+    /// The most that one of them has.
+    best: Option<Found>,
+}
+
+/// `taken` is the project whose containers this deploy stops.
+pub(super) fn plan(
+    situation: &Situation<'_>,
+    (key, claim): (&str, &Claim<'_>),
+    taken: Option<&ComposeProject>,
+    plan: &mut DataPlan,
+) {
+    let place = Place::new(situation, key, claim);
+    if claim.is_new && !claim.pinned.is_empty() {
+        place.pin(plan);
+    }
+    if claim.kind == DataKind::HostPath {
+        place.record_path(plan);
+    }
+    if claim.is_new && !situation.record.volumes.contains_key(key) {
+        place.check_answers(plan);
+    }
+    // `external` says that others use the volume, too.
+    let is_shared = claim.must_exist && claim.kind == DataKind::DockerVolume;
+    if claim.is_new && claim.is_written && !is_shared {
+        place.check_writers(taken, plan);
+    }
+}
+
+impl<'a> Place<'a> {
+    fn new(situation: &'a Situation<'a>, key: &'a str, claim: &'a Claim<'a>) -> Self {
+        let is_pinned = !claim.pinned.is_empty();
+        let is_taken = situation.in_place.contains(key)
+            || (is_pinned && situation.pending_takeover().is_some());
+        let taken = situation.takeover.filter(|_| is_taken).map(|takeover| takeover.node);
+        let fixed = taken.or(situation.record.volumes.get(key).copied().filter(|_| is_pinned));
+        let is_possible = |member: &&MemberInventory| match fixed {
+            Some(node) => member.node == node,
+            None if is_pinned => claim.pinned.iter().all(|service| member.may_run(service)),
+            None => claim.services.iter().any(|service| member.may_run(service)),
+        };
+        let possible: Vec<&MemberInventory> =
+            situation.members.iter().filter(is_possible).collect();
+        let is_silent = |member: &&MemberInventory| match claim.kind {
+            DataKind::DockerVolume => member.engine() == EngineState::Unknown,
+            _ => member.inventory.is_none(),
+        };
+        let silent = possible.iter().copied().filter(is_silent).collect();
+        let best = possible.iter().filter_map(|member| member.found(key)).max();
+        Self { situation, key, claim, fixed, possible, silent, best }
+    }
+
+    fn pin(&self, plan: &mut DataPlan) {
+        let Self { situation, key, claim, best, .. } = *self;
+        // Any of the members with an empty folder will do.
+        if best.is_none() || (claim.kind == DataKind::HostPath && best == Some(Found::Empty)) {
+            return;
+        }
+        let mut holders = self.possible.clone();
+        holders.retain(|member| member.found(key) == best);
+        let is_in_use = |member: &&MemberInventory| {
+            situation.apps.values().any(|app| app.volumes.get(key) == Some(&member.node))
+        };
+        let is_volume = matches!(claim.kind, DataKind::DockerVolume | DataKind::FolderVolume);
+        if is_volume && holders.iter().any(is_in_use) {
+            // Apps that share a volume mean the same one.
+            holders.retain(is_in_use);
+        }
+        if matches!(claim.kind, DataKind::DockerVolume | DataKind::HostPath) {
+            holders = one_per_computer(holders);
+        }
+        let Some(holder) = holders.first() else { return };
+        if holders.len() > 1 && best == Some(Found::Data) {
+            let or = if is_volume { "" } else { ", or add `:ro` if it is only read" };
+            let holders = names(&holders);
+            return plan.refusals.push(format!(
+                "{key} is on several members ({holders}): choose one with `x-machines: [NAME]`{or}"
+            ));
+        }
+        plan.volumes.insert(key.to_owned(), holder.node);
+        let is_left_by_compose = self.fixed.is_none()
+            && !claim.must_exist
+            && holder.inventory.as_ref().is_some_and(|it| it.compose_volumes.contains(key));
+        if is_left_by_compose {
+            plan.findings.push(format!(
+                "uses {key} on {}, which Compose has made. Without Compose's containers, raptor does not \
+                 find their `./` folders and unnamed volumes",
+                holder.name
+            ));
+            plan.question.get_or_insert_with(|| "use the volumes that Compose has left".to_owned());
+        } else {
+            plan.findings.push(format!("uses {key} on {}", holder.name));
+        }
+    }
+
+    fn record_path(&self, plan: &mut DataPlan) {
+        let Self { situation, key, claim, best, .. } = *self;
+        let mut path = situation.record.host_paths.get(key).cloned().unwrap_or_default();
+        // Each task of a global service has its own, also on a member that joins later.
+        let is_global = claim.services.iter().any(|service| service.replicas == Replicas::Global);
+        let stays_new = path.is_new && (is_global || best < Some(Found::Data));
+        // What the app has had and is gone now is never replaced by an empty folder.
+        let is_unused = claim.is_new && !situation.record.volumes.contains_key(key);
+        let is_nowhere = best.is_none() && self.silent.is_empty() && !self.possible.is_empty();
+        path.is_new = !claim.must_exist && (stays_new || (is_unused && is_nowhere));
+
+        let is_in_place = situation.in_place.contains(key);
+        let chosen = self.fixed.or(situation.pending_takeover().map(|takeover| takeover.node));
+        let lacks = |member: &&MemberInventory| {
+            let lacked = path.lacking.contains(&member.node);
+            // An empty folder may be where a disk is not mounted. It drives no running task away.
+            let needs_data = !is_global && (claim.is_new || lacked);
+            let needed = if needs_data { best } else { best.min(Some(Found::Empty)) };
+            let is_lacking =
+                if member.inventory.is_some() { member.found(key) < needed } else { lacked };
+            chosen != Some(member.node) && (is_in_place || (is_lacking && !path.is_new))
+        };
+        let lacking = situation.members.iter().filter(lacks).map(|member| member.node).collect();
+        path.lacking = lacking;
+        if let Some(node) = self.fixed.filter(|_| is_in_place) {
+            plan.volumes.insert(key.to_owned(), node);
+        }
+        if claim.is_new && path.is_new {
+            plan.findings.push(format!("creates the empty folder {key}"));
+            let inner = key.strip_prefix(situation.folder).filter(|inner| inner.starts_with('/'));
+            plan.warnings.extend(inner.filter(|_| !is_in_place).map(|inner| {
+                format!("{key} starts empty: an absolute path is the member's; `.{inner}` sends your files")
+            }));
+        }
+        plan.host_paths.insert(key.to_owned(), path);
+    }
+
+    /// Says what is uncertain about data that the app uses for the first time.
+    fn check_answers(&self, plan: &mut DataPlan) {
+        let Self { situation, key, claim, best, .. } = *self;
+        let (is_path, silent) = (claim.kind == DataKind::HostPath, names(&self.silent));
+        let enough = if claim.is_written { Found::Data } else { Found::Empty };
+        if !silent.is_empty() && is_path && best < Some(enough) {
+            plan.refusals.push(format!(
+                "{key} may be on {silent}, which does not answer: bring it back, or choose others with \
+                 `x-machines: [NAME]`"
+            ));
+        } else if !silent.is_empty() && !claim.pinned.is_empty() {
+            plan.warnings.push(format!("{key} may also be on {silent}, which does not answer"));
+        } else if is_path && claim.must_exist && best.is_none() && !self.possible.is_empty() {
+            let possible = names(&self.possible);
+            plan.refusals.push(format!(
+                "{key} is not on {possible}, and raptor does not create it: correct the path, or create it"
+            ));
+        }
+        let holders =
+            situation.members.iter().filter(|member| member.found(key) == Some(Found::Data));
+        let holders = names(&one_per_computer(holders));
+        if !claim.pinned.is_empty() && best < Some(Found::Data) && !holders.is_empty() {
+            plan.warnings.push(format!(
+                "{key} starts without the data on {holders}, where its services may not run"
+            ));
+        }
+    }
+
+    fn check_writers(&self, taken: Option<&ComposeProject>, plan: &mut DataPlan) {
+        let (key, stopped) = (self.key, taken.map_or(&[][..], |project| &project.containers));
+        for member in one_per_computer(self.possible.iter().copied()) {
+            let writers = member.inventory.iter().flat_map(|inventory| &inventory.writers);
+            for writer in writers.filter(|writer| writer.writes(key)) {
+                if stopped.iter().all(|container| container.id != writer.id) {
+                    plan.refusals.push(format!(
+                        "the container {} on {} writes {key}: stop it, or add `:ro` if the app only reads",
+                        writer.name, member.name
+                    ));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Decides whether a Compose project is this app, and how the app uses its data in place.
+
+use std::collections::BTreeSet;
+
+use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
+use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec, Takeover, UnnamedVolume};
+
+use crate::services::survey::{
+    Claims, ComposeProject, Container, ContainerMount, DataKind, DataPlan, EngineState,
+    MemberInventory, Situation, data_of, is_container, names, one_per_computer,
+};
+
+/// Docker names an anonymous volume with so many hexadecimal digits.
+const ANONYMOUS_DIGITS: usize = 64;
+
+/// The takeover that a deploy of `spec` begins or continues. The error is a refusal.
+pub fn find_takeover(
+    spec: &AppSpec,
+    record: &AppRecord,
+    members: &[MemberInventory],
+) -> Result<Option<Takeover>, String> {
+    if record.last_good.is_some() {
+        return Ok(record.takeover.clone());
+    }
+    let is_possible =
+        |member: &&MemberInventory| spec.services.values().any(|it| member.may_run(it));
+    let mut found: Vec<(&MemberInventory, &ComposeProject)> = Vec::new();
+    for member in members.iter().filter(is_possible) {
+        let projects = member.projects().iter().filter(|project| is_this_app(spec, project));
+        found.extend(projects.map(|project| (member, project)));
+    }
+    if found.iter().any(|(_, project)| project.is_same_folder) {
+        found.retain(|(_, project)| project.is_same_folder);
+    }
+    // Of the members on one computer, the one that has stopped the containers knows how they were.
+    let earlier = record.takeover.as_ref().map(|takeover| takeover.node);
+    found.sort_by_key(|(member, project)| {
+        let fits = spec.services.values().all(|service| member.may_run(service));
+        (earlier != Some(member.node), !project.was_taken_over, !fits)
+    });
+    let Some(&(member, project)) = found.first() else { return Ok(record.takeover.clone()) };
+    let rival =
+        found.iter().find(|(other, its)| !member.shares_computer(other) || !is_same(project, its));
+    if let Some((other, its)) = rival {
+        return Err(format!(
+            "two Compose projects may be this app: {} in {} on {}, and {} in {} on {}. Deploy in the \
+             folder of one, or choose its member with `x-machines: [NAME]`",
+            project.name, project.folder, member.name, its.name, its.folder, other.name
+        ));
+    }
+    let (name, folder) = (project.name.clone(), project.folder.clone());
+    Ok(Some(Takeover { node: member.node, project: name, folder }))
+}
+
+fn is_same(one: &ComposeProject, other: &ComposeProject) -> bool {
+    one.name == other.name && one.folder == other.folder
+}
+
+fn is_this_app(spec: &AppSpec, project: &ComposeProject) -> bool {
+    let ComposeProject { is_same_folder, has_same_file, was_taken_over, .. } = *project;
+    if project.name != spec.name {
+        // One folder may hold the files of several apps.
+        return was_taken_over || (is_same_folder && has_same_file);
+    }
+    let is_alike = |container: &Container| {
+        let service = spec.services.get(&container.service);
+        service.is_some_and(|service| is_like(container, service))
+    };
+    was_taken_over || is_same_folder || has_same_file || project.containers.iter().all(is_alike)
+}
+
+fn is_like(container: &Container, service: &ServiceSpec) -> bool {
+    let Runtime::Docker { image, .. } = &service.runtime else { return false };
+    let [ours, theirs] = [image, &container.image].map(|image| ImageReference::parse(image));
+    let mut needed = service.mounts.iter().filter(|mount| {
+        !matches!(mount.source, MountSource::Tmpfs { .. } | MountSource::Inline { .. })
+    });
+    // The image adds anonymous volumes, and secrets are mounts that are only read.
+    let mut written = container.mounts.iter().filter(|it| it.is_written && !is_anonymous(it));
+    ours.familiar_repository() == theirs.familiar_repository()
+        && needed.all(|mount| container.mounts.iter().any(|it| it.target == mount.target))
+        && written.all(|it| service.mounts.iter().any(|mount| mount.target == it.target))
+}
+
+fn is_anonymous(mount: &ContainerMount) -> bool {
+    let name = &mount.source;
+    name.len() == ANONYMOUS_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Makes `spec` mount the volumes and the written paths of the Compose project. `is_here` says whether the
+/// person has a path of the project folder. Returns the absolute paths that take the place of such paths.
+pub fn use_in_place(
+    spec: &mut AppSpec,
+    record: &AppRecord,
+    takeover: &Takeover,
+    is_here: &dyn Fn(&str) -> bool,
+) -> BTreeSet<String> {
+    if takeover.project != spec.name {
+        for (key, volume) in &mut spec.volumes {
+            volume.name.get_or_insert_with(|| format!("{}_{key}", takeover.project));
+        }
+    }
+    // What was written once stays where it is.
+    let mut written: Vec<String> = record.volumes.keys().cloned().collect();
+    let containers = spec.services.values().filter(|service| is_container(service));
+    for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
+        match &mount.source {
+            MountSource::Project { path, .. } => written.push(join(&takeover.folder, path)),
+            MountSource::HostPath { path } => written.push(path.clone()),
+            _ => {}
+        }
+    }
+    written.retain(|path| path.starts_with('/') && path != "/");
+    let mut in_place = BTreeSet::new();
+    let containers = spec.services.values_mut().filter(|service| is_container(service));
+    for mount in containers.flat_map(|service| &mut service.mounts) {
+        let MountSource::Project { path, .. } = &mount.source else { continue };
+        let absolute = join(&takeover.folder, path);
+        if !is_here(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
+            in_place.insert(absolute.clone());
+            mount.source = MountSource::HostPath { path: absolute };
+        }
+    }
+    in_place
+}
+
+/// As Compose does it: `..` does not follow links.
+fn join(folder: &str, path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in folder.split('/').chain(path.split('/')) {
+        match part {
+            "" | "." => {}
+            ".." => parts.truncate(parts.len().saturating_sub(1)),
+            part => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
+/// Plans a takeover that is not accepted yet. Returns its project, if the member has it.
+pub(super) fn plan<'a>(
+    situation: &Situation<'a>,
+    takeover: &Takeover,
+    plan: &mut DataPlan,
+) -> Option<&'a ComposeProject> {
+    let Takeover { node, project: name, folder } = takeover;
+    let member = situation.members.iter().find(|member| member.node == *node);
+    let Some(member) = member.filter(|member| member.engine() != EngineState::Unknown) else {
+        let place = member.map_or("a member that has left", |member| member.name.as_str());
+        plan.refusals.push(format!(
+            "the Compose project {name} is on {place}, whose Docker engine does not answer: bring it back"
+        ));
+        return None;
+    };
+    let place = &member.name;
+    plan.takeover = Some(takeover.clone());
+    plan.question = Some(format!("take over the Compose project {name} on {place}"));
+    plan.findings.push(format!("takes over the Compose project {name} in {folder} on {place}"));
+    for (service, spec) in &situation.spec.services {
+        if spec.replicas != Replicas::Global && !member.may_run(spec) {
+            plan.refusals.push(format!(
+                "{service} may not run on {place}, where a takeover starts all services: allow it for \
+                 this deploy"
+            ));
+        }
+    }
+    let project = member.projects().iter().find(|it| it.name == *name && it.folder == *folder)?;
+    for container in &project.containers {
+        let verb = if container.is_running { "stops" } else { "leaves stopped" };
+        plan.findings.push(format!("{verb} the container {}", container.name));
+        if container.is_running && !situation.spec.services.contains_key(&container.service) {
+            plan.refusals.push(format!(
+                "Compose runs {} on {place}, and this deploy has no service {}: add it or its \
+                 `--profile`, or stop the container",
+                container.name, container.service
+            ));
+        }
+        keep_data(situation.spec, (member, project), container, plan);
+    }
+    Some(project)
+}
+
+/// Makes sure that the service finds all that its container has written.
+fn keep_data(
+    spec: &AppSpec,
+    (member, project): (&MemberInventory, &ComposeProject),
+    container: &Container,
+    plan: &mut DataPlan,
+) {
+    let (name, service) = (&container.service, spec.services.get(&container.service));
+    // Compose's numbers may have gaps.
+    let before =
+        project.containers.iter().filter(|it| it.service == *name && it.number < container.number);
+    let is_global = service.is_some_and(|service| service.replicas == Replicas::Global);
+    let slot = if is_global { 0 } else { u32::try_from(before.count() + 1).unwrap_or(u32::MAX) };
+    for mount in container.mounts.iter().filter(|mount| mount.is_written) {
+        let ContainerMount { source, target, .. } = mount;
+        let ours = service.and_then(|service| {
+            data_of(spec, service, service.mounts.iter().find(|it| it.target == *target)?)
+        });
+        let ours = ours.map(|(key, _)| key);
+        // With `volumes_from`, two containers have the same one.
+        if ours.is_none() && is_anonymous(mount) && !plan.unnamed_volumes.contains_key(source) {
+            let volume = UnnamedVolume { service: name.clone(), slot, target: target.clone() };
+            plan.unnamed_volumes.insert(source.clone(), volume);
+            plan.volumes.extend((!is_global).then(|| (source.clone(), member.node)));
+            plan.findings
+                .push(format!("uses the unnamed volume at {target} of {}", container.name));
+        } else if service.is_some() && ours.as_ref() != Some(source) {
+            plan.refusals.push(format!(
+                "{} on {} writes {source} at {target}, where {name} would get {}: mount the same in the \
+                 file, or remove that container if its data does not matter",
+                container.name,
+                member.name,
+                ours.as_deref().unwrap_or("nothing of it")
+            ));
+        }
+    }
+}
+
+/// Finds the projects that have only the name in common with the app.
+pub(super) fn check_namesakes(
+    situation: &Situation<'_>,
+    taken: Option<&ComposeProject>,
+    claims: &Claims<'_>,
+    plan: &mut DataPlan,
+) {
+    let app = &situation.spec.name;
+    let node = situation.takeover.map(|takeover| takeover.node);
+    let own = situation.members.iter().find(|member| Some(member.node) == node);
+    for member in one_per_computer(situation.members) {
+        let is_own = own.is_some_and(|own| own.shares_computer(member));
+        let sharers: Vec<&MemberInventory> =
+            situation.members.iter().filter(|other| other.shares_computer(member)).collect();
+        let collides = |mount: &&ContainerMount| {
+            let claim = claims.get(&mount.source);
+            let claim =
+                claim.filter(|claim| claim.kind == DataKind::DockerVolume && !claim.must_exist);
+            let mut services = claim.into_iter().flat_map(|claim| &claim.services);
+            (own.is_none() || is_own) && services.any(|it| sharers.iter().any(|on| on.may_run(it)))
+        };
+        for project in member.projects().iter().filter(|project| project.name == *app) {
+            if is_own && taken.is_some_and(|taken| is_same(taken, project)) {
+                continue;
+            }
+            let other = format!(
+                "the Compose project {app} in {} on {} is not taken over",
+                project.folder,
+                names(&sharers)
+            );
+            match project.containers.iter().flat_map(|it| &it.mounts).find(collides) {
+                Some(mount) => plan.refusals.push(format!(
+                    "{other}: it has only the name in common with this app, and both would use the volume \
+                     {}. Choose another name with `--app NAME`, or deploy that project's own file",
+                    mount.source
+                )),
+                None => plan.warnings.push(other),
+            }
+        }
+    }
+}

@@ -1,0 +1,350 @@
+use raptor_model::identity::testing::key;
+use raptor_model::service::{PullPolicy, VolumeSpec};
+
+use super::*;
+
+const DATA: Found = Found::Data;
+
+/// An app `shop` on the members `m1`, `m2` and `m3`, each on a computer of its own.
+struct Case {
+    spec: AppSpec,
+    record: AppRecord,
+    apps: AppRecords,
+    members: Vec<MemberInventory>,
+}
+
+fn node(number: u64) -> NodeId {
+    key(number).node_id()
+}
+
+/// `SOURCE:TARGET[:OPTION]`.
+fn mount(text: &str) -> Mount {
+    let parts: Vec<&str> = text.split(':').collect();
+    let path = parts[0].to_owned();
+    let source = match path.chars().next() {
+        Some('/') => MountSource::HostPath { path },
+        Some('.') => MountSource::Project { path, digest: String::new(), is_written: false },
+        _ => MountSource::Volume { name: path, subpath: None },
+    };
+    let options = parts[2..].iter().map(|option| (*option).to_owned()).collect();
+    Mount { target: parts[1].to_owned(), source, read_only: parts.contains(&"ro"), options }
+}
+
+/// A running container of the service `db`, which writes each `SOURCE:TARGET`.
+fn container(name: &str, mounts: &[&str]) -> Container {
+    let mounts = mounts.iter().map(|text| {
+        let (source, target) = text.split_once(':').unwrap();
+        ContainerMount { source: source.to_owned(), target: target.to_owned(), is_written: true }
+    });
+    Container {
+        id: name.to_owned(),
+        name: name.to_owned(),
+        image: "docker.io/library/postgres:16".to_owned(),
+        is_running: true,
+        service: "db".to_owned(),
+        number: 1,
+        mounts: mounts.collect(),
+    }
+}
+
+impl Case {
+    /// With the service `db`.
+    fn new(mounts: &[&str]) -> Self {
+        let db = ServiceSpec {
+            runtime: Runtime::Docker { image: "postgres:17".to_owned(), pull: PullPolicy::Missing },
+            mounts: mounts.iter().copied().map(mount).collect(),
+            ..ServiceSpec::default()
+        };
+        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        for name in db.mounts.iter().filter_map(Mount::volume) {
+            spec.volumes.insert(name.to_owned(), VolumeSpec::default());
+        }
+        spec.services.insert("db".to_owned(), db);
+        let member = |number: u64| MemberInventory {
+            node: node(number),
+            name: format!("m{number}").parse().unwrap(),
+            labels: Labels::new(),
+            inventory: Some(Inventory {
+                computer: number.to_string(),
+                engine: EngineState::Answered,
+                ..Inventory::default()
+            }),
+        };
+        let members = (1..=3).map(member).collect();
+        Self { spec, record: AppRecord::default(), apps: AppRecords::new(), members }
+    }
+
+    fn on(&mut self, number: usize) -> &mut Inventory {
+        self.members[number - 1].inventory.as_mut().unwrap()
+    }
+
+    fn has(mut self, number: usize, key: &str, found: Found) -> Self {
+        self.on(number).found.insert(key.to_owned(), found);
+        self
+    }
+
+    fn db(&mut self) -> &mut ServiceSpec {
+        self.spec.services.get_mut("db").unwrap()
+    }
+
+    /// Gives `m2` a project in `/srv/shop` with one container.
+    fn compose(&mut self, name: &str, mounts: &[&str]) -> &mut ComposeProject {
+        let (db, inventory) = (container("shop-db-1", mounts), self.on(2));
+        inventory.found.extend(db.mounts.iter().map(|mount| (mount.source.clone(), DATA)));
+        inventory.writers.push(db.clone());
+        inventory.projects.push(ComposeProject {
+            name: name.to_owned(),
+            folder: "/srv/shop".to_owned(),
+            containers: vec![db],
+            ..ComposeProject::default()
+        });
+        inventory.projects.last_mut().unwrap()
+    }
+
+    /// The person has all paths but `./certs`.
+    fn deploy(&self) -> (AppSpec, DataPlan) {
+        let (mut spec, record) = (self.spec.clone(), &self.record);
+        let takeover = find_takeover(&spec, record, &self.members).unwrap();
+        let mut in_place = BTreeSet::new();
+        if let Some(takeover) = &takeover {
+            in_place = use_in_place(&mut spec, record, takeover, &|path| path != "./certs");
+        }
+        let plan = plan_data(&Situation {
+            spec: &spec,
+            record,
+            apps: &self.apps,
+            members: &self.members,
+            takeover: takeover.as_ref(),
+            in_place: &in_place,
+            folder: "/home/me/shop",
+        });
+        (spec, plan)
+    }
+
+    #[track_caller]
+    fn plan(&self) -> DataPlan {
+        let plan = self.deploy().1;
+        assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
+        plan
+    }
+
+    #[track_caller]
+    fn assert_refused(&self, part: &str) {
+        assert_has(&self.deploy().1.refusals, part);
+    }
+
+    /// Makes the deploy the last good one.
+    fn accept(&mut self) {
+        let (spec, plan) = self.deploy();
+        self.record.revisions.insert(spec.revision(), spec.to_canonical_json().into());
+        self.record.last_good = Some(spec.revision());
+        self.record.volumes.extend(plan.volumes);
+        (self.record.host_paths, self.record.takeover) = (plan.host_paths, plan.takeover);
+    }
+}
+
+#[track_caller]
+fn assert_has(lines: &[String], part: &str) {
+    assert!(lines.iter().any(|line| line.contains(part)), "no {part:?} in {lines:?}");
+}
+
+#[test]
+fn app_starts_where_its_volumes_and_written_paths_are() {
+    for (mount, key) in
+        [("db:/db", "shop_db"), ("/srv/pics:/db", "/srv/pics"), ("./data:/db", "./data")]
+    {
+        let case = Case::new(&[mount]).has(1, key, Found::Empty).has(2, key, DATA);
+        let plan = case.plan();
+        assert_eq!((plan.volumes[key], plan.question), (node(2), None));
+        let mut case = case.has(3, key, DATA);
+        case.assert_refused("is on several members (m2, m3): choose one with `x-machines");
+        case.db().placement.members = ["m3".to_owned()].into();
+        assert_eq!(case.plan().volumes[key], node(3));
+        case.db().placement.members = ["m1".to_owned()].into();
+        assert_has(&case.plan().warnings, "starts without the data on m2, m3");
+    }
+}
+
+#[test]
+fn members_of_one_computer_have_one_volume_and_another_app_decides_whose() {
+    let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
+    case.on(2).computer = 1.to_string();
+    assert_eq!(case.plan().volumes["shop_db"], node(1));
+    case.apps.entry("other".to_owned()).or_default().volumes.insert("shop_db".to_owned(), node(2));
+    assert_eq!(case.plan().volumes["shop_db"], node(2));
+}
+
+#[test]
+fn volume_that_compose_has_left_needs_a_yes() {
+    let mut case = Case::new(&["db:/db"]).has(2, "shop_db", DATA);
+    case.on(2).compose_volumes.insert("shop_db".to_owned());
+    let plan = case.plan();
+    assert_eq!(
+        (plan.volumes["shop_db"], plan.question.is_some(), plan.takeover),
+        (node(2), true, None)
+    );
+}
+
+#[test]
+fn read_only_path_keeps_tasks_off_the_members_that_lack_it() {
+    let path = "/srv/media";
+    let mut case = Case::new(&["/srv/media:/m:ro"]).has(1, path, DATA).has(2, path, Found::Empty);
+    let plan = case.plan();
+    assert!(plan.volumes.is_empty() && !plan.host_paths[path].is_new);
+    assert_eq!(plan.host_paths[path].lacking, [node(2), node(3)].into());
+    case.accept();
+    assert!(!Survey::new(&case.spec, &case.record).is_needed);
+    case.members[2].inventory = None;
+    assert_eq!(case.has(2, path, DATA).plan().host_paths[path].lacking, [node(3)].into());
+}
+
+#[test]
+fn path_is_created_only_if_all_possible_members_say_that_they_lack_it() {
+    let mut case = Case::new(&["/opt/new:/data", "db:/db"]);
+    assert!(case.plan().host_paths["/opt/new"].is_new);
+    case.members[2].inventory = None;
+    case.assert_refused("/opt/new may be on m3, which does not answer");
+    assert_has(&case.deploy().1.warnings, "shop_db may also be on m3");
+    case.db().placement.members = ["m1".to_owned()].into();
+    assert!(case.plan().host_paths["/opt/new"].is_new);
+}
+
+#[test]
+fn silent_engine_is_not_one_without_volumes() {
+    let mut case = Case::new(&["db:/db"]);
+    case.on(2).engine = EngineState::Unknown;
+    case.on(3).engine = EngineState::NotInstalled;
+    assert_eq!(case.plan().warnings, ["shop_db may also be on m2, which does not answer"]);
+}
+
+#[test]
+fn path_that_has_had_data_is_never_new_again() {
+    let path = "/opt/new";
+    let mut case = Case::new(&["/opt/new:/data"]);
+    case.accept();
+    case.record.volumes.insert(path.to_owned(), node(1));
+    assert!(case.plan().host_paths[path].is_new);
+    let mut case = case.has(1, path, DATA);
+    case.accept();
+    case.on(1).found.clear();
+    assert!(!case.plan().host_paths[path].is_new);
+}
+
+#[test]
+fn global_service_has_its_own_path_on_each_member() {
+    let mut case = Case::new(&["/opt/new:/data"]);
+    case.db().replicas = Replicas::Global;
+    case.accept();
+    let plan = case.has(1, "/opt/new", DATA).has(2, "/opt/new", DATA).plan();
+    assert!(plan.volumes.is_empty() && plan.host_paths["/opt/new"].is_new);
+}
+
+#[test]
+fn sockets_devices_and_nocreate_paths_are_never_created() {
+    for mount in ["/var/run/docker.sock:/s", "/dev/ttyUSB0:/d", "/srv/a:/a:nocreate"] {
+        Case::new(&[mount]).assert_refused("raptor does not create it");
+    }
+    let socket = "/var/run/docker.sock";
+    let plan =
+        Case::new(&["/var/run/docker.sock:/s"]).has(1, socket, DATA).has(2, socket, DATA).plan();
+    assert_eq!(plan.host_paths[socket].lacking, [node(3)].into());
+}
+
+#[test]
+fn absolute_path_in_the_project_folder_gets_a_warning() {
+    assert_has(&Case::new(&["/home/me/shop/data:/d"]).plan().warnings, "`./data` sends your files");
+    assert!(Case::new(&["/home/me/shop2:/d"]).plan().warnings.is_empty());
+}
+
+#[test]
+fn foreign_writer_stops_only_a_new_claim_that_is_not_external() {
+    let mut case = Case::new(&["/srv/a/b:/b"]);
+    case.on(2).writers.push(container("monitor", &["/:/host"]));
+    case.plan();
+    case.on(2).writers.push(container("backup", &["/srv/a:/a"]));
+    case.assert_refused("the container backup on m2 writes /srv/a/b");
+    case.accept();
+    case.plan();
+
+    let mut case = Case::new(&["db:/db"]).has(2, "shop_db", DATA);
+    case.on(2).writers.push(container("old", &["shop_db:/x"]));
+    case.assert_refused("the container old on m2 writes shop_db");
+    case.spec.volumes.get_mut("db").unwrap().external = true;
+    case.plan();
+}
+
+#[test]
+fn takeover_needs_more_than_the_name() {
+    let changes: [fn(&mut ComposeProject); 4] = [
+        |project| project.is_same_folder = true,
+        |project| project.has_same_file = true,
+        |project| project.was_taken_over = true,
+        |project| "postgres:15".clone_into(&mut project.containers[0].image),
+    ];
+    for change in changes {
+        let mut case = Case::new(&["db:/db"]);
+        "mysql".clone_into(&mut case.compose("shop", &["shop_db:/db"]).containers[0].image);
+        case.assert_refused("Choose another name with `--app NAME`");
+        change(&mut case.on(2).projects[0]);
+        let plan = case.plan();
+        assert_eq!((plan.takeover.unwrap().node, plan.volumes["shop_db"]), (node(2), node(2)));
+        assert!(plan.question.is_some() && plan.warnings.is_empty());
+    }
+    let mut case = Case::new(&["db:/db"]);
+    case.compose("shop", &["shop_other:/other"]);
+    assert_eq!(
+        case.plan().warnings,
+        ["the Compose project shop in /srv/shop on m2 is not taken over"]
+    );
+}
+
+#[test]
+fn written_and_missing_paths_stay_in_the_folder_of_compose() {
+    let mounts = ["../data:/d", "../data/a:/a:ro", "./certs:/c:ro", "./site:/s:ro"];
+    let mut case = Case::new(&mounts);
+    case.compose("shop", &["/srv/data:/d"]).has_same_file = true;
+    for _ in ["the takeover", "a later deploy"] {
+        let (spec, plan) = case.deploy();
+        let expected = ["/srv/data:/d", "/srv/data/a:/a:ro", "/srv/shop/certs:/c:ro", mounts[3]];
+        assert_eq!(spec.services["db"].mounts, expected.map(mount));
+        assert_eq!(plan.volumes["/srv/data"], node(2));
+        assert_eq!(plan.host_paths["/srv/shop/certs"].lacking, [node(1), node(3)].into());
+        assert_eq!(plan.question.is_some(), case.record.last_good.is_none());
+        assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
+        case.accept();
+    }
+}
+
+#[test]
+fn project_of_another_name_keeps_its_named_and_anonymous_volumes() {
+    let (mut case, anonymous) = (Case::new(&["db:/db"]), "a".repeat(64));
+    let project = case.compose("prod", &["prod_db:/db", format!("{anonymous}:/var/x").as_str()]);
+    (project.is_same_folder, project.containers[0].number) = (true, 2);
+    assert_eq!(case.plan().takeover, None);
+    case.on(2).projects[0].has_same_file = true;
+    let plan = case.plan();
+    assert_eq!((plan.volumes["prod_db"], plan.volumes[&anonymous]), (node(2), node(2)));
+    let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/x".to_owned() };
+    assert_eq!(plan.unnamed_volumes[&anonymous], volume);
+}
+
+#[test]
+fn takeover_that_would_hide_data_or_drop_a_service_is_refused() {
+    let mut case = Case::new(&["db:/db"]);
+    case.compose("shop", &["/mnt/db:/db"]).is_same_folder = true;
+    case.assert_refused("shop-db-1 on m2 writes /mnt/db at /db, where db would get shop_db");
+    "tools".clone_into(&mut case.on(2).projects[0].containers[0].service);
+    case.assert_refused("this deploy has no service tools");
+}
+
+#[test]
+fn project_on_two_computers_needs_a_choice() {
+    let mut case = Case::new(&[]);
+    let project = case.compose("shop", &[]).clone();
+    case.on(3).projects.push(project);
+    let find = |case: &Case| find_takeover(&case.spec, &case.record, &case.members);
+    assert!(find(&case).unwrap_err().contains("two Compose projects"));
+    case.on(3).computer = 2.to_string();
+    assert_eq!(find(&case).unwrap().unwrap().node, node(2));
+    assert!(case.plan().warnings.is_empty());
+}

@@ -1,0 +1,185 @@
+//! An app that Compose runs is taken over. Its container is made here, with the labels of Compose 5.5.
+
+use std::fs;
+use std::path::PathBuf;
+
+use crate::e2e::services::Shop;
+use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
+use crate::support::load::get;
+use crate::support::sandbox::CONVERGENCE_LIMIT;
+use crate::support::wait::wait_until;
+
+/// The places at which `web` has data: a named volume, an anonymous one, and `./data`.
+const PLACES: &str = "/db /unnamed /data";
+
+/// A Compose project on the computer of two members.
+struct Project {
+    shop: Shop,
+    name: String,
+    /// The id of Compose's container.
+    container: String,
+}
+
+impl Project {
+    /// Its folder is not the one from which it is deployed.
+    fn start() -> Self {
+        let name = format!("taken{}", std::process::id());
+        let mut project = Self { shop: Shop::new(2), name, container: String::new() };
+        fs::create_dir_all(project.folder().join("data")).unwrap();
+        let (name, folder) = (&project.name, project.folder().display().to_string());
+        let labels = [
+            format!("project={name}"),
+            format!("project.working_dir={folder}"),
+            format!("project.config_files={folder}/compose.yaml"),
+            "service=web".to_owned(),
+            "container-number=1".to_owned(),
+            "oneoff=False".to_owned(),
+        ];
+        let mut words = labels.map(|label| format!("--label=com.docker.compose.{label}")).to_vec();
+        words.extend([
+            format!("--label={LABEL}={}", run_name()),
+            format!("--name={name}-web-1"),
+            format!("--publish={}:8000", project.shop.port),
+            format!("--volume={name}_db:/db"),
+            format!("--volume={folder}/data:/data"),
+            format!(
+                "--volume={}/shop/server.pl:/server.pl:ro",
+                project.shop.sandbox.path().display()
+            ),
+        ]);
+        let image = image();
+        let mut run = vec!["run", "--detach", "--init", "--restart=always", "--volume=/unnamed"];
+        run.extend(words.iter().map(String::as_str));
+        run.extend([
+            "--env=WORD=compose",
+            "--env=BIND=0.0.0.0",
+            &image,
+            "perl",
+            "/server.pl",
+            "8000",
+        ]);
+        project.container = docker(&run);
+        let fill = format!("for place in {PLACES}; do echo kept > $place/file; done");
+        docker(&["exec", &project.container, "sh", "-c", &fill]);
+        project
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.shop.sandbox.path().join("server")
+    }
+
+    fn write(&self, command: &str, mounts: &str) {
+        let text = format!(
+            "name: {}
+services:
+  web:
+    image: {}
+    command: {command}
+    init: true
+    restart: 'no'
+    environment: {{WORD: raptor, BIND: 0.0.0.0}}
+    labels: {{{LABEL}: {}}}
+    ports: ['{}:8000']
+    volumes: ['db:/db', './server.pl:/server.pl:ro', {mounts}]
+volumes: {{db: }}
+",
+            self.name,
+            image(),
+            run_name(),
+            self.shop.port,
+        );
+        self.shop.write("compose.yaml", &text);
+    }
+
+    /// Whether Compose's container runs, and its restart policy.
+    fn state(&self) -> String {
+        let format = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}}";
+        docker(&["inspect", "--format", format, &self.container])
+    }
+
+    fn files(&self, places: &str) -> String {
+        let (web, script) = (
+            format!("{}/web", self.name),
+            format!("for place in {places}; do cat $place/file; done"),
+        );
+        self.shop
+            .sandbox
+            .raptor(["service", "exec", &web, "--", "sh", "-c", &script])
+            .success()
+            .stdout
+    }
+}
+
+impl Drop for Project {
+    fn drop(&mut self) {
+        let _removed = self.shop.sandbox.raptor(["service", "rm", &self.name]).run();
+        let _removed = try_docker(&["rm", "--force", "--volumes", &self.container]);
+        let _removed = try_docker(&["volume", "rm", &format!("{}_db", self.name)]);
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_one() {
+    const SERVE: &str = "perl /server.pl 8000";
+    const MOUNTS: &str = "'/unnamed', './data:/data'";
+    let project = Project::start();
+    let (shop, name) = (&project.shop, project.name.as_str());
+    let data = project.folder().join("data");
+
+    // Only the name is the same.
+    project.write(SERVE, "'./other:/other'");
+    let refused = shop.deploy(&["--yes"]).run().status(1).stderr_contains("--app NAME");
+    refused.stderr_contains(&format!("the container {name}-web-1 on local-"));
+
+    project.write("sh -c 'exit 3'", MOUNTS);
+    let plan = shop.deploy(&["--dry-run"]).success();
+    let plan = plan.stdout_contains(&format!("stops the container {name}-web-1"));
+    plan.stdout_contains(&format!("uses {} on local-", data.display()));
+    shop.deploy(&[]).run().status(1).stderr_contains("needs confirmation");
+    assert_eq!(project.state(), "true always");
+
+    shop.deploy(&["--yes"]).run().status(1).stderr_contains("Compose's containers run again");
+    assert_eq!(project.state(), "true always");
+    let answer = wait_until(CONVERGENCE_LIMIT, "Compose's answer", || get(shop.port));
+    assert!(answer.starts_with("compose "), "{answer}");
+
+    project.write(SERVE, MOUNTS);
+    shop.deploy(&["--yes"]).success().stderr_contains("your files are not sent");
+    assert_eq!(project.state(), "false no");
+    assert!(get(shop.port).unwrap().starts_with("raptor "));
+    assert_eq!(project.files(PLACES), "kept\nkept\nkept\n");
+    shop.deploy(&[]).success().stdout_contains("already deployed");
+
+    // As `docker compose run` does it.
+    let labels = [format!("project={name}"), "oneoff=True".to_owned()];
+    let [of_project, one_off] = labels.map(|label| format!("--label=com.docker.compose.{label}"));
+    let (run, volume) =
+        (format!("--label={LABEL}={}", run_name()), format!("--volume={name}_db:/db"));
+    let beside = docker(&[
+        "run",
+        "--detach",
+        &of_project,
+        &one_off,
+        &run,
+        &volume,
+        &image(),
+        "sleep",
+        "100",
+    ]);
+    wait_until(CONVERGENCE_LIMIT, "the problem in status", || {
+        let status = shop.sandbox.raptor(["status"]).run().stdout;
+        if status.contains("Compose runs beside") { Ok(()) } else { Err(status) }
+    });
+    docker(&["rm", "--force", &beside]);
+
+    // The member remembers the folder when nothing else does.
+    shop.sandbox.raptor(["service", "rm", name]).success();
+    assert_eq!(project.state(), "false no");
+    docker(&["rm", "--volumes", &project.container]);
+    project.write(SERVE, "'./data:/data'");
+    shop.deploy(&["--yes"]).success();
+    assert_eq!(project.files("/db /data"), "kept\nkept\n");
+    shop.sandbox.raptor(["service", "rm", name, "--volumes", "--yes"]).success();
+    assert_eq!(fs::read_to_string(data.join("file")).unwrap(), "kept\n");
+}
