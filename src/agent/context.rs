@@ -67,6 +67,7 @@ pub struct AgentContext {
     images: Images,
     volumes: PathBuf,
     data_guard: DataGuard,
+    services: PathBuf,
     ring: Arc<RingState>,
     pub(crate) presence: Arc<Mutex<Leases>>,
 }
@@ -92,6 +93,7 @@ impl AgentContext {
             images,
             volumes,
             data_guard: DataGuard::new(home),
+            services: home.services_folder(),
             ring,
             presence: Arc::default(),
         }
@@ -136,6 +138,10 @@ impl AgentContext {
 
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
+    }
+
+    pub(crate) fn services_folder(&self) -> &Path {
+        &self.services
     }
 
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {

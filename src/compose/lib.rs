@@ -85,6 +85,10 @@ pub struct Reading {
     pub app: AppSpec,
     /// Its services that have a profile.
     pub behind_profile: BTreeSet<String>,
+    /// The project's folder, an absolute path.
+    pub folder: String,
+    /// Its Compose files.
+    pub files: Vec<String>,
     /// Images to build before the deploy, by service.
     pub builds: BTreeMap<String, Build>,
     /// The bytes that travel with the revision, by their SHA-256.

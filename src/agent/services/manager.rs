@@ -30,6 +30,7 @@ use crate::services::publish::{Publisher, listeners, merge_listeners};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
+use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
 /// How often a runtime that does not answer is asked, if an app needs it.
@@ -48,6 +49,7 @@ pub(super) struct ManagerParts {
     pub(super) preparer: TaskPreparer,
     pub(super) guard: DataGuard,
     pub(super) names: ServiceNames,
+    pub(super) takeovers: Arc<Takeovers>,
 }
 
 pub(super) struct TaskManager {
@@ -94,13 +96,14 @@ struct ManagedTask {
 
 impl TaskManager {
     pub(super) fn new(parts: ManagerParts, local: &LocalTasks) -> Self {
-        let ManagerParts { me, socket, apps, hooks, preparer, guard, names } = parts;
+        let ManagerParts { me, socket, apps, hooks, preparer, guard, names, takeovers } = parts;
         let context = RunnerContext {
             preparer,
             guard,
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
             records: Arc::clone(&apps.records),
+            takeovers,
             wake: Arc::new(Notify::new()),
         };
         let mut runtimes = BTreeMap::new();

@@ -9,6 +9,7 @@ mod boot_marker;
 mod coordinator;
 pub(crate) mod data_guard;
 mod data_records;
+mod foreign_containers;
 mod gateway;
 mod handle;
 mod hooks;
@@ -21,6 +22,8 @@ mod publish;
 mod runner;
 mod runtime_watch;
 mod service_names;
+pub(crate) mod survey;
+mod takeover;
 mod task_spec;
 #[cfg(test)]
 mod testing;
@@ -50,6 +53,7 @@ use crate::services::hooks::{AppHooks, run_hooks};
 use crate::services::logs::PreviousLogs;
 use crate::services::manager::{ManagerParts, TaskManager};
 use crate::services::service_names::ServiceNames;
+use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
 pub(crate) use gateway::start_gateway;
@@ -123,7 +127,10 @@ impl AppController {
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
+        let link = Arc::new(self.context.clone());
+        let takeovers = Takeovers::new(*me, *cluster, home.services_folder(), apps.clone(), link);
         let parts = ManagerParts {
+            takeovers: Arc::clone(&takeovers),
             me: *me,
             socket: home.socket_file(),
             apps: apps.clone(),
@@ -150,7 +157,10 @@ impl AppController {
             gateway,
             previous_logs,
         });
-        TaskManager::new(parts, local).run(queue).await;
+        tokio::join!(
+            TaskManager::new(parts, local).run(queue),
+            takeovers.run(self.context.handle())
+        );
     }
 
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use raptor_api::deploy::{self, DeployOutcome, DeployResult, records};
 use raptor_api::jobs::{Selection, due_jobs, trigger};
-use raptor_api::request::{ListVolumes, PutArtefact};
+use raptor_api::request::PutArtefact;
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
@@ -20,6 +20,7 @@ use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, Progress, Revision, SecretRecord,
     Timestamp,
 };
+use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ServiceChange, Step, changes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::sha256;
@@ -32,6 +33,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::effects::Effects;
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
+use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 use crate::cli::operations::secrets;
@@ -54,6 +56,7 @@ pub struct Deployment {
     jobs: (BTreeSet<String>, Timestamp),
     /// True if `writes` change nothing but who wanted the revision.
     is_same: bool,
+    pub data: DataPlan,
     pub warnings: Vec<String>,
 }
 
@@ -62,6 +65,9 @@ pub struct DeployPlan {
     pub app: String,
     pub revision: Revision,
     pub changes: Vec<ServiceChange>,
+    /// The volumes, folders and containers that it finds on the members.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<String>,
     pub steps: Vec<Step>,
 }
 
@@ -78,6 +84,9 @@ pub struct Deployed {
     pub downtime_seconds: BTreeMap<String, f64>,
     /// After a failure: the jobs, and the services with data, of which a task of the new revision has run.
     pub may_have_written: Vec<String>,
+    /// After a failed takeover: whether Compose's containers were seen to run again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_compose_back: Option<bool>,
     /// The revision that runs, which is another one after a rollback.
     #[serde(skip)]
     pub running: Revision,
@@ -111,7 +120,8 @@ impl Deployment {
         let started = Instant::now();
         let client = &connection.client;
         let document = client.document().await?;
-        let record = deploy::records(&document).remove(&reading.app.name);
+        let apps = deploy::records(&document);
+        let record = apps.get(&reading.app.name).cloned();
         let old = record.as_ref().and_then(deploy::running_spec);
         let mut writes =
             file_secrets(globals, &connection, &document, record.as_ref(), &mut reading).await?;
@@ -119,7 +129,8 @@ impl Deployment {
             let known = reading.app.services.keys().map(String::as_str);
             CliError::unknown("service", name, known, "the file lists them")
         })?;
-        let mut warnings = Vec::new();
+        let mut data = find_data(&connection, &apps, &reading, &mut spec).await?;
+        let mut warnings = std::mem::take(&mut data.warnings);
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
 
         // Folders of the machine are on the member that the first deploy talked to.
@@ -151,6 +162,7 @@ impl Deployment {
             images,
             jobs: (jobs, by.at),
             is_same,
+            data,
             warnings,
         })
     }
@@ -172,6 +184,7 @@ impl Deployment {
             app: self.spec.name.clone(),
             revision: self.attempt.revision().clone(),
             changes: changes(self.record.as_ref().and_then(deploy::running_spec), &self.spec),
+            data: self.data.findings.clone(),
             steps: Vec::new(),
         }
     }
@@ -187,22 +200,24 @@ impl Deployment {
         Ok(DeployPlan { steps, ..self.summary() })
     }
 
-    /// Finds volumes that are older than the app. Returns the changes for [`Self::perform`], and warnings.
-    pub async fn place_volumes(&self) -> Result<(Vec<DocumentChange>, Vec<String>), CliError> {
-        let unplaced = deploy::unplaced_volumes(self.record.as_ref(), &self.spec);
-        if unplaced.is_empty() {
-            return Ok((Vec::new(), Vec::new()));
+    fn data_changes(&self) -> Vec<DocumentChange> {
+        deploy::data_changes(&self.spec.name, self.record.as_ref(), &self.data)
+    }
+
+    /// Records which members have the app's paths now, for a revision that is deployed already.
+    pub async fn record_data(&self) -> Result<(), CliError> {
+        let changes = self.data_changes();
+        if !changes.is_empty() {
+            let note = format!("record where the data of {} is", self.spec.name);
+            self.connection.client.write(&WriteRequest { note, changes }).await?;
         }
-        let client = &self.connection.client;
-        let (existing, members) = tokio::try_join!(client.call(&ListVolumes), client.members())?;
-        Ok(deploy::place_volumes(&self.spec, &unplaced, &existing, &members))
+        Ok(())
     }
 
     /// Copies files and images to the cluster, writes the revision, and follows it unless `detach` is set.
     pub async fn perform(
         &self,
         globals: &GlobalOptions,
-        volumes: Vec<DocumentChange>,
         detach: bool,
         progress: &dyn Progress,
         interrupt: &Interrupt,
@@ -220,7 +235,8 @@ impl Deployment {
             push_image(globals, client, image, progress).await?;
         }
         let note = format!("deploy {app} {}", self.attempt.revision());
-        let request = WriteRequest { note, changes: [self.writes.clone(), volumes].concat() };
+        let request =
+            WriteRequest { note, changes: [self.writes.clone(), self.data_changes()].concat() };
         let revision = self.attempt.revision();
         let event =
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
@@ -249,6 +265,11 @@ impl Deployment {
         deployed.downtime_seconds = effects.downtime_seconds();
         if is_given_up {
             deployed.may_have_written = effects.writers();
+        }
+        if let Some(takeover) = self.data.takeover.as_ref().filter(|_| is_given_up) {
+            globals.note_for_people("waiting for Compose's containers to run again");
+            deployed.is_compose_back =
+                Some(wait_for_compose(client, app, takeover.node, interrupt).await);
         }
         let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
         if !is_given_up {
@@ -280,6 +301,7 @@ impl Deployment {
             error: error.map(|message| DeployFailure { kind, message, log }),
             downtime_seconds: BTreeMap::new(),
             may_have_written: Vec::new(),
+            is_compose_back: None,
             running,
         }
     }

@@ -8,6 +8,7 @@ pub mod effects;
 pub mod images;
 pub mod jobs;
 mod secret_file;
+mod survey;
 
 use std::str::FromStr;
 

@@ -33,6 +33,7 @@ pub(crate) mod slave_failures;
 mod slow_engine;
 mod systemd;
 mod unnamed_volumes;
+mod takeover;
 mod vagrant;
 
 use std::time::Duration;
