@@ -10,6 +10,8 @@ use raptor_model::{
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
 
+use crate::one_off::CommandOptions;
+
 /// The host in [`ServiceReport::published`] if a port is open on all addresses of the members.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
 
@@ -102,6 +104,9 @@ pub struct CommandRequest {
     pub argv: Vec<String>,
     /// Whether it gets a terminal.
     pub has_terminal: bool,
+    /// Its user, folder and variables.
+    #[serde(default)]
+    pub options: CommandOptions,
 }
 
 /// The answer to a [`CommandRequest`].

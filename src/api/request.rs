@@ -21,6 +21,7 @@ use crate::bans::{
     AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
+use crate::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -118,6 +119,7 @@ routes! {
     GET    "/v1/apps/watch"                   WatchApps => Versioned<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
+    POST   "/v1/apps/{app}/run"               RunRequest => JsonLines<RunUpdate>, UNLIMITED;
     GET    "/v1/apps/{app}/logs"              LogsRequest => JsonLines<LogRecord>, UNLIMITED;
     GET    "/v1/certificates"                 ListCertificates => Vec<CertificateStatus>, QUICK;
     GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, SLOW;
@@ -137,6 +139,8 @@ routes! {
     POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;
     GET    "/v1/apps/member/log"              GetLastLines => Vec<String>, QUICK;
     POST   "/v1/apps/{app}/task-command"      GetOwnCommand => TaskCommand, QUICK;
+    POST   "/v1/runs/place"                   PlaceRun => RunPlace, SLOW;
+    POST   "/v1/runs/own"                     StartRun => JsonLines<RunUpdate>, UNLIMITED;
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;

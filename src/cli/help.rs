@@ -97,6 +97,7 @@ const SYNONYMS: [(&str, &str); 37] = [
     ("doctor", "status"),
     ("drivers", "compute"),
     ("health", "status"),
+    ("history", "service history"),
     ("images", "image"),
     ("info", "status"),
     ("init", "spawn"),
@@ -115,7 +116,6 @@ const SYNONYMS: [(&str, &str); 37] = [
     ("providers", "compute"),
     ("reboot", "agent start"),
     ("recover", "restore"),
-    ("restart", "agent start"),
     ("resume", "agent start"),
     ("revive", "agent start"),
     ("rollback", "service rollback"),
@@ -129,6 +129,23 @@ const SYNONYMS: [(&str, &str); 37] = [
     ("up", "deploy"),
 ];
 
+/// Words for which the name of one command is no answer. They are not meant to be copied as they are.
+const TIPS: [(&str, &str); 7] = [
+    ("compose", "`raptor deploy` is `compose up`; `raptor service --help` has the other commands"),
+    ("config", "what `docker compose config` does is `raptor service config`"),
+    ("down", "`raptor service rm APP` is `compose down`: it removes the app, and its volumes stay"),
+    (
+        "leave",
+        "`raptor evict NODE` takes a member out of the cluster; `raptor evict --help` says more",
+    ),
+    (
+        "restart",
+        "`raptor service restart APP/SERVICE` restarts a service; `raptor agent start`, agents",
+    ),
+    ("rm", "`raptor service rm APP` removes an app; for machines, see `raptor destroy --help`"),
+    ("stop", "`raptor service stop APP/SERVICE` stops a service; `raptor agent stop`, an agent"),
+];
+
 /// Commands that remove something.
 const REMOVING: [&str; 7] = ["clean", "destroy", "evict", "prune", "rm", "revoke", "unset"];
 
@@ -137,6 +154,25 @@ const ALIKE: f64 = 0.8;
 
 /// Replaces clap's suggestions in `error` with better ones, if one of the `words` is an unknown command.
 pub fn improve(error: &mut clap::Error, command: &Command, words: &[OsString]) {
+    // A tip is for the first command: if it is unknown, or an unknown option follows it.
+    let first = words.iter().skip(1).position(|word| {
+        command.find_subcommand(word).is_some() || TIPS.iter().any(|(known, _)| word == known)
+    });
+    if let Some([word, rest @ ..]) = first.and_then(|first| words.get(first + 1..))
+        && let Some((known, tip)) = TIPS.iter().find(|(known, _)| word == known)
+        && match error.get(ContextKind::InvalidSubcommand) {
+            Some(ContextValue::String(unknown)) => unknown == known,
+            _ => {
+                error.kind() == ErrorKind::UnknownArgument
+                    && rest.first().is_some_and(|it| it.as_encoded_bytes().starts_with(b"-"))
+            }
+        }
+    {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*tip).into()]));
+        return;
+    }
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
     };
@@ -279,7 +315,7 @@ mod tests {
     fn unknown_command_suggests_the_intended_one() {
         for (word, meant) in [
             ("ls", "members"),
-            ("restart", "agent start"),
+            ("rollback", "service rollback"),
             ("nodes", "members"),
             ("membres", "members"),
             ("spwan", "spawn"),
@@ -287,6 +323,26 @@ mod tests {
         ] {
             let text = message(&format!("raptor {word}"));
             assert!(text.contains(&format!("'{meant}'")), "{text}");
+        }
+    }
+
+    #[test]
+    fn words_of_compose_users_get_a_tip() {
+        for (words, meant) in [
+            ("down", "service rm APP"),
+            ("-c lab rm shop", "service rm APP"),
+            ("restart web", "service restart"),
+            ("leave", "evict NODE"),
+            ("compose up -d", "deploy"),
+            ("config", "service config"),
+            ("config --services", "service config"),
+        ] {
+            let text = message(&format!("raptor {words}"));
+            assert!(text.contains(&format!("`raptor {meant}")), "{text}");
+            assert!(!text.contains("similar"), "{text}");
+        }
+        for words in ["raptor config get --al", "raptor net rm"] {
+            assert!(!message(words).contains("raptor service"), "{words}");
         }
     }
 

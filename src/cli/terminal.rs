@@ -150,16 +150,19 @@ impl Drop for TerminalModeGuard {
 
 const READ_LENGTH: usize = 16 * 1024;
 
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
+}
+
 /// Opens a session on `node`, and runs it to its end.
 ///
-/// If standard input or standard output is not a terminal, the remote program gets plain pipes: the
-/// request then asks for 0 rows.
+/// Unless it is `interactive`, the remote program gets plain pipes: the request then asks for 0 rows.
 pub async fn run(
     client: &ApiClient,
     node: &str,
     argv: Vec<String>,
+    interactive: bool,
 ) -> Result<ExitStatus, CliError> {
-    let interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     let (rows, columns) = if interactive { size() } else { (0, 0) };
     let term = if interactive { std::env::var("TERM").unwrap_or_default() } else { String::new() };
     let request = TerminalRequest { rows, columns, term, argv };

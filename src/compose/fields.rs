@@ -278,7 +278,7 @@ fn whole(number: f64) -> Option<u64> {
 }
 
 /// The words, and what Compose leaves out: a shell operator ends the command.
-pub(super) fn split_words(text: &str) -> (Vec<String>, &str) {
+pub fn split_words(text: &str) -> (Vec<String>, &str) {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut started = false;

@@ -6,6 +6,7 @@
 //!
 //! It must not do I/O: the caller provides the files, through [`ProjectFiles`].
 
+mod config;
 mod deploy;
 mod dotenv;
 mod engine_options;
@@ -27,9 +28,10 @@ use raptor_model::AppSpec;
 use raptor_model::service::{CarriedFile, FolderOwner};
 use zeroize::Zeroizing;
 
-pub use fields::Finding;
+pub use config::to_yaml;
+pub use fields::{Finding, split_words};
 pub use image_build::Build;
-pub use read::read;
+pub use read::{find_app, read};
 
 /// What to read, and the person's surroundings.
 #[derive(Debug, Clone, Default)]
@@ -47,6 +49,8 @@ pub struct Request {
     pub variables: BTreeMap<String, String>,
     /// Active profiles, besides those in `COMPOSE_PROFILES`.
     pub profiles: BTreeSet<String>,
+    /// Services that the person has named. Their profiles are active, too.
+    pub services: Vec<String>,
 }
 
 /// Access to the person's files. All paths are absolute.
@@ -87,6 +91,8 @@ pub struct Reading {
     pub warnings: Vec<Finding>,
     /// Why the files cannot be deployed. All reasons at once.
     pub refusals: Vec<Finding>,
+    /// All files as one, as `docker compose config` prints it.
+    pub config: serde_json::Value,
 }
 
 /// Where the bytes of a file are that travels with a revision.

@@ -100,7 +100,10 @@ impl<'r> Loader<'r> {
     /// The `name:` of the files, which templates in them may use.
     pub(super) fn name(&mut self, variables: &Variables) -> Option<String> {
         let names = self.request.files.iter().filter_map(|path| {
-            let documents = yaml::parse(&self.files.read(path).ok()??, 0).ok()?;
+            let text = self.files.read(path).ok()??;
+            // A mistake on another line does not make it another app.
+            let line = text.lines().find(|line| line.starts_with("name:")).unwrap_or_default();
+            let documents = yaml::parse(&text, 0).or_else(|_| yaml::parse(line, 0)).ok()?;
             let name = documents.iter().filter_map(|node| node.get("name")?.text()).next_back()?;
             interpolate(name, &|name| variables.get(name).cloned(), &mut Vec::new()).ok()
         });

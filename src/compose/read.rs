@@ -7,10 +7,11 @@ use std::rc::Rc;
 use raptor_model::ServiceSpec;
 use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 
+use crate::dotenv::Variables;
 use crate::fields::{self, Notes};
 use crate::load::{Loader, locate};
 use crate::yaml::{Map, Node, Place};
-use crate::{ProjectFiles, Reading, Request, mounts, resources, service};
+use crate::{ProjectFiles, Reading, Request, config, mounts, resources, service};
 
 /// How to start services that have a profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
@@ -32,16 +33,17 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let request = &locate(request, files);
     let mut loader = Loader::new(files, request);
     let mut variables = loader.variables();
-    let folder = request.folder.rsplit('/').next().unwrap_or_default();
-    let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
-    let named = named.filter(|name| !name.is_empty()).or_else(|| loader.name(&variables));
-    let name = app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(folder));
+    let name = find_name(request, &mut loader, &variables);
     variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut profiles = request.profiles.clone();
     let more = variables.get("COMPOSE_PROFILES").map_or("", String::as_str).split(',');
     profiles.extend(more.filter(|name| !name.is_empty()).map(str::to_owned));
 
     let root = loader.load(&Rc::new(variables));
+    let services = root.as_ref().and_then(|root| root.get("services"));
+    for wanted in request.services.iter().filter_map(|name| services?.get(name)?.get("profiles")) {
+        profiles.extend(loader.notes.strings(wanted));
+    }
     let mut notes = std::mem::take(&mut loader.notes);
     let mut reading = Reading::default();
     reading.app.name.clone_from(&name);
@@ -57,11 +59,28 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
         } else {
             reader.read(&profiles);
         }
+        reader.reading.config = config::of(&reader);
         (notes, reading) = (reader.notes, reader.reading);
     }
     reading.warnings = notes.warnings.into_iter().collect();
     reading.refusals = notes.refusals.into_iter().collect();
     reading
+}
+
+/// The name that [`read`] would give the app, whatever else is wrong with it. None if there is no file.
+pub fn find_app(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
+    let request = &locate(request, files);
+    let mut loader = Loader::new(files, request);
+    let variables = loader.variables();
+    let is_named = !request.files.is_empty() || request.app.is_some();
+    is_named.then(|| find_name(request, &mut loader, &variables))
+}
+
+fn find_name(request: &Request, loader: &mut Loader<'_>, variables: &Variables) -> String {
+    let folder = request.folder.rsplit('/').next().unwrap_or_default();
+    let named = request.app.clone().or_else(|| variables.get("COMPOSE_PROJECT_NAME").cloned());
+    let named = named.filter(|name| !name.is_empty()).or_else(|| loader.name(variables));
+    app_name(named.as_deref().filter(|name| !name.is_empty()).unwrap_or(folder))
 }
 
 /// The name that Compose would give a project: lower-case letters, digits, `-` and `_`.

@@ -1,4 +1,5 @@
 mod compose_values;
+mod config;
 mod kinds;
 mod project;
 mod published;

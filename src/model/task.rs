@@ -62,6 +62,11 @@ impl TaskId {
         self.slot
     }
 
+    /// True for a task of `service run`. It is no replica.
+    pub fn is_one_off(&self) -> bool {
+        self.slot == 0
+    }
+
     /// Which task of the slot it is: an update replaces a task by one with a higher number.
     pub fn serial(&self) -> u64 {
         self.serial

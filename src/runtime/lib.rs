@@ -75,6 +75,18 @@ pub trait TaskRuntime: Send + Sync {
     /// The command that runs `argv` inside a task. It contains no secrets.
     fn exec_command(&self, id: &TaskId, argv: &[String], has_terminal: bool) -> Vec<String>;
 
+    /// Instead of [`Self::start`], for a one-off task: the command that runs its program with the caller's
+    /// input and output. It contains no secrets.
+    async fn attach_command(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
+        // A supervisor passes no input on. So the task only waits, and the program runs in it.
+        let mut idle = spec.clone();
+        let command = idle.service.command.replace(vec!["sleep".to_owned(), i32::MAX.to_string()]);
+        let argv =
+            [idle.service.entrypoint.take(), command].map(Option::unwrap_or_default).concat();
+        self.start(&idle).await?;
+        Ok(self.exec_command(&spec.id, &argv, false))
+    }
+
     /// The app's network `key`, which is created if it is not there. None if the gateway can have no
     /// addresses in it.
     async fn shared_network(

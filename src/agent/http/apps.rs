@@ -1,5 +1,7 @@
 //! Apps: their states, plans, tasks and logs. The coordinator knows all of them; other members ask it.
 
+mod one_off;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +48,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(watch)
         .json(plan)
         .json(command)
+        .lines(one_off::run)
+        .json(one_off::place)
+        .lines(one_off::start)
         .lines(logs)
         .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })
         .json(reports)
@@ -317,20 +322,35 @@ fn own_command(agent: &AgentContext, request: &CommandRequest) -> Result<TaskCom
 
 /// The command for a task of this member, else of another.
 async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
-    let missing = match own_command(&agent, &request) {
-        Err(error @ AgentError::NotFound(_)) => error,
+    match own_command(&agent, &request) {
+        Err(AgentError::NotFound(_)) => {}
         command => return command,
-    };
+    }
     let reports = all_reports(&agent, GetAppReports::default()).await?.apps;
     let tasks = reports.get(&request.app).into_iter().flat_map(|report| &report.services);
     let tasks = tasks.flat_map(|service| &service.tasks);
     let is_meant = |task: &&TaskReport| {
         task.id.service() == request.target || task.id.to_string() == request.target
     };
-    let task = tasks.filter(is_meant).min_by_key(|task| task.state != ReportedState::Ready);
-    let name = task.and_then(|task| task.node.clone()).ok_or(missing)?;
-    let member = agent.handle().ask(|reply| Command::Find(name.to_string(), reply)).await?;
-    agent.call(member.id, &GetOwnCommand(request)).await
+    let mut tasks: Vec<&TaskReport> = tasks.filter(is_meant).collect();
+    tasks.sort_by_key(|task| task.state != ReportedState::Ready);
+    for task in &tasks {
+        let Some(name) = task.node.as_ref().map(ToString::to_string) else { continue };
+        let member = agent.handle().ask(|reply| Command::Find(name, reply)).await?;
+        match agent.call(member.id, &GetOwnCommand(request.clone())).await {
+            Err(AgentError::NotFound(_)) => {}
+            command => return command,
+        }
+    }
+    let why = match tasks.first() {
+        None => "has no task".to_owned(),
+        Some(task) if task.state == ReportedState::Ended => format!("has ended ({})", task.problem),
+        Some(task) if task.restarts > 0 => format!("is restarting ({})", task.problem),
+        Some(_) => "does not run now".to_owned(),
+    };
+    let name = format!("{}/{}", request.app, request.target);
+    let remedy = format!("`raptor service run {name} CMD` runs a program in a new task");
+    Err(AgentError::Conflict(format!("{name} {why}; {remedy}")))
 }
 
 async fn logs(

@@ -13,7 +13,9 @@ use raptor_api::{
     ReportedState, TaskAction,
 };
 use raptor_model::gateway::GatewayStatus;
-use raptor_model::{AppRecord, AppRecords, Attempt, ClusterId, LogQuery, Moment, NodeId};
+use raptor_model::{
+    AppRecord, AppRecords, Attempt, ClusterId, LogQuery, Moment, NodeId, TaskPhase,
+};
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, dry_run};
 use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
@@ -28,6 +30,7 @@ use crate::services::gateway::{Gateway, Table};
 use crate::services::known_task::OwnTasks;
 use crate::services::logs::PreviousLogs;
 use crate::services::member_link::Membership;
+use crate::services::one_off::{OneOff, exec_with_options};
 
 /// How long the answer with a member's tasks waits for a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -72,6 +75,7 @@ pub(super) struct LocalTasks {
 
 pub(super) struct Orders {
     pub(super) actions: Vec<TaskAction>,
+    pub(super) one_off: Option<OneOff>,
     pub(super) done: oneshot::Sender<()>,
 }
 
@@ -144,7 +148,8 @@ impl AppsHandle {
             ));
         };
         let (done, is_done) = oneshot::channel();
-        local.orders.send(Orders { actions, done }).await.map_err(|_| AgentError::stopping())?;
+        let orders = Orders { actions, one_off: None, done };
+        local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
         is_done.await.map_err(|_| AgentError::stopping())?;
         Ok(self.own.borrow().report(self.clock.now()))
     }
@@ -174,7 +179,7 @@ impl AppsHandle {
         let task = own
             .tasks
             .values()
-            .filter(|task| task.id.app() == app)
+            .filter(|task| task.id.app() == app && task.phase() == Some(&TaskPhase::Running))
             .filter(|task| {
                 task.id.service() == request.target || task.id.to_string() == request.target
             })
@@ -182,19 +187,16 @@ impl AppsHandle {
                 TaskState::Ready { .. } => 0,
                 TaskState::Unready { .. } => 1,
                 _ => 2,
-            })
-            .filter(|task| !matches!(task.state(now), TaskState::Ended { .. }));
+            });
         let (Some(task), Some(local)) = (task, self.local.get()) else {
             return Err(AgentError::NotFound(format!(
                 "no task of {app}/{} is running",
                 request.target
             )));
         };
-        Ok(local.runtimes.get(task.runtime).exec_command(
-            &task.id,
-            &request.argv,
-            request.has_terminal,
-        ))
+        exec_with_options(task.runtime, request, |argv| {
+            local.runtimes.get(task.runtime).exec_command(&task.id, argv, request.has_terminal)
+        })
     }
 
     /// Ends all tasks and closes their ports: this machine has left the cluster. Their runners must be gone.

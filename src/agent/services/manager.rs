@@ -15,6 +15,7 @@ use raptor_model::{
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
@@ -25,6 +26,7 @@ use crate::services::gateway::GatewayLink;
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
+use crate::services::one_off::OneOff;
 use crate::services::publish::{Publisher, listeners};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
@@ -259,6 +261,10 @@ impl TaskManager {
     fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
         let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
         describe(&mut task, &self.known);
+        if task.id.is_one_off() {
+            // Its client was connected to the agent before.
+            task.stop();
+        }
         self.serials.remember(&task.id);
         self.spawn_runner(task, TaskRunner::run_adopted);
     }
@@ -292,13 +298,16 @@ impl TaskManager {
     }
 
     /// The answer comes when the report shows the effect.
-    fn take_orders(&mut self, Orders { actions, done }: Orders) {
+    fn take_orders(&mut self, Orders { actions, one_off, done }: Orders) {
         if done.is_closed() {
             // The coordinator has given up, and may have started the task elsewhere.
             return;
         }
         // A new value of a secret changes fingerprints, and no record.
         self.read_apps();
+        if let Some(order) = one_off {
+            self.start_one_off(order);
+        }
         for action in actions {
             tracing::debug!(?action, "app: order");
             match action {
@@ -317,6 +326,18 @@ impl TaskManager {
         self.reconcile();
         // The coordinator may have given up just now.
         let _ = done.send(());
+    }
+
+    fn start_one_off(&mut self, order: OneOff) {
+        // No coordinator counts these tasks. The time keeps them apart over restarts of the agent.
+        let id = self.serials.next_id(&order.app.name, &order.service, 0, wall_clock().as_millis());
+        let kind = order.app.services.get(&order.service).map(RuntimeKind::of);
+        let (Some(id), Some(kind)) = (id, kind) else { return };
+        let (now, revision) = (self.apps.clock.now(), order.revision.clone());
+        let mut task = KnownTask::new(now, id, kind, revision, Fingerprint::default());
+        task.set_app(&order.app);
+        task.hosts = (kind == RuntimeKind::Process).then(BTreeMap::new);
+        self.spawn_runner(task, |runner| runner.run_one_off(order));
     }
 
     fn change(&self, id: &TaskId, change: fn(&mut KnownTask)) {
@@ -458,6 +479,10 @@ impl TaskManager {
         self.apps.own.send_if_modified(|own| {
             let mut tasks = BTreeMap::new();
             for (id, task) in &self.tasks {
+                if id.is_one_off() && self.known.contains_key(id.app()) {
+                    // Only its client knows of it, until `service rm` must wait for its end.
+                    continue;
+                }
                 // A task counts as ready only when the gateway leads to it: its predecessor is drained then.
                 let is_unpublished = task.ready_table.is_some_and(|table| table > published.table);
                 let mut known = match own.tasks.get(id) {

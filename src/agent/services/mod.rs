@@ -13,6 +13,7 @@ mod known_task;
 mod logs;
 mod manager;
 mod member_link;
+mod one_off;
 mod publish;
 mod runner;
 mod runtime_watch;

@@ -4,6 +4,8 @@
 //! reported for as long as the future lives, and the future ends only when nothing of the task can run any
 //! more. The planner relies on this when it gives a volume to a successor.
 
+mod one_off;
+
 use std::future::pending;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -233,7 +235,9 @@ impl TaskRunner {
     async fn try_remove(&self, grace: Duration) -> Result<(), TaskError> {
         let runtime = self.watch.runtime.as_ref();
         runtime.stop(&self.id, grace).await?;
-        self.context.previous_logs.keep(runtime, &self.id).await;
+        if !self.id.is_one_off() {
+            self.context.previous_logs.keep(runtime, &self.id).await;
+        }
         runtime.remove(&self.id).await
     }
 

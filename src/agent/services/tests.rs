@@ -121,7 +121,7 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     let (app, service) = ("shop".to_owned(), "main".to_owned());
     let actions =
         vec![TaskAction::Start { app, service, slot: 1, last_serial: 0, revision, fingerprint }];
-    let late = Orders { actions: actions.clone(), done: oneshot::channel().0 };
+    let late = Orders { actions: actions.clone(), one_off: None, done: oneshot::channel().0 };
     assert!(apps.local.get().unwrap().orders.send(late).await.is_ok());
     pass(1).await;
     assert_eq!(member.states(), NONE);

@@ -84,6 +84,15 @@ const UNDERSTOOD: &[&str] = &[
     "run nginx -p 8080:80 -e A=b --volume data:/data --name web -- nginx -g x",
     "services",
     "service exec shop/db -- psql -U postgres",
+    "service exec -it -u root -w /app -e A=b -e C web ls -l",
+    "service run --rm -T --entrypoint sh -f a.yaml --env-file e web",
+    "service run shop/web -- migrate --all",
+    "service config -f a.yaml --profile tools --services",
+    "service history",
+    "service logs -f web",
+    "service ls",
+    "logs",
+    "ps",
     "service scale shop/web=3",
     "service rollback shop 9f3c",
     "service rm shop",
@@ -188,6 +197,7 @@ fn invalid_command_lines_are_refused_as_usage_errors() {
         "rule add web",
         "deploy --set A",
         "logs shop/",
+        "service exec shop/web",
         "unknown",
     ] {
         let error = parse(&format!("raptor {text}")).unwrap_err();

@@ -1,24 +1,23 @@
 //! `raptor deploy` runs the services of a Compose file; `raptor run` makes such a file of its arguments.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use clap::Args;
-use raptor_api::deploy::DeployResult;
+use raptor_api::deploy::{DeployResult, records};
 use raptor_compose::{LocalPath, ProjectFiles, Reading, Request, read};
 use raptor_model::AppSpec;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use crate::cli::commands::compose_files::{ComposeArguments, positional_files};
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::input_file::InputFile;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::current::with_dependencies;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images};
 use crate::cli::operations::confirm::confirm_unless_no;
@@ -33,44 +32,26 @@ use crate::cli::output::{Report, Text};
 /// dropping a request: a new task must be ready before its predecessor stops. If the new revision does not
 /// get ready, the old one stays.
 #[derive(Debug, Args)]
+#[command(arg = positional_files())]
 #[command(after_long_help = "Examples:
   raptor deploy                        compose.yaml in this folder
   raptor deploy --dry-run              only print what would change
   raptor deploy app.yaml --app shop --set TAG=1.4
+  raptor deploy -f compose.yaml -f prod.yaml --env-file prod.env
   raptor deploy --service web          only this service; the others stay as they are
   raptor services                      what runs now
   raptor service rollback shop         back to the revision before")]
 pub struct DeployArguments {
-    /// Compose files, `-` for standard input; later ones override earlier ones [default: compose.yaml]
-    #[arg(value_name = "FILE")]
-    pub files: Vec<PathBuf>,
+    #[command(flatten)]
+    pub compose: ComposeArguments,
 
-    /// Name of the app [default: `name:` in the file, else the folder's name]
-    #[arg(long, value_name = "NAME")]
-    pub app: Option<String>,
-
-    /// Also start the services with this profile; may be repeated
-    #[arg(long = "profile", value_name = "NAME")]
-    pub profiles: Vec<String>,
-
-    /// Only deploy this service; may be repeated
+    /// Only deploy this service, whatever its profile, and what it needs and is missing; may be repeated
     #[arg(long = "service", value_name = "SERVICE")]
     pub services: Vec<String>,
 
     /// Do not wait until the services are ready
     #[arg(long)]
     pub detach: bool,
-
-    /// Set a variable of the file; may be repeated
-    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_variable)]
-    pub variables: Vec<(String, String)>,
-}
-
-fn parse_variable(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("write NAME=VALUE".to_owned()),
-    }
 }
 
 pub async fn run(
@@ -78,7 +59,8 @@ pub async fn run(
     arguments: DeployArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let reading = read_files(&arguments)?;
+    let (request, _files) = arguments.compose.open(&arguments.services)?;
+    let reading = read(&request, &Project);
     run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
 
@@ -97,7 +79,10 @@ pub(super) async fn run_reading<'a>(
     check_features(&reading.app)?;
     let connection = agent::open(globals).await?;
     notes::show_new(globals, &connection).await;
+    let only = &mut only.to_vec();
     if !only.is_empty() {
+        let record = records(&connection.client.document().await?).remove(&reading.app.name);
+        *only = with_dependencies(record.as_ref(), &reading.app, only);
         reading.builds.retain(|service, _| only.contains(service));
     }
     if !globals.dry_run {
@@ -124,7 +109,7 @@ pub(super) async fn run_reading<'a>(
     }))
 }
 
-fn warn(globals: &GlobalOptions, warnings: &[impl std::fmt::Display]) {
+pub(super) fn warn(globals: &GlobalOptions, warnings: &[impl std::fmt::Display]) {
     for warning in warnings {
         globals.note(&format!("warning: {warning}"));
     }
@@ -143,40 +128,9 @@ fn check_features(app: &AppSpec) -> Result<(), CliError> {
     Ok(())
 }
 
-fn read_files(arguments: &DeployArguments) -> Result<Reading, CliError> {
-    let absolute = |path: &Path| {
-        let path =
-            std::path::absolute(path).map_err(|error| CliError::file("find", path, &error))?;
-        Ok(path.to_string_lossy().into_owned())
-    };
-    let inputs = arguments.files.iter().map(|file| InputFile::open(file));
-    let inputs = inputs.collect::<Result<Vec<_>, CliError>>()?;
-    let files = inputs.iter().map(|file| absolute(file.path())).collect::<Result<_, CliError>>()?;
-    // Relative paths in the file begin at its folder.
-    let folder = match arguments.files.first().and_then(|file| file.parent()) {
-        Some(folder) if !folder.as_os_str().is_empty() => folder.to_owned(),
-        _ => PathBuf::from("."),
-    };
-    let folder = std::fs::canonicalize(&folder);
-    let folder = folder.map_err(|error| CliError::file("find", &PathBuf::from("."), &error))?;
-    let mut variables: BTreeMap<String, String> = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
-    variables.extend(arguments.variables.iter().cloned());
-    let request = Request {
-        files,
-        folder: folder.to_string_lossy().into_owned(),
-        app: arguments.app.clone(),
-        profiles: arguments.profiles.iter().cloned().collect(),
-        variables,
-        ..Request::default()
-    };
-    Ok(read(&request, &Project))
-}
-
 /// Everything that is wrong with the files.
 #[derive(Debug, Serialize)]
-struct Refusal {
+pub(super) struct Refusal {
     app: String,
     error: FormatError,
     /// Null, in the place of a [`DeployResult`].
@@ -191,7 +145,7 @@ struct FormatError {
 }
 
 impl Refusal {
-    fn of(reading: &Reading) -> Self {
+    pub(super) fn of(reading: &Reading) -> Self {
         let (app, count) = (reading.app.name.clone(), reading.refusals.len());
         let reasons = if count == 1 { "reason" } else { "reasons" };
         let error = FormatError {
@@ -315,6 +269,8 @@ const FILE_NAME: &str = "raptor-run.json";
 ///
 /// The service is an app of its own. raptor restarts it when it fails. The same command with another image
 /// or other options replaces it without dropping a request.
+///
+/// What `docker compose run` does is `raptor service run`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor run nginx -p 8080:80

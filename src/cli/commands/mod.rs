@@ -28,6 +28,7 @@ pub mod backup;
 pub mod ban;
 pub mod chat;
 pub mod clean;
+pub mod compose_files;
 pub mod compute;
 pub mod config;
 pub mod context;

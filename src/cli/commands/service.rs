@@ -1,23 +1,27 @@
 //! `raptor service`: inspects services and their certificates, and changes them.
 
+mod history;
+mod session;
+
 use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
 
 use clap::{Args, Subcommand};
 use raptor_agent::certificates::ROOT_SECRET;
 use raptor_api::deploy::app_path;
 use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes, RemoveVolume};
 use raptor_api::{
-    ApiClient, AppState, AppStatus, CertificateStatus, CommandRequest, DocumentChange, ServiceKind,
-    ServiceReport, TaskReport, VolumeReport, VolumeRequest, WriteRequest,
+    ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceKind, ServiceReport,
+    TaskReport, VolumeReport, VolumeRequest, WriteRequest,
 };
-use raptor_machines::ssh::shell::quote_all;
 use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_store::document::{CERTIFICATES, SECRETS};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::cli::commands::compose_files::{self, ConfigArguments};
+use crate::cli::commands::service::session::{OneOffArguments, SessionArguments};
+use crate::cli::commands::services::{self, LogsArguments, ServicesArguments};
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -27,22 +31,22 @@ use crate::cli::operations::apps::change::{
     restart, scale, start, stop,
 };
 use crate::cli::operations::apps::{
-    CHANGE_TIMEOUT, ServiceSelector, Waited, check_app, wait_until,
+    CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, wait_until,
 };
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, AuditEvent, AuditedSession, program_name};
+use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{describe, own_volumes};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
 use crate::cli::output::{self, AlwaysJson, Report, Table, Text, print};
-use crate::cli::terminal;
 
 /// Inspect services and change them
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor service tasks shop/web
   raptor service exec shop/db -- psql -U postgres
+  raptor service run shop/web ./manage.py migrate
   raptor service scale shop/web=3
   raptor service restart shop/web
   raptor service rollback shop
@@ -57,11 +61,46 @@ pub enum ServiceCommand {
   raptor service tasks shop
   raptor service tasks shop/web -o json")]
     Tasks(OneService),
-    /// Run a program in a task of a service
+    /// List the services of all apps, as `raptor services` does
+    #[command(
+        visible_alias = "ps",
+        after_long_help = "Examples:
+  raptor service ls"
+    )]
+    Ls(ServicesArguments),
+    /// Print what services write, as `raptor logs` does
     #[command(after_long_help = "Examples:
-  raptor service exec shop/db -- psql -U postgres
-  raptor service exec shop/web -- env")]
-    Exec(ServiceExecArguments),
+  raptor service logs -f shop/web")]
+    Logs(LogsArguments),
+    /// List the revisions of an app: when, by whom, what changed and what became of it
+    #[command(after_long_help = "Examples:
+  raptor service history shop")]
+    History(OneService),
+    /// Print the Compose files as one, with their variables filled in
+    ///
+    /// This is what `raptor deploy` would read. It needs no cluster. Paths stay relative to the app's folder.
+    #[command(after_long_help = "Examples:
+  raptor service config
+  raptor service config -f compose.yaml -f prod.yaml --env-file prod.env
+  raptor service config --services")]
+    Config(ConfigArguments),
+    /// Run a program in a task of a service
+    ///
+    /// While it runs, the list of the member's processes shows the values of -e.
+    #[command(mut_arg("argv", |argv| argv.required(true)), after_long_help = "Examples:
+  raptor service exec shop/db psql -U postgres
+  raptor service exec -u root -w /app shop/web -- sh")]
+    Exec(SessionArguments),
+    /// Run a program in a new task of a service, and remove the task afterwards
+    ///
+    /// The task has the image, variables, secrets and data of the service as it was deployed, and reaches the
+    /// other services. It has no ports. This also works while the service crashes or is stopped.
+    ///
+    /// In the app's folder, what the service needs is deployed first if the service itself is not.
+    #[command(after_long_help = "Examples:
+  raptor service run shop/web ./manage.py migrate
+  raptor service run --entrypoint sh shop/db")]
+    Run(OneOffArguments),
     /// Replace the tasks of a service one by one, without dropping a request
     #[command(after_long_help = "Examples:
   raptor service restart shop/web")]
@@ -86,7 +125,8 @@ pub enum ServiceCommand {
     Move(MoveArguments),
     /// Go back to the revision that ran before
     ///
-    /// What the services have written to their volumes stays as it is.
+    /// What the services have written to their volumes stays as it is. `raptor service history` lists the
+    /// revisions.
     #[command(after_long_help = "Examples:
   raptor service rollback shop
   raptor service rollback shop 9f3c1ab27d05")]
@@ -114,27 +154,25 @@ pub enum ServiceCommand {
 impl ServiceCommand {
     /// True if it waits for a change, and says after Ctrl-C that the change goes on.
     pub fn waits(&self) -> bool {
-        !matches!(self, Self::Inspect(_) | Self::Tasks(_) | Self::Exec(_) | Self::Certificates(_))
+        matches!(
+            self,
+            Self::Restart(_)
+                | Self::Stop(_)
+                | Self::Start(_)
+                | Self::Scale(_)
+                | Self::Move(_)
+                | Self::Rollback(_)
+                | Self::Rm { .. }
+        )
     }
 }
 
 /// A service or an app.
 #[derive(Debug, Args)]
 pub struct OneService {
-    /// App and service, such as shop/web
-    #[arg(value_name = "APP/SERVICE")]
+    /// App and service, such as shop/web; in the app's folder, web [default: the app of this folder]
+    #[arg(value_name = "APP/SERVICE", default_value = CURRENT_APP, hide_default_value = true)]
     pub target: ServiceSelector,
-}
-
-#[derive(Debug, Args)]
-pub struct ServiceExecArguments {
-    /// App and service, such as shop/web
-    #[arg(value_name = "APP/SERVICE")]
-    pub target: ServiceSelector,
-
-    /// Program and its arguments
-    #[arg(last = true, required = true, value_name = "CMD")]
-    pub argv: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -174,6 +212,13 @@ pub async fn run(
     command: ServiceCommand,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
+    let command = match command {
+        ServiceCommand::Config(it) => return compose_files::config(globals, &it),
+        ServiceCommand::Ls(it) => return Box::pin(services::services(globals, it)).await,
+        ServiceCommand::Logs(it) => return Box::pin(services::logs(globals, it)).await,
+        ServiceCommand::Run(it) => return Box::pin(session::run(globals, it, interrupt)).await,
+        command => command,
+    };
     let client = agent::open(globals).await?.client;
     if let ServiceCommand::Certificates(arguments) = command {
         return list_or_renew(globals, client, arguments).await;
@@ -189,7 +234,8 @@ pub async fn run(
                 services.iter().flat_map(|service| service.tasks.clone()).collect();
             Ok(tasks.into())
         }
-        ServiceCommand::Exec(arguments) => exec(changer.client, &apps, arguments),
+        ServiceCommand::History(one) => history::run(&changer.client, &apps, &one.target).await,
+        ServiceCommand::Exec(arguments) => session::exec(changer.client, &apps, arguments),
         ServiceCommand::Restart(one) => {
             Ok(changer.change(restart(one.target.find_service(&apps)?)?))
         }
@@ -207,7 +253,7 @@ pub async fn run(
             check_app(&apps, &app)?;
             changer.remove(globals, app, volumes).await
         }
-        ServiceCommand::Certificates(_) => Ok(Outcome::ENDED),
+        _ => Ok(Outcome::ENDED),
     }
 }
 
@@ -257,34 +303,6 @@ impl Report for Vec<TaskReport> {
         }
         text.push(table.render());
     }
-}
-
-impl Report for CommandRequest {
-    fn text(&self, text: &mut Text) {
-        text.line(format!("run in {}/{}: {}", self.app, self.target, quote_all(&self.argv)));
-    }
-}
-
-fn exec<'a>(
-    client: ApiClient,
-    apps: &[AppStatus],
-    arguments: ServiceExecArguments,
-) -> CommandResult<'a> {
-    let target @ (app, service) = arguments.target.find_service(apps)?;
-    let program = program_name(arguments.argv.first().map_or("", String::as_str));
-    let session = AuditedSession { kind: EventKind::Exec, place: name_of(target), program };
-    let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-    let request = CommandRequest {
-        app: app.app.clone(),
-        target: service.service.clone(),
-        argv: arguments.argv,
-        has_terminal,
-    };
-    Ok(Outcome::change(request.clone(), async move {
-        let command = client.call(&request).await?;
-        let node = command.node.to_string();
-        session.run(&client, terminal::run(&client, &node, command.argv)).await.map(Outcome::Ended)
-    }))
 }
 
 impl Report for ServiceChanged {

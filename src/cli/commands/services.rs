@@ -13,7 +13,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::connect::agent;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::{ServiceSelector, list_apps};
+use crate::cli::operations::apps::{CURRENT_APP, ServiceSelector, list_apps};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print_line, printable};
 
@@ -158,13 +158,15 @@ fn table(apps: &[AppStatus]) -> String {
 /// tasks that replace the old ones.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
+  raptor logs                          the app of this folder
+  raptor logs web                      one of its services
   raptor logs shop/web
   raptor logs -f shop
   raptor logs shop/web --previous
   raptor logs shop/web --since 10m -n 100")]
 pub struct LogsArguments {
-    /// App or service, such as shop or shop/web
-    #[arg(value_name = "APP/SERVICE")]
+    /// App or service, such as shop or shop/web [default: the app of this folder]
+    #[arg(value_name = "APP/SERVICE", default_value = CURRENT_APP, hide_default_value = true)]
     pub target: ServiceSelector,
 
     /// Wait for new lines

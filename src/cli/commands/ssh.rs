@@ -182,7 +182,8 @@ impl Login {
                 )),
             }
         }
-        terminal::run(&connection.client, node, shell(&arguments.argv)).await
+        terminal::run(&connection.client, node, shell(&arguments.argv), terminal::is_interactive())
+            .await
     }
 }
 

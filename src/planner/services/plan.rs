@@ -3,6 +3,7 @@
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
 mod dry_run;
+mod one_off;
 mod placement;
 mod rollout;
 mod view;
@@ -17,6 +18,7 @@ use crate::services::plan::placement::{Placer, able_members, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
 pub use dry_run::dry_run;
+pub use one_off::place_one_off;
 pub use placement::{MemberView, MemberViews, successor};
 pub use view::{
     AppView, Condition, HostResource, Need, ServiceTarget, TaskState, TaskView, Traffic,

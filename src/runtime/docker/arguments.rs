@@ -81,6 +81,9 @@ pub(super) fn named_volumes(spec: &TaskSpec) -> Vec<(VolumeName, String)> {
 }
 
 pub(super) fn aliases(spec: &TaskSpec) -> Vec<&str> {
+    if spec.id.is_one_off() {
+        return Vec::new();
+    }
     let service = [spec.id.service()].into_iter();
     service.chain(spec.service.aliases.iter().map(String::as_str)).collect()
 }

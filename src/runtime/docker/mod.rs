@@ -218,6 +218,13 @@ impl DockerRuntime {
             // The engine would run a job again.
             return Ok(());
         }
+        self.connect_networks(spec).await?;
+        let path = format!("/containers/{name}/start");
+        engine.call(Method::POST, &path, None).await?.done("start the container").await.map(drop)
+    }
+
+    async fn connect_networks(&self, spec: &TaskSpec) -> Result<(), DockerError> {
+        let (engine, name) = (self.engine().await?, self.container(&spec.id));
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
             let endpoint = json!({"Aliases": arguments::aliases(spec)});
@@ -228,8 +235,7 @@ impl DockerRuntime {
                 answer.done(format!("connect to the network {}", network.name)).await?;
             }
         }
-        let path = format!("/containers/{name}/start");
-        engine.call(Method::POST, &path, None).await?.done("start the container").await.map(drop)
+        Ok(())
     }
 
     /// The volumes that do not exist yet and begin with files: the folder, and where it is copied to.
@@ -317,6 +323,12 @@ impl TaskRuntime for DockerRuntime {
 
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         self.start_container(spec).await.map_err(TaskError::new(spec.id.clone(), START))
+    }
+
+    async fn attach_command(&self, spec: &TaskSpec) -> Result<Vec<String>, TaskError> {
+        self.connect_networks(spec).await.map_err(TaskError::new(spec.id.clone(), START))?;
+        let (program, container) = (self.shared.client.program(), self.container(&spec.id));
+        Ok([program, "start", "--attach", "--interactive", &container].map(str::to_owned).into())
     }
 
     async fn stop(&self, id: &TaskId, grace: Duration) -> Result<(), TaskError> {

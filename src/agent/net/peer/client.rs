@@ -12,6 +12,7 @@ use http_body_util::Limited;
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
 use quinn::{Connection, RecvStream, SendStream};
+use raptor_api::one_off::StartRun;
 use raptor_api::request::GetOwnLogs;
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
@@ -344,9 +345,9 @@ async fn send_over(
     let failed = |error| AgentError::Unavailable(format!("{}: {error}", node.short()));
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
     tokio::spawn(connection.with_upgrades());
-    let is_stream = request.is::<GetOwnLogs>();
+    let is_stream = request.is::<GetOwnLogs>() || request.is::<StartRun>();
     let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
-    // A faulty member must not fill this one's memory. Only a log is passed on as it comes.
+    // A faulty member must not fill this one's memory. Only these are passed on as they come.
     let is_unlimited = is_stream && response.status().is_success();
     let limit = if is_unlimited { usize::MAX } else { BODY_SIZE_MAX };
     Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))

@@ -29,7 +29,10 @@ use crate::cli::output::{AlwaysJson, Report, Table, Text};
 /// The configuration has layers. From weakest to strongest: bundled modules, installed modules,
 /// mutable_config.json, the replicated document. Changes are written to the document, or to
 /// mutable_config.json if there is no cluster yet. A new cluster copies them from there.
+///
+/// What `docker compose config` does is `raptor service config`.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "What `docker compose config` does is `raptor service config`.")]
 #[command(after_long_help = "Examples:
   raptor config show
   raptor config get default_compute_type

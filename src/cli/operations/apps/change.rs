@@ -169,18 +169,15 @@ impl Rollback {
                 let mut found = record.revisions.keys().filter(|known| known.starts_with(&prefix));
                 let (Some(only), None) = (found.next(), found.next()) else {
                     let known = record.revisions.keys().map(Revision::as_str);
-                    return Err(CliError::unknown(
-                        "revision",
-                        &prefix,
-                        known,
-                        "choose one exactly",
-                    ));
+                    let hint = format!("`raptor service history {app}` lists them");
+                    return Err(CliError::unknown("revision", &prefix, known, &hint));
                 };
                 only.clone()
             }
             None => revision_before(&record).cloned().ok_or_else(|| {
+                let history = format!("`raptor service history {app}` lists its revisions");
                 CliError::user(format!("{app} has had only one revision that was ready"))
-                    .with_hint(format!("`raptor service rm {app}` removes the app"))
+                    .with_hint(format!("{history}; `raptor service rm {app}` removes the app"))
             })?,
         };
         let attempt = deploy::attempt_name(Some(&record), &revision);

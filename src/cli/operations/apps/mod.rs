@@ -1,8 +1,10 @@
 //! Apps: what `deploy`, `run`, `service` and `drain` have in common.
 //!
-//! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique.
+//! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique. A service of
+//! the current folder's app goes before all others.
 
 pub mod change;
+pub mod current;
 pub mod deploy;
 pub mod images;
 
@@ -34,6 +36,9 @@ pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CliError> {
     Err(CliError::unknown("app", name, known, "`raptor services` lists all apps"))
 }
 
+/// The selector for the app of the current folder. No app has this name.
+pub const CURRENT_APP: &str = ".";
+
 /// An app or one of its services, as the user wrote it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSelector {
@@ -57,11 +62,33 @@ impl FromStr for ServiceSelector {
 }
 
 impl ServiceSelector {
+    /// The service that is meant if `app` has it.
+    pub fn service_of(&self, app: &str) -> Option<String> {
+        match &self.service {
+            Some(service) => (self.first == app).then(|| service.clone()),
+            None => Some(self.first.clone()),
+        }
+    }
+
     /// The app, and the service if one is meant.
     pub fn find<'a>(
         &self,
         apps: &'a [AppStatus],
     ) -> Result<(&'a AppStatus, Option<&'a ServiceReport>), CliError> {
+        let current = self.service.is_none().then(current::current_app).flatten();
+        let here = apps.iter().find(|app| Some(&app.app) == current.as_ref());
+        if self.first == CURRENT_APP {
+            let error = CliError::usage("name an app: there is no Compose file in this folder");
+            let name =
+                current.ok_or_else(|| error.with_hint("`raptor services` lists all apps"))?;
+            let error = CliError::user(format!("{name}, the app of this folder, is not deployed"));
+            return Ok((here.ok_or_else(|| error.with_hint("`raptor deploy` starts it"))?, None));
+        }
+        if let Some(app) = here
+            && let Some(service) = app.services.iter().find(|it| it.service == self.first)
+        {
+            return Ok((app, Some(service)));
+        }
         if let Some(app) = apps.iter().find(|app| app.app == self.first) {
             let Some(name) = &self.service else { return Ok((app, None)) };
             let service = app.services.iter().find(|service| service.service == *name);

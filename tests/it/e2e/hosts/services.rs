@@ -10,13 +10,13 @@ use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
 /// An app whose containers and networks are removed with it.
-struct Containers {
-    shop: Shop,
-    name: String,
+pub(super) struct Containers {
+    pub(super) shop: Shop,
+    pub(super) name: String,
 }
 
 impl Containers {
-    fn new(name: &str) -> Self {
+    pub(super) fn new(name: &str) -> Self {
         let name = format!("{name}{}", std::process::id());
         Self { shop: Shop::new(1), name }
     }
@@ -45,7 +45,7 @@ services:
         self.shop.write("compose.yaml", &text);
     }
 
-    fn list(&self, what: &[&str]) -> Vec<String> {
+    pub(super) fn list(&self, what: &[&str]) -> Vec<String> {
         let filter = format!("label=raptor.app={}", self.name);
         let found = docker(&[what, &["--quiet", "--filter", &filter]].concat());
         found.lines().map(str::to_owned).collect()

@@ -1,0 +1,60 @@
+//! `service run`: the coordinator chooses a member, whose answer is passed on to the caller.
+
+use std::time::Duration;
+
+use futures_util::Stream;
+use futures_util::stream::unfold;
+use raptor_api::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
+use raptor_api::{AgentError, WriteRequest, deploy};
+use serde_json::json;
+use tokio::time::timeout;
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::http::apps::{ANSWER_TIMEOUT, other_coordinator, retry_while_unavailable, within};
+
+/// A caller that has gone may be noticed only when something is sent to it.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) async fn run(
+    agent: AgentContext,
+    run: RunRequest,
+) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
+    let asked = PlaceRun { app: run.command.app.clone(), service: run.command.target.clone() };
+    let place = place(agent.clone(), asked).await?;
+    let client = agent.api_of(place.node);
+    let lines = client.lines(&StartRun { run, place }).await?;
+    Ok(unfold(lines, |mut lines| async move {
+        let update = lines.next().await.ok().flatten()?;
+        Some((update, lines))
+    }))
+}
+
+pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
+    retry_while_unavailable(|| async {
+        if let Some(node) = other_coordinator(&agent).await? {
+            return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
+        }
+        let (app, place) = (&request.app, agent.apps().place_run(&request)?);
+        if !place.volumes.is_empty() {
+            let set = |key: &String| deploy::set(app, &["volumes", key], json!(place.node));
+            let changes = place.volumes.iter().map(set).collect();
+            let write = WriteRequest { note: format!("place {app}"), changes };
+            agent.handle().ask(|reply| Command::Write(write, reply)).await?;
+        }
+        Ok(place)
+    })
+    .await
+}
+
+pub(super) async fn start(
+    agent: AgentContext,
+    request: StartRun,
+) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
+    let updates = agent.apps().start_run(request).await?;
+    Ok(unfold(updates, |mut updates| async move {
+        timeout(HEARTBEAT_INTERVAL, updates.changed()).await.unwrap_or(Ok(())).ok()?;
+        let update = updates.borrow_and_update().clone();
+        Some((update, updates))
+    }))
+}

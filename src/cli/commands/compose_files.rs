@@ -1,0 +1,178 @@
+//! The options of all commands that read Compose files, and `raptor service config`, which prints them.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use raptor_compose::{Request, read, to_yaml};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::cli::commands::deploy::{Refusal, warn};
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::input_file::InputFile;
+use crate::cli::operations::apps::{Project, current};
+use crate::cli::outcome::CommandResult;
+use crate::cli::output::{Report, Text};
+
+#[derive(Debug, Args)]
+pub struct ComposeArguments {
+    #[command(flatten)]
+    files: Files,
+
+    /// File with variables, instead of .env; may be repeated
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
+
+    /// Name of the app [default: `name:` in the file, else the folder's name]
+    #[arg(long, value_name = "NAME")]
+    app: Option<String>,
+
+    /// Also use the services with this profile; may be repeated
+    #[arg(long = "profile", value_name = "NAME")]
+    profiles: Vec<String>,
+
+    /// Set a variable of the file; may be repeated
+    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_variable)]
+    variables: Vec<(String, String)>,
+}
+
+fn parse_variable(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err("write NAME=VALUE".to_owned()),
+    }
+}
+
+/// The files of `-f` and of [`positional_files`] in the order of the command line, which two fields lose.
+#[derive(Debug)]
+struct Files(Vec<PathBuf>);
+
+fn file_argument(id: &'static str) -> Arg {
+    Arg::new(id).value_name("FILE").value_parser(value_parser!(PathBuf)).action(ArgAction::Append)
+}
+
+pub fn positional_files() -> Arg {
+    file_argument("files").num_args(1..).help("Compose files, as with -f")
+}
+
+impl Args for Files {
+    fn augment_args(command: Command) -> Command {
+        command.arg(file_argument("file").short('f').long("file").help(
+            "Compose file, `-` for standard input; later ones override earlier ones [default: compose.yaml]",
+        ))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Files {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut files: Vec<(usize, PathBuf)> = Vec::new();
+        for id in ["file", "files"] {
+            if let Ok(Some(paths)) = matches.try_get_many::<PathBuf>(id) {
+                files.extend(matches.indices_of(id).into_iter().flatten().zip(paths.cloned()));
+            }
+        }
+        files.sort();
+        Ok(Self(files.into_iter().map(|(_, path)| path).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|files| *self = files)
+    }
+}
+
+impl ComposeArguments {
+    /// What to read, with the profiles of these `services`. It can be read as long as the files are kept.
+    pub fn open(&self, services: &[String]) -> Result<(Request, Vec<InputFile>), CliError> {
+        let absolute = |path: &Path| {
+            let path =
+                std::path::absolute(path).map_err(|error| CliError::file("find", path, &error))?;
+            Ok::<_, CliError>(path.to_string_lossy().into_owned())
+        };
+        let inputs = self.files.0.iter().map(|file| InputFile::open(file));
+        let inputs = inputs.collect::<Result<Vec<_>, CliError>>()?;
+        // Relative paths in the file begin at its folder.
+        let folder = match self.files.0.first().and_then(|file| file.parent()) {
+            Some(folder) if !folder.as_os_str().is_empty() => folder,
+            _ => Path::new("."),
+        };
+        let folder = std::fs::canonicalize(folder)
+            .map_err(|error| CliError::file("find", folder, &error))?;
+        let mut variables = current::variables();
+        variables.extend(self.variables.iter().cloned());
+        let request = Request {
+            files: inputs.iter().map(|file| absolute(file.path())).collect::<Result<_, _>>()?,
+            folder: folder.to_string_lossy().into_owned(),
+            app: self.app.clone(),
+            env_files: self
+                .env_files
+                .iter()
+                .map(|file| absolute(file))
+                .collect::<Result<_, _>>()?,
+            variables,
+            profiles: self.profiles.iter().cloned().collect(),
+            services: services.to_vec(),
+        };
+        Ok((request, inputs))
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct ConfigArguments {
+    #[command(flatten)]
+    compose: ComposeArguments,
+
+    /// Print only the names of the services
+    #[arg(long)]
+    services: bool,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Config {
+    File(Value),
+    Services(Vec<String>),
+}
+
+impl Report for Config {
+    fn text(&self, text: &mut Text) {
+        match self {
+            Self::File(file) => text.push(to_yaml(file)),
+            Self::Services(names) => text.line(names.join("\n")),
+        }
+    }
+}
+
+pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> CommandResult<'a> {
+    let (request, _files) = arguments.compose.open(&[])?;
+    let reading = read(&request, &Project);
+    warn(globals, &reading.warnings);
+    Ok(if !reading.refusals.is_empty() {
+        Refusal::of(&reading).into()
+    } else if arguments.services {
+        Config::Services(reading.app.services.into_keys().collect()).into()
+    } else {
+        Config::File(reading.config).into()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::arguments::{self, Arguments};
+
+    #[test]
+    fn files_keep_the_order_of_the_command_line() {
+        let words = "raptor deploy a -f b --app shop c d --file e --env-file f".split(' ');
+        let arguments::Command::Deploy(deploy) = Arguments::parse_from(words).command else {
+            panic!()
+        };
+        assert_eq!(deploy.compose.files.0, ["a", "b", "c", "d", "e"].map(PathBuf::from));
+    }
+}

@@ -1,0 +1,118 @@
+//! `raptor service history`: the revisions that an app keeps, and what became of each attempt.
+
+use raptor_api::deploy::records;
+use raptor_api::{ApiClient, AppStatus};
+use raptor_model::{AppRecord, Attempt, Timestamp};
+use raptor_planner::services::{ChangeKind, ServiceChange, changes};
+use serde::Serialize;
+
+use crate::cli::operations::apps::ServiceSelector;
+use crate::cli::outcome::CommandResult;
+use crate::cli::output::{Report, Table, Text};
+
+#[derive(Debug, Serialize)]
+struct HistoryRow {
+    attempt: Attempt,
+    revision: String,
+    at: Timestamp,
+    by: String,
+    state: &'static str,
+    error: Option<String>,
+    /// Against the last one before it that has not failed.
+    changes: Vec<ServiceChange>,
+}
+
+pub(super) async fn run<'a>(
+    client: &ApiClient,
+    apps: &[AppStatus],
+    target: &ServiceSelector,
+) -> CommandResult<'a> {
+    let (app, _) = target.find(apps)?;
+    let record = records(&client.document().await?).remove(&app.app).unwrap_or_default();
+    Ok(rows(&record).into())
+}
+
+/// The oldest first.
+fn rows(record: &AppRecord) -> Vec<HistoryRow> {
+    let mut deploys: Vec<_> = record.deploys.iter().collect();
+    deploys.sort_by_key(|(_, deploy)| deploy.at);
+    let (mut rows, mut before) = (Vec::new(), None);
+    for &(attempt, deploy) in &deploys {
+        let (revision, error) = (attempt.revision(), record.failed.get(attempt).cloned());
+        // A revision that has become ready forgets why its earlier attempts failed.
+        let is_repeated = deploys.iter().any(|(other, later)| {
+            other.revision() == revision
+                && later.at > deploy.at
+                && !record.failed.contains_key(*other)
+        });
+        let state = match Some(revision) {
+            _ if error.is_some() => "failed",
+            _ if is_repeated => "repeated",
+            good if good == record.last_good.as_ref() => "running",
+            _ if *attempt == record.desired => "deploying",
+            good if good == record.previous_good.as_ref() => "previous",
+            _ => "earlier",
+        };
+        let spec = record.spec(revision);
+        let mut changes = spec.map(|spec| changes(before, spec)).unwrap_or_default();
+        changes.retain(|change| change.change != ChangeKind::Keep);
+        for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Update) {
+            // The order of the update.
+            change.details.pop();
+        }
+        if error.is_none() && !is_repeated {
+            before = spec;
+        }
+        let (attempt, revision) = (attempt.clone(), revision.to_string());
+        let (at, by) = (deploy.at, deploy.by.clone());
+        rows.push(HistoryRow { attempt, revision, at, by, state, error, changes });
+    }
+    rows
+}
+
+impl Report for Vec<HistoryRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Revision", "When", "Who", "State", "Changes"]);
+        for HistoryRow { revision, at, by, state, error, changes, .. } in self {
+            let describe = |it: &ServiceChange| {
+                format!("{} {} {}", it.change.mark(), it.service, it.details.join(", "))
+            };
+            let failure = error.iter().map(|error| format!("failed because of {error}"));
+            let changes: Vec<String> = changes.iter().map(describe).chain(failure).collect();
+            let (at, state) = (at.to_string(), (*state).to_owned());
+            table.push([revision.clone(), at, by.clone(), state, changes.join("; ")]);
+        }
+        text.push(table.render());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::{AppSpec, Deploy, ServiceSpec};
+
+    use super::*;
+
+    #[test]
+    fn each_attempt_has_its_state_and_its_changes_against_what_ran() {
+        let mut record = AppRecord {
+            desired: "e".into(),
+            last_good: Some("d".into()),
+            previous_good: Some("b".into()),
+            failed: [("c".into(), "web: exited 3".to_owned())].into(),
+            ..AppRecord::default()
+        };
+        for (millis, attempt) in (1..).zip(["z", "b", "c", "d", "d.2", "e"].map(Attempt::from)) {
+            let revision = attempt.revision().clone();
+            let environment = [(revision.to_string(), String::new())].into();
+            let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
+            let spec = AppSpec { services: services.into(), ..AppSpec::default() };
+            record.revisions.insert(revision, spec.to_canonical_json().into());
+            let deploy = Deploy { by: "ann@home".to_owned(), at: Timestamp::from_millis(millis) };
+            record.deploys.insert(attempt, deploy);
+        }
+        let rows = rows(&record);
+        let states: Vec<&str> = rows.iter().map(|row| row.state).collect();
+        assert_eq!(states, ["earlier", "previous", "failed", "repeated", "running", "deploying"]);
+        assert_eq!(rows[4].changes[0].details, ["environment b d"]);
+    }
+}

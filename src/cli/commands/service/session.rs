@@ -1,0 +1,234 @@
+//! `raptor service exec` and `service run`: a program in a task, with this command's input and output.
+
+use std::time::Duration;
+
+use clap::Args;
+use raptor_api::deploy::records;
+use raptor_api::one_off::{CommandOptions, RunRequest, RunUpdate};
+use raptor_api::{ApiClient, AppStatus, CommandRequest, JsonLines};
+use raptor_compose::{Reading, find_app, read, split_words};
+use raptor_machines::ssh::shell::quote_all;
+use raptor_model::EventKind;
+use raptor_model::service::Replicas;
+use tokio::time::timeout;
+
+use crate::cli::commands::compose_files::ComposeArguments;
+use crate::cli::commands::deploy::run_reading;
+use crate::cli::connect::agent;
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::current::is_deployed;
+use crate::cli::operations::apps::{Project, ServiceSelector};
+use crate::cli::operations::journal::{AuditedSession, program_name};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text, printable};
+use crate::cli::terminal;
+
+/// How long the member of a one-off task may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Args)]
+pub struct SessionArguments {
+    /// App and service, such as shop/web; in the app's folder, web
+    #[arg(value_name = "APP/SERVICE")]
+    target: ServiceSelector,
+
+    /// Program and its arguments
+    #[arg(trailing_var_arg = true, value_name = "CMD")]
+    argv: Vec<String>,
+
+    /// Run it as this user, or USER:GROUP
+    #[arg(short, long)]
+    user: Option<String>,
+
+    /// Run it in this folder of the container
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+
+    /// Set an environment variable; NAME alone passes on yours; may be repeated
+    #[arg(short, long = "env", value_name = "NAME=VALUE")]
+    environment: Vec<String>,
+
+    /// Give it no terminal
+    #[arg(short = 'T', long, alias = "no-TTY")]
+    no_tty: bool,
+
+    // People type these from habit. They ask for what happens anyway.
+    #[arg(short, long, hide = true)]
+    interactive: bool,
+    #[arg(short, long, hide = true, conflicts_with = "no_tty")]
+    tty: bool,
+}
+
+impl SessionArguments {
+    fn request(self, app: String, target: String) -> CommandRequest {
+        let pair = |text: &String| match text.split_once('=') {
+            Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+            None => Some((text.clone(), std::env::var(text).ok()?)),
+        };
+        let environment = self.environment.iter().filter_map(pair).collect();
+        let options = CommandOptions { user: self.user, workdir: self.workdir, environment };
+        let has_terminal = !self.no_tty && terminal::is_interactive();
+        CommandRequest { app, target, argv: self.argv, has_terminal, options }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct OneOffArguments {
+    #[command(flatten)]
+    session: SessionArguments,
+
+    /// Replace the entrypoint; the service's command is then left out
+    #[arg(long, value_name = "CMD")]
+    entrypoint: Option<String>,
+
+    // The task is always removed.
+    #[arg(long, hide = true)]
+    rm: bool,
+
+    #[command(flatten)]
+    compose: ComposeArguments,
+}
+
+impl Report for CommandRequest {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("run in {}/{}: {}", self.app, self.target, quote_all(&self.argv)));
+    }
+}
+
+impl Report for RunRequest {
+    fn text(&self, text: &mut Text) {
+        let CommandRequest { app, target, argv, .. } = &self.command;
+        text.line(format!("run in a new task of {app}/{target}: {}", quote_all(argv)));
+    }
+}
+
+fn audited(CommandRequest { app, target, argv, .. }: &CommandRequest) -> AuditedSession {
+    let program = argv.first().map_or_else(|| "a one-off task".to_owned(), |it| program_name(it));
+    AuditedSession { kind: EventKind::Exec, place: format!("{app}/{target}"), program }
+}
+
+pub(super) fn exec<'a>(
+    client: ApiClient,
+    apps: &[AppStatus],
+    arguments: SessionArguments,
+) -> CommandResult<'a> {
+    let (app, service) = arguments.target.find_service(apps)?;
+    let request = arguments.request(app.app.clone(), service.service.clone());
+    Ok(Outcome::change(request.clone(), async move {
+        let command = client.call(&request).await?;
+        let node = command.node.to_string();
+        let session = terminal::run(&client, &node, command.argv, request.has_terminal);
+        audited(&request).run(&client, session).await.map(Outcome::Ended)
+    }))
+}
+
+pub(super) async fn run(
+    globals: &GlobalOptions,
+    OneOffArguments { session, entrypoint, compose, .. }: OneOffArguments,
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let client = agent::open(globals).await?.client;
+    let (mut request, _files) = compose.open(&[])?;
+    let app = find_app(&request, &Project);
+    let mut meant = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
+    if let Some((service, app)) = meant.clone() {
+        if is_deployed(records(&client.document().await?).get(&app), &service) {
+            globals.note(&format!("{app}/{service} runs as it was deployed last"));
+        } else {
+            request.services.push(service.clone());
+            let reading = read(&request, &Project);
+            if reading.refusals.is_empty() && !reading.app.services.contains_key(&service) {
+                meant = None;
+            } else if let Some(end) = Box::pin(deploy(globals, reading, service, interrupt)).await?
+            {
+                return Ok(end);
+            }
+        }
+    }
+    let (service, app) = if let Some(meant) = meant {
+        meant
+    } else {
+        let apps = client.apps().await?;
+        let (app, service) = session.target.find_service(&apps)?;
+        (service.service.clone(), app.app.clone())
+    };
+    let entrypoint = entrypoint.map(|text| split_words(&text).0);
+    let request = RunRequest { command: session.request(app, service), entrypoint };
+    Ok(Outcome::change(request.clone(), async move {
+        let session = Box::pin(attach(globals, &client, &request));
+        audited(&request.command).run(&client, session).await.map(Outcome::Ended)
+    }))
+}
+
+/// Deploys what a service needs, and the service without tasks. Returns something if the command ends here.
+/// A success prints no result: standard output is the program's.
+async fn deploy(
+    globals: &GlobalOptions,
+    mut reading: Reading,
+    name: String,
+    interrupt: Interrupt,
+) -> Result<Option<Outcome<'_>>, CliError> {
+    if let Some(service) = reading.app.services.get_mut(&name) {
+        (service.replicas, service.schedule, service.hash_key) = (Replicas::Count(0), None, None);
+        service.ports.clear();
+        service.pre_start.clear();
+        globals.note(&format!(
+            "deploying what {name} needs; only `raptor deploy` starts {name} itself"
+        ));
+    }
+    let mut outcome = run_reading(globals, reading, &[name], false, interrupt).await?;
+    loop {
+        outcome = match outcome {
+            Outcome::Change { perform, .. } if !globals.dry_run => perform.await?,
+            Outcome::Done(report) if report.render(globals.style()).1 == ExitStatus::DONE => {
+                return Ok(None);
+            }
+            other => return Ok(Some(other)),
+        };
+    }
+}
+
+/// Has the task created, and runs it. The member removes it when the request is dropped.
+async fn attach(
+    globals: &GlobalOptions,
+    client: &ApiClient,
+    request: &RunRequest,
+) -> Result<ExitStatus, CliError> {
+    let mut updates = client.lines(request).await?;
+    let (node, argv) = created(globals, &mut updates, &request.command).await?;
+    let keep_open = async {
+        while let Ok(Some(_)) = updates.next().await {}
+        std::future::pending().await
+    };
+    tokio::select! {
+        status = terminal::run(client, &node, argv, request.command.has_terminal) => status,
+        never = keep_open => never,
+    }
+}
+
+/// The member of the task, and the command that runs it there.
+async fn created(
+    globals: &GlobalOptions,
+    updates: &mut JsonLines<RunUpdate>,
+    CommandRequest { app, target, .. }: &CommandRequest,
+) -> Result<(String, Vec<String>), CliError> {
+    let mut shown = String::new();
+    while let Some(update) = timeout(SILENCE_MAX, updates.next()).await.unwrap_or(Ok(None))? {
+        let RunUpdate { node, name, stage, argv, error } = update;
+        if let Some(why) = error {
+            let why = printable(&why);
+            return Err(CliError::user(format!("{app}/{target} cannot run on {name}: {why}")));
+        }
+        if let Some(argv) = argv {
+            return Ok((node.to_string(), argv));
+        }
+        if stage != shown && !stage.is_empty() {
+            globals.note(&format!("{name}: {}", printable(&stage)));
+        }
+        shown = stage;
+    }
+    let why = format!("{app}/{target} did not run: its member is silent, or the app was removed");
+    Err(CliError::remote(why).with_hint("`raptor status` shows the problems"))
+}
