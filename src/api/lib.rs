@@ -13,6 +13,7 @@ pub mod jobs;
 pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
+pub mod one_off;
 pub mod request;
 pub mod ring;
 pub mod terminal_frame;

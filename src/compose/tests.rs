@@ -1,4 +1,5 @@
 mod compose_values;
+mod config;
 mod keys;
 mod kinds;
 mod project;

@@ -103,9 +103,9 @@ impl KnownApp {
         members: &KnownReports,
         is_member_missing: bool,
     ) -> AppView {
-        // Slot 0 is a one-off task of `service run`, which belongs to its caller.
+        // A one-off task of `service run` belongs to its caller.
         let tasks = tasks_of(name, members)
-            .filter(|(.., task)| task.report.id.slot() > 0)
+            .filter(|(.., task)| !task.report.id.is_one_off())
             .map(|(node, member, task)| self.task(node, member, task));
         AppView {
             name: name.to_owned(),
@@ -187,7 +187,7 @@ impl KnownApp {
             tasks_of(app, members).filter(|(.., task)| task.report.id.service() == service)
         {
             tasks.push(task_report(member, task));
-            if task.fingerprint != fingerprint || task.report.id.slot() == 0 {
+            if task.fingerprint != fingerprint || task.report.id.is_one_off() {
                 // It is listed, and says nothing about the revision that is on its way.
                 continue;
             }
@@ -263,7 +263,7 @@ fn tasks_of<'a>(
 pub(super) fn open_ports(app: &str, members: &KnownReports) -> BTreeMap<String, BTreeSet<u16>> {
     let mut ports: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     for (.., task) in tasks_of(app, members) {
-        let is_running = task.program == ProgramState::Running && task.report.id.slot() > 0;
+        let is_running = task.program == ProgramState::Running && !task.report.id.is_one_off();
         let fixed = task.ports.iter().filter(|port| is_running && **port < FIRST_CHOSEN_PORT);
         let fixed: BTreeSet<u16> = fixed.take(OPEN_PORTS_MAX).copied().collect();
         if !fixed.is_empty() {

@@ -5,6 +5,7 @@
 mod dry_run;
 mod failure;
 mod jobs;
+mod one_off;
 mod placement;
 mod rollout;
 mod view;
@@ -18,6 +19,7 @@ use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
 pub use dry_run::dry_run;
+pub use one_off::place_one_off;
 pub use placement::{MemberView, MemberViews, successor};
 pub use view::{
     AppView, Condition, EXIT_UNKNOWN, HostResource, JobKind, JobRuns, Need, ProgramState,

@@ -6,6 +6,7 @@ mod artefact;
 mod bans;
 mod chaos;
 mod cloud;
+mod compose_commands;
 mod consul;
 mod container_tasks;
 pub(crate) mod crash_recovery;
@@ -32,8 +33,8 @@ mod slave;
 pub(crate) mod slave_failures;
 mod slow_engine;
 mod systemd;
-mod unnamed_volumes;
 mod takeover;
+mod unnamed_volumes;
 mod vagrant;
 
 use std::time::Duration;

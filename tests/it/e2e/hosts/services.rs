@@ -45,7 +45,7 @@ services:
         self.shop.write("compose.yaml", &text);
     }
 
-    fn list(&self, what: &[&str]) -> Vec<String> {
+    pub(super) fn list(&self, what: &[&str]) -> Vec<String> {
         let filter = format!("label=raptor.app={}", self.name);
         let found = docker(&[what, &["--quiet", "--filter", &filter]].concat());
         found.lines().map(str::to_owned).collect()

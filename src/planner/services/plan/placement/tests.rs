@@ -1,9 +1,11 @@
 use std::time::Duration;
 
+use raptor_model::{JobTrigger, Timestamp};
+
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::{
-    Condition, Need, ProgramState, ServicePlan, Step, TaskState, dry_run, plan, plan_all,
+    Condition, JobKind, Need, ProgramState, ServicePlan, Step, TaskState, dry_run, plan, plan_all,
 };
 
 fn target(replicas: u32) -> ServiceTarget {
@@ -260,18 +262,13 @@ fn dry_run_goes_on_after_a_service_that_must_complete() {
         condition: Condition::Completed,
         is_required: true,
     }];
-    let view = view(&[("migrate", target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
-    assert_eq!(dry_run(view, &members(1)).len(), 2);
-}
-
-#[test]
-fn service_fails_over_without_the_job_that_ran_before_it() {
-    let job = "web.pre-start-1";
-    let needs =
-        vec![Need { service: job.to_owned(), condition: Condition::Completed, is_required: true }];
-    let view = view(&[(job, target(1)), ("web", ServiceTarget { needs, ..target(1) })]);
-    let steps = plan(&view, &members(1)).steps;
-    assert!(matches!(&steps[..], [Step::Start { service, .. }] if service == "web"), "{steps:?}");
+    let job = ServiceTarget { job: Some(JobKind::Awaited), ..target(1) };
+    let mut view = view(&[("migrate", job), ("web", ServiceTarget { needs, ..target(1) })]);
+    let at = Timestamp::from_millis(1);
+    let trigger = JobTrigger { at, revision: "a".into(), is_scheduled: false };
+    view.job_triggers.insert("migrate".to_owned(), trigger);
+    view.last_good = None;
+    assert_eq!(dry_run(view, &members(1)).len(), 3);
 }
 
 #[test]
