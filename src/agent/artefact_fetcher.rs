@@ -77,7 +77,7 @@ impl ArtefactFetcher {
         if missing.is_empty() {
             return true;
         }
-        let members = self.others().await;
+        let members = other_members(&self.handle).await;
         let mut is_complete = missing.len() < ARTEFACTS_MAX;
         for (name, artefact) in missing {
             if self.fetch(&members, artefact).await {
@@ -101,15 +101,15 @@ impl ArtefactFetcher {
         }
         false
     }
+}
 
-    /// The other living members, starting after this one, so that the load is spread.
-    async fn others(&self) -> Vec<NodeId> {
-        let Ok(fleet) = self.handle.ask(Command::Fleet).await else { return Vec::new() };
-        let living = fleet.members.iter().filter(|(_, member)| member.status == Status::Alive);
-        let (before, behind): (Vec<NodeId>, Vec<NodeId>) = living
-            .map(|(node, _)| *node)
-            .filter(|node| *node != fleet.me)
-            .partition(|node| *node < fleet.me);
-        behind.into_iter().chain(before).collect()
-    }
+/// The other living members, starting after this one, so that the load is spread.
+pub(crate) async fn other_members(handle: &AgentHandle) -> Vec<NodeId> {
+    let Ok(fleet) = handle.ask(Command::Fleet).await else { return Vec::new() };
+    let living = fleet.members.iter().filter(|(_, member)| member.status == Status::Alive);
+    let (before, behind): (Vec<NodeId>, Vec<NodeId>) = living
+        .map(|(node, _)| *node)
+        .filter(|node| *node != fleet.me)
+        .partition(|node| *node < fleet.me);
+    behind.into_iter().chain(before).collect()
 }

@@ -62,6 +62,7 @@ pub struct AgentContext {
     client: PeerClient,
     controller: ControllerHandle,
     artefacts: ArtefactStore,
+    project_files: ArtefactStore,
     bans: Arc<Bans>,
     images: Images,
     volumes: PathBuf,
@@ -86,6 +87,7 @@ impl AgentContext {
             client,
             controller,
             artefacts,
+            project_files: ArtefactStore::of_projects(home),
             bans: Arc::new(Bans::new(home, me)),
             images,
             volumes,
@@ -96,6 +98,10 @@ impl AgentContext {
 
     pub fn artefacts(&self) -> &ArtefactStore {
         &self.artefacts
+    }
+
+    pub fn project_files(&self) -> &ArtefactStore {
+        &self.project_files
     }
 
     pub(crate) fn bans(&self) -> &Arc<Bans> {

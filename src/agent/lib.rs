@@ -20,6 +20,7 @@ pub mod join;
 pub mod journal;
 pub mod net;
 pub mod presence;
+pub(crate) mod project_fetcher;
 pub(crate) mod ring;
 pub mod secrets;
 pub mod services;

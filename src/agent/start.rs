@@ -39,6 +39,7 @@ use crate::net::{
     DnsHandle, DnsService, DnsSettings, Interface, InterfaceSettings, LinkPolicy, MappingReport,
     PeerClient, PeerServer, PeerTable, PortMapping,
 };
+use crate::project_fetcher::ProjectFetcher;
 use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
@@ -70,7 +71,7 @@ pub struct StartedAgent {
     core: Core,
     sources: EventSources,
     peers: PeerServer,
-    fetcher: ArtefactFetcher,
+    fetchers: (ArtefactFetcher, ProjectFetcher),
     streams: StreamEndpoint,
     names: DnsService,
     mapping: Option<PortMapping>,
@@ -139,7 +140,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone());
     let (controller, queue) = controller(&home, &key, cluster, &handle, &client);
-    let (context, peers, fetcher) = serve(&home, &key, &handle, client, &controller, &peer_table);
+    let (context, peers, fetchers) = serve(&home, &key, &handle, client, &controller, &peer_table);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
     let parts = CoreParts {
@@ -177,7 +178,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         core: Core::new(parts, started_at, inbox),
         sources: EventSources { commands, stored, inbox: reports, mapped, clock },
         peers,
-        fetcher,
+        fetchers,
         streams,
         names,
         mapping,
@@ -226,7 +227,7 @@ fn controller(
     ControllerHandle::new(Vault::new(vec![Decryptor::member(key)]), journal)
 }
 
-/// The server for other members, the context of the API, and the artefact fetcher.
+/// The server for other members, the context of the API, and the fetchers of files.
 fn serve(
     home: &Home,
     key: &SecretKey,
@@ -234,13 +235,15 @@ fn serve(
     client: PeerClient,
     controller: &ControllerHandle,
     peer_table: &Arc<PeerTable>,
-) -> (AgentContext, PeerServer, ArtefactFetcher) {
+) -> (AgentContext, PeerServer, (ArtefactFetcher, ProjectFetcher)) {
     let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
     let wanted = controller.artefacts.subscribe();
     let fetcher = ArtefactFetcher::new(artefacts.clone(), handle.clone(), client.clone(), wanted);
     let vault = Arc::clone(&controller.vault);
     let images = Images::new(home, me, handle.clone(), client.clone(), vault);
-    let stores = [artefacts, images.store().clone()];
+    let (packs, records) = (ArtefactStore::of_projects(home), controller.apps.records.subscribe());
+    let projects = ProjectFetcher::new(packs.clone(), handle.clone(), client.clone(), records);
+    let stores = [artefacts, images.store().clone(), packs];
     let peers = PeerServer::new(
         me.address(),
         handle.clone(),
@@ -251,7 +254,7 @@ fn serve(
         controller.journal.clone(),
     );
     let context = AgentContext::new(key, handle.clone(), client, controller.clone(), images, home);
-    (context, peers, fetcher)
+    (context, peers, (fetcher, projects))
 }
 
 /// The last endpoints of the other members. The members that were named when this machine joined are first: a
@@ -312,7 +315,8 @@ impl StartedAgent {
             fleet.spawn(fleet_controller.run());
         }
         background.spawn(self.peers.serve(self.streams.clone()));
-        background.spawn(self.fetcher.run());
+        background.spawn(self.fetchers.0.run());
+        background.spawn(self.fetchers.1.run());
         let why = event_loop::run(&mut self.core, self.sources).await;
         if let Some(mapping) = self.mapping {
             mapping.end().await;

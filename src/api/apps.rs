@@ -212,6 +212,9 @@ pub struct TaskReport {
     pub started_at: Option<Timestamp>,
     /// Why it is not ready.
     pub problem: String,
+    /// The changes of the person's files that its start has left out, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
 }
 
 /// The [`TaskState`] and [`Traffic`] of a task in one word, for people.

@@ -3,7 +3,7 @@
 //! A request is one value. The fields that its path names go there. The others go into the query of a `GET`,
 //! and otherwise into a JSON body. `docs/api.md` describes the routes for users.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 use std::time::Duration;
 
@@ -99,6 +99,9 @@ routes! {
     GET    "/v1/document/log/{id}"            GetDocumentEntry => HistoryEntry, QUICK;
     GET    "/v1/artefacts/{digest}"           GetArtefact => Bytes, UNLIMITED;
     PUT    "/v1/artefacts/{digest}"           PutArtefact => (), UNLIMITED;
+    GET    "/v1/project-files"                ListProjectFiles => BTreeSet<String>, QUICK;
+    GET    "/v1/project-files/{digest}"       GetProjectFile => Bytes, UNLIMITED;
+    PUT    "/v1/project-files/{digest}"       PutProjectFile => (), UNLIMITED;
 
     GET    "/v1/mesh"                         GetMesh => MeshView, SLOW;
     POST   "/v1/echo"                         EchoRequest => EchoReport, SLOW;
@@ -233,6 +236,24 @@ pub struct GetArtefact {
 /// Uploads a file, which is the body.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PutArtefact {
+    /// Its SHA-256.
+    pub digest: String,
+}
+
+/// The SHA-256 of all manifests and packs of project folders that the member has.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListProjectFiles;
+
+/// Downloads a manifest or a pack.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetProjectFile {
+    /// Its SHA-256.
+    pub digest: String,
+}
+
+/// Uploads a manifest or a pack, which is the body.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PutProjectFile {
     /// Its SHA-256.
     pub digest: String,
 }

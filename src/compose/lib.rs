@@ -15,6 +15,7 @@ mod interpolate;
 mod load;
 mod mounts;
 mod ports;
+mod project_paths;
 mod read;
 mod resources;
 mod service;
@@ -24,7 +25,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use raptor_model::AppSpec;
-use raptor_model::service::{CarriedFile, FolderOwner};
 use zeroize::Zeroizing;
 
 pub use fields::Finding;
@@ -53,23 +53,6 @@ pub struct Request {
 pub trait ProjectFiles {
     /// The text of a file; none if there is no such file. The error is for people.
     fn read(&self, path: &str) -> Result<Option<String>, String>;
-
-    /// What is at a path that a service mounts. The error is for people.
-    fn inspect(&self, path: &str) -> Result<LocalPath, String>;
-}
-
-/// What is at a path on the person's computer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LocalPath {
-    Missing,
-    File(CarriedFile),
-    /// A folder with these files, at any depth, and whom it belongs to. None: it is empty, and its owner says
-    /// nothing about who will write to it.
-    Folder(Vec<CarriedFile>, Option<FolderOwner>),
-    /// More than can travel with a revision.
-    TooLarge,
-    /// A socket or a device.
-    Special,
 }
 
 /// What a file means.
@@ -77,25 +60,16 @@ pub enum LocalPath {
 pub struct Reading {
     /// The app. It is only complete if nothing was refused.
     pub app: AppSpec,
+    /// The project's folder, an absolute path.
+    pub folder: String,
     /// Images to build before the deploy, by service.
     pub builds: BTreeMap<String, Build>,
-    /// The bytes that travel with the revision, by their SHA-256.
-    pub contents: BTreeMap<String, Content>,
     /// Secrets to store in the cluster before the deploy.
     pub secrets: Vec<NewSecret>,
     /// What works differently here, or not at all, and does no harm.
     pub warnings: Vec<Finding>,
     /// Why the files cannot be deployed. All reasons at once.
     pub refusals: Vec<Finding>,
-}
-
-/// Where the bytes of a file are that travels with a revision.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Content {
-    /// In this file of the person.
-    File(String),
-    /// In the Compose file itself.
-    Inline(Vec<u8>),
 }
 
 /// A secret whose value comes from the person's files or variables.

@@ -1,23 +1,15 @@
-//! `volumes`, `volumes_from`, `tmpfs` and the files of processes. What lies beside the Compose file travels
-//! with the revision.
+//! `volumes`, `volumes_from`, `tmpfs` and the files of processes.
 
 use raptor_model::ServiceSpec;
-use raptor_model::service::{CarriedFile, FolderOwner, Mount, MountSource, Runtime, VolumeSpec};
-use sha2::{Digest, Sha256};
+use raptor_model::service::{Mount, MountSource, Runtime};
 
 use crate::fields::parse_bytes;
-use crate::load::{below, join};
+use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
-use crate::{Content, LocalPath, resources};
+use crate::{project_paths, resources};
 
 const SOCKET: &str = "/var/run/docker.sock";
-
-/// How the names of files end that people forget to create.
-const FILE_ENDINGS: [&str; 18] = [
-    ".cnf", ".conf", ".config", ".crt", ".env", ".ini", ".js", ".json", ".key", ".pem", ".php",
-    ".py", ".sh", ".sql", ".toml", ".xml", ".yaml", ".yml",
-];
 
 /// A mount as written, in the short or long form.
 #[derive(Default)]
@@ -50,9 +42,7 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
             if !is_process {
                 written.target = join("/", &written.target);
             }
-            if let Some(mount) = resolve(reader, written, item.place) {
-                add(&mut spec.mounts, mount);
-            }
+            add(&mut spec.mounts, resolve(reader, written, item.place));
         }
     }
     if let Some(node) = map.get("tmpfs") {
@@ -172,8 +162,8 @@ fn tmpfs(text: &str) -> Mount {
     Mount { target: join("/", target), source, read_only: false, options: others }
 }
 
-/// Decides what a mount is: a volume, a path of the machine, or files that travel.
-fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Option<Mount> {
+/// Decides what a mount is: a volume, a path of the machine, or one of the project folder.
+fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Mount {
     let source = match written.kind {
         Kind::Tmpfs => MountSource::Tmpfs { size_bytes: written.size_bytes, mode: written.mode },
         Kind::Volume => {
@@ -191,125 +181,32 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Option<Mo
             }
             MountSource::Volume { name: written.source.clone(), subpath: written.subpath.clone() }
         }
-        Kind::Bind => bind(reader, &written, place)?,
+        Kind::Bind => bind(reader, &written, place),
     };
-    let Written { target, read_only, mut options, kind, .. } = written;
-    if let MountSource::Volume { name, .. } = &source {
+    let Written { target, read_only, mut options, .. } = written;
+    if matches!(source, MountSource::Volume { .. }) {
         // The engine refuses the options of other mounts.
         options.retain(|option| ["nocopy", "z", "Z"].contains(&option.as_str()));
-        let volume = reader.reading.app.volumes.get(name);
-        let has_files = volume.is_some_and(|volume| !volume.initial_files.is_empty());
-        if kind == Kind::Bind && has_files {
-            // The folder hides what the image has there.
-            options.push("nocopy".to_owned());
-        }
     } else {
         options.retain(|option| option != "nocopy");
     }
-    Some(Mount { target, source, read_only, options })
+    Mount { target, source, read_only, options }
 }
 
-fn bind(reader: &mut Reader<'_>, written: &Written, place: Place) -> Option<MountSource> {
-    let source = match written.source.strip_prefix('~') {
-        Some(rest) => {
-            let home = reader.notes.variable(place, "HOME").unwrap_or_else(|| "/root".to_owned());
-            format!("{home}/{rest}")
-        }
-        None => written.source.clone(),
-    };
-    let path = join(reader.notes.folder(place), &source);
+fn bind(reader: &mut Reader<'_>, written: &Written, place: Place) -> MountSource {
+    let path = project_paths::absolute(reader, &written.source, place);
+    if !project_paths::is_absolute(&written.source) {
+        return project_paths::source(reader, &path, !written.read_only);
+    }
     if path == SOCKET || path == "/run/docker.sock" {
         let reason = "the Docker socket shows only the containers of its own machine";
         reader.notes.warn(place, reason, "");
     }
-    let inside = below(&reader.request.folder, &path);
-    let is_local = !source.starts_with('/') || inside.is_some() || path == reader.request.folder;
-    if !is_local {
-        return Some(MountSource::HostPath { path });
+    if written.source.starts_with('~') {
+        let reason = format!("{} is {path} of the member that runs the service", written.source);
+        reader.notes.warn(place, reason, "Write a relative path for files of this computer");
     }
-    let relative = inside.unwrap_or(&written.source).to_owned();
-    let found = match reader.files.inspect(&path) {
-        Ok(found) => found,
-        Err(reason) => {
-            reader.notes.refuse(place, format!("{source}: {reason}"), "");
-            return None;
-        }
-    };
-    match found {
-        LocalPath::File(file) => {
-            let file = CarriedFile { path: String::new(), ..file };
-            carry(reader, &path, std::slice::from_ref(&file));
-            Some(MountSource::File { file })
-        }
-        LocalPath::Folder(files, _) if written.read_only => {
-            carry(reader, &path, &files);
-            Some(MountSource::Folder { files })
-        }
-        LocalPath::Folder(files, owner) => {
-            if !files.is_empty() {
-                let reason = format!(
-                    "{source} becomes a volume that begins with these files; later changes to them \
-                     are not deployed"
-                );
-                reader.notes.warn(place, reason, "Add `:ro` if the service only reads them");
-            }
-            carry(reader, &path, &files);
-            Some(folder_volume(reader, &relative, files, owner))
-        }
-        LocalPath::Missing => {
-            let name = relative.rsplit('/').next().unwrap_or_default();
-            if FILE_ENDINGS.iter().any(|ending| name.ends_with(ending)) {
-                let reason = format!("{source} is not there, so it is an empty folder");
-                reader.notes.warn(place, reason, "Create it first if it should be a file");
-            }
-            Some(folder_volume(reader, &relative, Vec::new(), None))
-        }
-        LocalPath::TooLarge => {
-            let reason = format!("{source} has more than 16 MiB or 2,000 files");
-            let advice = "Copy it to the machine, and write its path there, such as /srv/data";
-            reader.notes.refuse(place, reason, advice);
-            None
-        }
-        LocalPath::Special => Some(MountSource::HostPath { path }),
-    }
-}
-
-/// Remembers where the bytes of files are.
-fn carry(reader: &mut Reader<'_>, path: &str, files: &[CarriedFile]) {
-    let contents = files.iter().map(|file| {
-        let path = if file.path.is_empty() { path.to_owned() } else { join(path, &file.path) };
-        (file.sha256.clone(), Content::File(path))
-    });
-    reader.reading.contents.extend(contents);
-}
-
-/// The volume that takes the place of a folder beside the Compose file.
-fn folder_volume(
-    reader: &mut Reader<'_>,
-    path: &str,
-    initial_files: Vec<CarriedFile>,
-    owner: Option<FolderOwner>,
-) -> MountSource {
-    let name = folder_volume_name(path);
-    let volume = VolumeSpec { initial_files, owner, ..VolumeSpec::default() };
-    reader.reading.app.volumes.insert(name.clone(), volume);
-    MountSource::Volume { name, subpath: None }
-}
-
-/// `./data` is `dir-data`, so that it never meets a volume that is called `data`.
-fn folder_volume_name(path: &str) -> String {
-    let path = path.trim_start_matches("./").trim_end_matches('/');
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&character);
-    if !path.is_empty() && path.chars().all(is_plain) && !path.starts_with('.') {
-        return format!("dir-{path}");
-    }
-    let readable: String =
-        path.chars().map(|character| if is_plain(character) { character } else { '-' }).collect();
-    let readable = readable.trim_matches(['-', '.']);
-    // Different paths must not give the same name.
-    let digest = data_encoding::HEXLOWER.encode(&Sha256::digest(path.as_bytes())[..3]);
-    format!("dir-{readable}-{digest}").replace("--", "-")
+    MountSource::HostPath { path }
 }
 
 /// `files: [server.py, ./public:www]` of a process: copies in its working folder.
@@ -322,29 +219,9 @@ pub(super) fn process_files(reader: &mut Reader<'_>, node: &Node) -> Vec<Mount> 
         // What is outside the project's folder keeps only its last name.
         let target = join("/", if target.starts_with('/') { "" } else { target });
         let target = target.trim_start_matches('/').to_owned();
-        let source = match reader.files.inspect(&path) {
-            Ok(LocalPath::File(file)) => {
-                let file = CarriedFile { path: String::new(), ..file };
-                carry(reader, &path, std::slice::from_ref(&file));
-                MountSource::File { file }
-            }
-            Ok(LocalPath::Folder(files, _)) => {
-                carry(reader, &path, &files);
-                MountSource::Folder { files }
-            }
-            Ok(LocalPath::Missing | LocalPath::Special) => {
-                reader.notes.refuse(item.place, format!("the file {source} is not there"), "");
-                continue;
-            }
-            Ok(LocalPath::TooLarge) => {
-                reader.notes.refuse(item.place, format!("{source} is too large to travel"), "");
-                continue;
-            }
-            Err(reason) => {
-                reader.notes.refuse(item.place, format!("{source}: {reason}"), "");
-                continue;
-            }
-        };
+        project_paths::require(reader, &path, source, item.place);
+        // Neither written nor read-only: it stays a copy, whatever other mounts write.
+        let source = project_paths::source(reader, &path, false);
         mounts.push(Mount { target, source, read_only: false, options: Vec::new() });
     }
     mounts
@@ -376,20 +253,5 @@ pub(super) fn read_volumes_from(reader: &mut Reader<'_>, services: &Map) {
             add(&mut taken, mount);
         }
         service.mounts = taken;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_of_folder_volumes_differ_and_are_stable() {
-        assert_eq!(folder_volume_name("data"), "dir-data");
-        assert_eq!(folder_volume_name("./vw-data/"), "dir-vw-data");
-        let nested = folder_volume_name("a/b");
-        assert!(nested.starts_with("dir-a-b-"), "{nested}");
-        assert_ne!(nested, folder_volume_name("a-b"));
-        assert_ne!(nested, folder_volume_name("a b"));
     }
 }

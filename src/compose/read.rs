@@ -10,7 +10,7 @@ use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 use crate::fields::{self, Notes};
 use crate::load::{Loader, locate};
 use crate::yaml::{Map, Node, Place};
-use crate::{ProjectFiles, Reading, Request, mounts, resources, service};
+use crate::{ProjectFiles, Reading, Request, mounts, project_paths, resources, service};
 
 /// How to start services that have a profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
@@ -45,6 +45,7 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
     let mut notes = std::mem::take(&mut loader.notes);
     let mut reading = Reading::default();
     reading.app.name.clone_from(&name);
+    reading.folder.clone_from(&request.folder);
     if name.is_empty() {
         let reason = "the app has no name, and the folder's has no letter that a name may have";
         notes.refuse(Place::default(), reason, "Add `name: NAME`, or: raptor deploy --app NAME");
@@ -111,6 +112,7 @@ impl Reader<'_> {
             self.notes.refuse(node.place, reason, CHOOSE_PROFILE);
         }
         mounts::read_volumes_from(self, services);
+        project_paths::share(self, services);
         read_shared_networks(self, services);
         self.check_container_names(services);
         for (service, alias) in std::mem::take(&mut self.link_aliases) {

@@ -1,16 +1,13 @@
 //! What services share: volumes, networks, configs and secrets.
 
-use raptor_model::service::{
-    CarriedFile, Mount, MountSource, NetworkSpec, SecretMount, VolumeSpec,
-};
+use raptor_model::service::{Mount, MountSource, NetworkSpec, SecretMount, VolumeSpec};
 use raptor_model::{Name, ServiceSpec};
-use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
-use crate::{Content, LocalPath, NewSecret, mounts, service};
+use crate::{NewSecret, mounts, project_paths, service};
 
 /// Permissions of configs that name none.
 const CONFIG_MODE: u32 = 0o444;
@@ -161,22 +158,11 @@ fn inline_value(reader: &mut Reader<'_>, declared: &Map) -> Option<String> {
 
 pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {
     for grant in grants(reader, service, "configs") {
-        let mode = grant.mode.unwrap_or(CONFIG_MODE);
-        let file = if let Some(node) = grant.declared.get("file") {
-            let Some(path) = reader.notes.text(node) else { continue };
-            let path = join(reader.notes.folder(node.place), &path);
-            let Ok(LocalPath::File(file)) = reader.files.inspect(&path) else {
-                reader.notes.refuse(node.place, format!("the file {path} is not there"), "");
-                continue;
-            };
-            reader.reading.contents.insert(file.sha256.clone(), Content::File(path));
-            CarriedFile { path: String::new(), mode, ..file }
+        let source = if let Some(node) = grant.declared.get("file") {
+            let Some(source) = config_file(reader, &grant, node) else { continue };
+            source
         } else if let Some(text) = inline_value(reader, grant.declared) {
-            let sha256 = data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes()));
-            let size_bytes = text.len() as u64;
-            let content = Content::Inline(text.into_bytes());
-            reader.reading.contents.insert(sha256.clone(), content);
-            CarriedFile { path: String::new(), sha256, size_bytes, mode }
+            inline_config(&grant, text)
         } else {
             if !grant.declared.contains_key("environment") {
                 let reason = format!("the config {} has no value here", grant.key);
@@ -189,10 +175,34 @@ pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
             continue;
         };
         let target = join("/", grant.target.as_ref().unwrap_or(&grant.key));
-        let source = MountSource::File { file };
         let mount = Mount { target, source, read_only: true, options: Vec::new() };
         mounts::add(&mut spec.mounts, mount);
     }
+}
+
+fn inline_config(grant: &Grant<'_>, text: String) -> MountSource {
+    let mode = grant.mode.unwrap_or(CONFIG_MODE);
+    MountSource::Inline { text, mode, uid: grant.uid, gid: grant.gid }
+}
+
+fn config_file(reader: &mut Reader<'_>, grant: &Grant<'_>, node: &Node) -> Option<MountSource> {
+    let written = reader.notes.text(node)?;
+    let path = project_paths::absolute(reader, &written, node.place);
+    project_paths::require(reader, &path, &written, node.place);
+    if project_paths::is_absolute(&written) {
+        // It is a file of the person, but has no place in the project folder.
+        let text = reader.files.read(&path).unwrap_or_else(|reason| {
+            let advice = "Put it into the project folder, and write a relative path";
+            reader.notes.refuse(node.place, format!("{written}: {reason}"), advice);
+            None
+        });
+        return Some(inline_config(grant, text?));
+    }
+    if grant.mode.or(grant.uid).or(grant.gid).is_some() {
+        let reason = "`uid`, `gid` and `mode` are ignored for a config from a file, as in Compose";
+        reader.notes.warn(grant.place, reason, "Give them to the file itself");
+    }
+    Some(project_paths::source(reader, &path, false))
 }
 
 pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut ServiceSpec) {

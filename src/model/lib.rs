@@ -18,6 +18,7 @@ pub mod job;
 pub mod json;
 pub mod label;
 pub mod machine;
+pub mod manifest;
 pub mod member;
 pub mod name;
 pub mod progress;

@@ -119,8 +119,8 @@ pub struct TaskSpec {
     /// The app's networks that the service joins, by key.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// Where the files that travel with the revision are on this machine, by the target of their mount. For a
-    /// volume: the folder with its initial files, which is called as the last part of the target.
+    /// Where the paths of the project folder and the inline configs are on this machine, by the target of
+    /// their mount.
     #[serde(default)]
     pub carried: BTreeMap<String, PathBuf>,
     /// Environment variables with the values of secrets.

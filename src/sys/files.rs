@@ -144,13 +144,24 @@ pub fn read_bounded(path: &Path, size_max: u64) -> Result<Vec<u8>, FileError> {
 }
 
 /// The SHA-256 of all that `reader` returns, in hexadecimal.
-pub fn sha256(mut reader: impl Read) -> io::Result<String> {
+pub fn sha256(reader: impl Read) -> io::Result<String> {
+    sha256_of_copy(reader, |_| Ok(()))
+}
+
+/// The same, while `write` gets all these bytes.
+pub fn sha256_of_copy(
+    mut reader: impl Read,
+    mut write: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<String> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; 64 * 1024];
     loop {
         match reader.read(&mut buffer) {
             Ok(0) => return Ok(HEXLOWER.encode(&hash.finalize())),
-            Ok(length) => hash.update(&buffer[..length]),
+            Ok(length) => {
+                hash.update(&buffer[..length]);
+                write(&buffer[..length])?;
+            }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use raptor_api::error::chain;
 use raptor_api::{AgentError, member_overview};
-use raptor_machines::config::Artefact;
 use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords,
-    Timestamp, Tombstones,
+    AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords, Timestamp,
+    Tombstones,
 };
 use raptor_store::document::{
     BACKUPS, Batch, Document, LostUpdate, MemberRecord, TicketRecord, agreed,
@@ -97,14 +96,11 @@ impl FleetRecords {
                 .and_then(|value| serde_json::from_value(value).ok())
                 .unwrap_or_default(),
         };
-        let mut artefacts: RequiredArtefacts = match config.get("artefacts") {
+        let artefacts: RequiredArtefacts = match config.get("artefacts") {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok(),
             None => Some(BTreeMap::new()),
         };
         let apps = Arc::new(document.apps());
-        if let Some(artefacts) = &mut artefacts {
-            artefacts.extend(files_of(&apps));
-        }
         let certificates = CertificateState {
             settings: config.get("certificates").cloned().unwrap_or_else(|| json!({})),
             records: document.certificates(),
@@ -123,22 +119,6 @@ fn data_of(apps: &AppRecords) -> BTreeMap<NodeId, String> {
         }
     }
     data
-}
-
-/// The files that travel with the apps' revisions. All members keep them, so that each can run the apps.
-fn files_of(apps: &AppRecords) -> BTreeMap<String, Artefact> {
-    let specs = apps.values().flat_map(AppRecord::all_specs);
-    let mut artefacts = BTreeMap::new();
-    for AppSpec { services, volumes, .. } in specs {
-        let mounts = services.values().flat_map(|service| &service.mounts);
-        let files = mounts.flat_map(|mount| mount.source.files());
-        for file in files.chain(volumes.values().flat_map(|volume| &volume.initial_files)) {
-            let (sha256, bytes) = (file.sha256.clone(), file.size_bytes);
-            let artefact = Artefact { sha256, bytes, ..Artefact::default() };
-            artefacts.insert(format!("file {}", file.sha256), artefact);
-        }
-    }
-    artefacts
 }
 
 pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;

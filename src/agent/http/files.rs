@@ -1,11 +1,16 @@
-//! Artefacts and images: who has them, and how their files come to this member.
+//! Artefacts, project folders and images: who has them, and how their files come to this member.
+
+use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use raptor_api::error::chain;
-use raptor_api::request::{GetArtefact, ListImages, PutArtefact, PutImageFile};
+use raptor_api::request::{
+    GetArtefact, GetProjectFile, ListImages, ListProjectFiles, PutArtefact, PutImageFile,
+    PutProjectFile,
+};
 use raptor_api::transport::file_body;
 use raptor_api::{AgentError, FindImages, PrefetchImage};
 use raptor_machines::config::{ArtefactError, ArtefactStore};
@@ -20,6 +25,16 @@ pub(super) fn routes(routes: Routes) -> Routes {
         })
         .raw(|agent, PutImageFile { digest }, http| async move {
             receive(agent.images().store(), &digest, http.into_body()).await
+        })
+        .raw(|agent, GetProjectFile { digest }, _| async move {
+            send(agent.project_files(), &digest).await
+        })
+        .raw(|agent, PutProjectFile { digest }, http| async move {
+            receive(agent.project_files(), &digest, http.into_body()).await
+        })
+        .json(|agent, ListProjectFiles| async move {
+            let names = agent.project_files().sizes().into_keys();
+            Ok(names.filter(|name| !name.starts_with('.')).collect::<BTreeSet<String>>())
         })
         .json(|agent, ListImages| async move { agent.images().list().await })
         .json(|agent, find: FindImages| async move { Ok(agent.images().find(&find.images).await) })
@@ -59,7 +74,10 @@ async fn receive(store: &ArtefactStore, digest: &str, body: Body) -> Result<Resp
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         match chunk {
-            Ok(chunk) => incoming.write(&chunk).map_err(refusal)?,
+            // On a full disk, half a file must not keep the room.
+            Ok(chunk) => {
+                incoming.write(&chunk).inspect_err(|_| incoming.discard()).map_err(refusal)?
+            }
             Err(error) => {
                 incoming.discard();
                 return Err(AgentError::Unavailable(error.to_string()));

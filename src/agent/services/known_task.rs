@@ -55,6 +55,7 @@ pub(super) struct KnownTask {
     /// What its start does now, such as pulling the image.
     pub(super) stage: String,
     pub(super) start_error: Option<String>,
+    pub(super) notices: Vec<String>,
     pub(super) traffic: Traffic,
 
     // What its runtime has reported.
@@ -93,6 +94,7 @@ impl KnownTask {
             is_starting: true,
             stage: String::new(),
             start_error: None,
+            notices: Vec::new(),
             traffic: Traffic::Open,
             status: None,
             is_ready: false,
@@ -255,6 +257,7 @@ impl KnownTask {
                 restarts: status.map_or(0, |status| status.restarts),
                 started_at: status.and_then(|status| status.started_at),
                 problem: self.problem(),
+                notices: self.notices.clone(),
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,

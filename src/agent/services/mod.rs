@@ -13,6 +13,8 @@ mod known_task;
 mod logs;
 mod manager;
 mod member_link;
+mod project_folder;
+mod project_merge;
 mod publish;
 mod runner;
 mod runtime_watch;
@@ -28,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::error::chain;
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskError};
 use raptor_sys::clock::wall_clock;
@@ -45,6 +47,7 @@ use crate::services::handle::LocalTasks;
 use crate::services::hooks::{AppHooks, run_hooks};
 use crate::services::logs::PreviousLogs;
 use crate::services::manager::{ManagerParts, TaskManager};
+use crate::services::project_folder::ProjectFolders;
 use crate::services::service_names::ServiceNames;
 use crate::services::task_spec::TaskPreparer;
 
@@ -119,6 +122,7 @@ impl AppController {
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
+        let projects = ProjectFolders::new(home);
         let parts = ManagerParts {
             me: *me,
             socket: home.socket_file(),
@@ -127,7 +131,7 @@ impl AppController {
             preparer: TaskPreparer {
                 cluster: *cluster,
                 folder: home.services_folder(),
-                artefacts: ArtefactStore::new(home),
+                projects: projects.clone(),
                 vault: Arc::clone(&self.vault),
             },
             names: ServiceNames::new(
@@ -145,7 +149,7 @@ impl AppController {
             gateway,
             previous_logs,
         });
-        TaskManager::new(parts, local).run(queue).await;
+        tokio::join!(TaskManager::new(parts, local).run(queue), projects.remove_unused(apps));
     }
 
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {

@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, UpdateOrder};
 use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
@@ -20,6 +21,7 @@ use crate::exec::process;
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
+use crate::services::project_folder::TaskFiles;
 use crate::services::runtime_watch::{RuntimeWatch, explain};
 use crate::services::task_spec::TaskPreparer;
 
@@ -110,16 +112,36 @@ impl TaskRunner {
     /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
     async fn prepare(&self, app: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
         let preparer = self.context.preparer.clone();
-        self.unless_stopped(preparer.wait_for_files(&app, self.id.service())).await?;
+        let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
+        let arrival = preparer.projects.wait_for_files(&app, self.id.service(), &stage);
+        let manifest = self.unless_stopped(arrival).await?.map_err(StepAbort::Failed)?;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
         let task = self.task.borrow().clone();
         let joined = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
         let outcome = joined.unwrap_or_else(|error| Err(error.to_string()));
         let mut spec = outcome.map_err(StepAbort::Failed)?;
-        let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
+        self.apply_files(&mut spec, manifest).await?;
         Ok(spec)
+    }
+
+    /// The last step before the task is created: it changes data. A stop waits for its end.
+    async fn apply_files(&self, spec: &mut TaskSpec, manifest: Manifest) -> Result<(), StepAbort> {
+        if spec.service.mounts.is_empty() {
+            return Ok(());
+        }
+        let projects = self.context.preparer.projects.clone();
+        self.update(|task| "puts its files in place".clone_into(&mut task.stage));
+        let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
+        let (task, record) = (spec.clone(), self.record());
+        let applied =
+            tokio::task::spawn_blocking(move || projects.apply(&task, &manifest, &record));
+        let files = applied.await.unwrap_or_else(|error| Err(error.to_string()));
+        let TaskFiles { sources, notices } = files.map_err(StepAbort::Failed)?;
+        spec.carried = sources;
+        self.update(|task| (task.stage, task.notices) = (String::new(), notices));
+        Ok(())
     }
 
     async fn run_prepared(&self, spec: &TaskSpec) {

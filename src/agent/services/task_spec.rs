@@ -1,4 +1,4 @@
-//! Makes everything ready that a task needs: its files, its secrets and its environment.
+//! Makes everything ready that a task needs: its secrets and its environment.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -6,42 +6,29 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use raptor_api::error::chain;
-use raptor_machines::config::ArtefactStore;
-use raptor_machines::config::artefact_store::digest_of;
-use raptor_model::service::{
-    CarriedFile, FolderOwner, MountSource, Runtime, SECRET_REFERENCE, ServiceSpec,
-};
+use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_sys::files::create_folder;
-use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
 use crate::services::known_task::KnownTask;
-
-/// Permissions of folders that a container's user must be able to read.
-const FOLDER_MODE: u32 = 0o755;
-
-/// How long the files of a revision may take to this member, and the poll interval.
-const FILES_TIMEOUT: Duration = Duration::from_secs(60);
-const FILES_INTERVAL: Duration = Duration::from_millis(100);
+use crate::services::project_folder::ProjectFolders;
 
 #[derive(Clone)]
 pub(super) struct TaskPreparer {
     pub(super) cluster: ClusterId,
     /// `services` in the agent's home.
     pub(super) folder: PathBuf,
-    pub(super) artefacts: ArtefactStore,
+    pub(super) projects: ProjectFolders,
     pub(super) vault: Arc<Vault>,
 }
 
 impl TaskPreparer {
-    /// Writes the task's files and returns what its runtime needs, but for its hosts. Blocks. The error is
-    /// for people.
+    /// Writes the task's secrets and returns what its runtime needs, but for its hosts and its files. Blocks.
+    /// The error is for people.
     pub(super) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
         let service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         Ok(TaskSpec {
@@ -51,31 +38,13 @@ impl TaskPreparer {
             fingerprint: task.fingerprint.clone(),
             volumes: app.volumes.clone(),
             networks: app.networks.clone(),
-            carried: self.carried_files(app, &service)?,
+            carried: BTreeMap::new(),
             environment: self.environment(&service)?,
             secrets: self.secrets(&task.id, &service)?,
             registry_logins: self.registry_logins(&task.id, &service)?,
             hosts: BTreeMap::new(),
             service,
         })
-    }
-
-    pub(super) async fn wait_for_files(&self, app: &AppSpec, service: &str) {
-        let mut files: Vec<&CarriedFile> = Vec::new();
-        for mount in app.services.get(service).into_iter().flat_map(|service| &service.mounts) {
-            files.extend(match &mount.source {
-                MountSource::Volume { name, .. } => {
-                    app.volumes.get(name).map_or(&[][..], |volume| &volume.initial_files)
-                }
-                source => source.files(),
-            });
-        }
-        let deadline = Instant::now() + FILES_TIMEOUT;
-        while Instant::now() < deadline
-            && files.iter().any(|file| self.artefacts.find(&file.sha256).is_none())
-        {
-            sleep(FILES_INTERVAL).await;
-        }
     }
 
     pub(super) fn forget(&self, id: &TaskId) {
@@ -158,92 +127,6 @@ impl TaskPreparer {
         }
         Ok(())
     }
-
-    /// Puts the files of the revision where the task can read them, by the target of their mount.
-    fn carried_files(
-        &self,
-        app: &AppSpec,
-        service: &ServiceSpec,
-    ) -> Result<BTreeMap<String, PathBuf>, String> {
-        let mut carried = BTreeMap::new();
-        for mount in &service.mounts {
-            let (files, owner) = match &mount.source {
-                MountSource::Volume { name, .. } => app
-                    .volumes
-                    .get(name)
-                    .map_or((&[][..], None), |volume| (&volume.initial_files, volume.owner)),
-                source => (source.files(), None),
-            };
-            let name = match &mount.source {
-                MountSource::File { .. } => "file",
-                MountSource::Folder { .. } => "",
-                // The folder keeps its owner when it is copied under its own name.
-                _ => mount.target.rsplit('/').next().unwrap_or_default(),
-            };
-            let is_folder = matches!(mount.source, MountSource::Folder { .. });
-            if !files.is_empty() || owner.is_some() || is_folder {
-                let path = self.unpack(files, name, owner);
-                let path = path.map_err(|error| format!("files for {}: {error}", mount.target))?;
-                carried.insert(mount.target.clone(), path);
-            }
-        }
-        Ok(carried)
-    }
-
-    /// Copies files out of the artefact store, to `name` in a folder of their own. The same files are copied
-    /// once.
-    fn unpack(
-        &self,
-        files: &[CarriedFile],
-        name: &str,
-        owner: Option<FolderOwner>,
-    ) -> io::Result<PathBuf> {
-        let list = json!([name, files, owner]).to_string();
-        let place = self.folder.join("files").join(digest_of(list.as_bytes()));
-        let result = if name.is_empty() { place.clone() } else { place.join(name) };
-        if place.exists() {
-            return Ok(result);
-        }
-        let parent = place.parent().unwrap_or(&self.folder);
-        create_folder(parent).map_err(other)?;
-        let new = tempfile::Builder::new().prefix(".new-").tempdir_in(parent)?;
-        let is_file = files.first().is_some_and(|file| file.path.is_empty());
-        if !is_file {
-            fs::create_dir_all(new.path().join(name))?;
-        }
-        for file in files {
-            let relative =
-                if is_file { PathBuf::from(name) } else { Path::new(name).join(&file.path) };
-            is_plain(&relative)?;
-            is_plain(Path::new(if is_file { name } else { &file.path }))?;
-            let stored = self.artefacts.find(&file.sha256).ok_or_else(|| {
-                other(format!("{} is not on this member yet", relative.display()))
-            })?;
-            let path = new.path().join(relative);
-            let folder = path.parent().unwrap_or(new.path());
-            fs::create_dir_all(folder)?;
-            fs::copy(stored, &path)?;
-            fs::set_permissions(&path, Permissions::from_mode(file.mode & 0o777))?;
-        }
-        for entry in walkdir::WalkDir::new(new.path()) {
-            let entry = entry?;
-            if entry.file_type().is_dir() {
-                fs::set_permissions(entry.path(), Permissions::from_mode(FOLDER_MODE))?;
-            }
-            // Only root can give files away. Without it, they belong to the agent's user.
-            if let Some(FolderOwner { uid, gid, .. }) = owner {
-                let _ = chown(entry.path(), Some(uid), Some(gid));
-            }
-        }
-        if let Some(FolderOwner { mode, .. }) = owner {
-            fs::set_permissions(new.path().join(name), Permissions::from_mode(mode))?;
-        }
-        match fs::rename(new.keep(), &place) {
-            // Another task needed the same files.
-            Err(_) if place.exists() => Ok(result),
-            renamed => renamed.map(|()| result),
-        }
-    }
 }
 
 /// The numbers in `--user=UID:GID`, if the service says so.
@@ -263,39 +146,4 @@ fn is_plain(path: &Path) -> io::Result<()> {
 
 fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::other(error)
-}
-
-#[cfg(test)]
-mod tests {
-    use raptor_machines::config::Home;
-
-    use super::*;
-
-    #[test]
-    fn carried_files_are_unpacked_once_and_cannot_leave_their_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let artefacts = ArtefactStore::new(&Home::new(folder.path()));
-        let sha256 = artefacts.keep(b"text").unwrap();
-        let preparer = TaskPreparer {
-            cluster: "a".repeat(26).parse().unwrap(),
-            folder: folder.path().join("services"),
-            artefacts,
-            vault: Arc::new(Vault::new(Vec::new())),
-        };
-        let file = |path: &str, sha256: &str| CarriedFile {
-            path: path.to_owned(),
-            sha256: sha256.to_owned(),
-            size_bytes: 4,
-            mode: 0o640,
-        };
-        let place = preparer.unpack(&[file("a/b", &sha256)], "", None).unwrap();
-        assert_eq!(fs::read_to_string(place.join("a/b")).unwrap(), "text");
-        assert_eq!(preparer.unpack(&[file("a/b", &sha256)], "", None).unwrap(), place);
-        let single = preparer.unpack(&[file("", &sha256)], "file", None).unwrap();
-        assert_eq!(single.metadata().unwrap().permissions().mode() & 0o777, 0o640);
-        for path in ["../x", "/x", ""] {
-            assert!(preparer.unpack(&[file(path, &sha256)], "", None).is_err(), "{path}");
-        }
-        assert!(preparer.unpack(&[file("a", &"0".repeat(64))], "", None).is_err());
-    }
 }

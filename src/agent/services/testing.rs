@@ -11,7 +11,7 @@ use raptor_api::{
     AgentError, DocumentChange, MemberReport, ReportedState, TaskAction, WriteRequest,
 };
 use raptor_gateway::client::GatewayClientError;
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::Home;
 use raptor_model::gateway::{
     BackendAddress, BackendCounts, BackendState, ContainerNetwork, GatewayStatus, ListenerReport,
 };
@@ -37,6 +37,7 @@ use crate::services::hooks::AppHooks;
 use crate::services::logs::PreviousLogs;
 use crate::services::manager::{ManagerParts, TaskManager};
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
+use crate::services::project_folder::ProjectFolders;
 use crate::services::service_names::ServiceNames;
 use crate::services::task_spec::TaskPreparer;
 
@@ -393,7 +394,7 @@ impl Cluster {
             preparer: TaskPreparer {
                 cluster: cluster(),
                 folder: folder.to_owned(),
-                artefacts: ArtefactStore::new(&Home::new(folder)),
+                projects: ProjectFolders::new(&Home::new(folder)),
                 vault: Arc::clone(&vault),
             },
             names: ServiceNames::new(folder, Arc::clone(&runtimes.docker), cluster()),

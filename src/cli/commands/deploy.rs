@@ -1,6 +1,6 @@
 //! `raptor deploy` runs the services of a Compose file; `raptor run` makes such a file of its arguments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::DeployResult;
-use raptor_compose::{LocalPath, ProjectFiles, Reading, Request, read};
+use raptor_compose::{ProjectFiles, Reading, Request, read};
 use raptor_model::AppSpec;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde::Serialize;
@@ -21,7 +21,7 @@ use crate::cli::input_file::InputFile;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images};
-use crate::cli::operations::confirm::confirm_unless_no;
+use crate::cli::operations::confirm::{confirm, confirm_unless_no};
 use crate::cli::operations::notes;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
@@ -113,7 +113,10 @@ pub(super) async fn run_reading<'a>(
         globals.note_for_people(summary(&deployment.summary()).trim_end());
         let (volumes, warnings) = deployment.place_volumes().await?;
         warn(globals, &warnings);
-        if std::io::stdin().is_terminal() {
+        if deployment.files.changes.removes_data() {
+            confirm(globals, "deploy, and delete on the member the files that are gone here")
+                .await?;
+        } else if std::io::stdin().is_terminal() {
             confirm_unless_no(globals, "deploy").await?;
         }
         let progress = progress(globals);
@@ -226,7 +229,7 @@ impl Report for DeployPlan {
 }
 
 /// The services of a deploy, one in a line.
-fn summary(DeployPlan { app, revision, changes, .. }: &DeployPlan) -> String {
+fn summary(DeployPlan { app, revision, changes, files, .. }: &DeployPlan) -> String {
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
     let what = if count == 1 { "service changes" } else { "services change" };
@@ -235,6 +238,9 @@ fn summary(DeployPlan { app, revision, changes, .. }: &DeployPlan) -> String {
     for ServiceChange { service, change, details, replicas } in changes {
         let details = details.join(", ");
         let _ = writeln!(text, "  {} {service:width$}  {replicas}  {details}", change.mark());
+    }
+    for line in files.lines() {
+        let _ = writeln!(text, "{line}");
     }
     text
 }
@@ -269,7 +275,9 @@ impl Report for Deployed {
         }
         for service in &self.services {
             let note = Some(&service.note).filter(|note| !note.is_empty());
-            for warning in service.unpublished.iter().chain(note) {
+            let notices: BTreeSet<&String> =
+                service.tasks.iter().flat_map(|task| &task.notices).collect();
+            for warning in service.unpublished.iter().chain(note).chain(notices) {
                 text.note(format!("warning: {}: {warning}", service.service));
             }
         }
@@ -406,10 +414,6 @@ struct Generated {
 impl ProjectFiles for Generated {
     fn read(&self, path: &str) -> Result<Option<String>, String> {
         if path == self.path { Ok(Some(self.text.clone())) } else { Project.read(path) }
-    }
-
-    fn inspect(&self, path: &str) -> Result<LocalPath, String> {
-        Project.inspect(path)
     }
 }
 

@@ -78,9 +78,7 @@ fn compare_service(name: &str, found: &ServiceSpec, expected: &Value) {
                 assert_eq!(*name, text(volume, "source"));
             }
             (MountSource::HostPath { path }, "bind") => assert_eq!(*path, text(volume, "source")),
-            (MountSource::Volume { name, .. }, "bind") => assert!(name.starts_with("dir-")),
-            (MountSource::File { .. } | MountSource::Folder { .. }, "bind")
-            | (MountSource::Tmpfs { .. }, "tmpfs") => {}
+            (MountSource::Project { .. }, "bind") | (MountSource::Tmpfs { .. }, "tmpfs") => {}
             (source, kind) => panic!("{source:?} is a {kind}"),
         }
     }

@@ -6,7 +6,6 @@ use raptor_model::service::{
     UpdateOrder,
 };
 
-use crate::Content;
 use crate::tests::project::{Project, accept};
 
 fn service(text: &str) -> ServiceSpec {
@@ -73,18 +72,18 @@ secrets:
     let web = &reading.app.services["web"];
     let source =
         |target: &str| &web.mounts.iter().find(|mount| mount.target == target).unwrap().source;
-    assert!(matches!(source("/etc/nginx.conf"), MountSource::File { .. }));
-    let MountSource::Folder { files } = source("/site") else { panic!() };
-    let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
-    assert_eq!(paths, ["img/logo.svg", "index.html"]);
-    assert_eq!(reading.app.volumes["dir-data"].initial_files, []);
-    assert_eq!(reading.app.volumes["dir-old"].initial_files.len(), 1);
-    let MountSource::File { file } = source("/etc/inline") else { panic!() };
-    assert_eq!((file.mode, file.size_bytes), (0o440, 5));
-    assert_eq!(reading.contents[&file.sha256], Content::Inline(b"hello".to_vec()));
-    for sha256 in reading.app.carried_files() {
-        assert!(reading.contents.contains_key(sha256), "{sha256}");
-    }
+    let in_project = |path: &str, is_written| MountSource::Project {
+        path: path.to_owned(),
+        digest: String::new(),
+        is_written,
+    };
+    assert_eq!(*source("/etc/nginx.conf"), in_project("./nginx.conf", false));
+    assert_eq!(*source("/site"), in_project("./site", false));
+    assert_eq!(*source("/data"), in_project("./data", true));
+    assert_eq!(*source("/old"), in_project("./old", true));
+    let inline =
+        MountSource::Inline { text: "hello".to_owned(), mode: 0o440, uid: None, gid: None };
+    assert_eq!(*source("/etc/inline"), inline);
 
     assert_eq!(reading.secrets.len(), 1);
     assert_eq!(reading.secrets[0].name, "project-token");

@@ -2,11 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::service::CarriedFile;
-use sha2::{Digest, Sha256};
-
 use crate::load::below;
-use crate::{LocalPath, ProjectFiles, Reading, Request, read};
+use crate::{ProjectFiles, Reading, Request, read};
 
 pub(super) const FOLDER: &str = "/project";
 
@@ -41,26 +38,11 @@ pub(super) fn accept(text: &str) -> Reading {
     reading
 }
 
-fn carried(path: &str, text: &str) -> CarriedFile {
-    CarriedFile {
-        path: path.to_owned(),
-        sha256: data_encoding::HEXLOWER.encode(&Sha256::digest(text)),
-        size_bytes: text.len() as u64,
-        mode: 0o644,
-    }
-}
-
 impl ProjectFiles for Project {
     fn read(&self, path: &str) -> Result<Option<String>, String> {
-        Ok(self.0.get(path).cloned())
-    }
-
-    fn inspect(&self, path: &str) -> Result<LocalPath, String> {
-        if let Some(text) = self.0.get(path) {
-            return Ok(LocalPath::File(carried("", text)));
+        if self.0.keys().any(|file| below(path, file).is_some()) {
+            return Err("it is a folder".to_owned());
         }
-        let inside = self.0.iter().filter_map(|(file, text)| Some((below(path, file)?, text)));
-        let files: Vec<CarriedFile> = inside.map(|(file, text)| carried(file, text)).collect();
-        Ok(if files.is_empty() { LocalPath::Missing } else { LocalPath::Folder(files, None) })
+        Ok(self.0.get(path).cloned())
     }
 }

@@ -64,7 +64,7 @@ fn files_are_found_in_folders_above_and_by_variables() {
     assert_eq!(texts(&above.refusals), [""; 0]);
     let json = above.app.to_canonical_json();
     assert!(
-        json.contains("x:1") && json.contains("--user=ann") && json.contains("dir-b"),
+        json.contains("x:1") && json.contains("--user=ann") && json.contains("\"./b\""),
         "{json}"
     );
     assert_eq!(above.app.name, "project");

@@ -2,7 +2,7 @@
 //! SHA-256 of its content. A file is written to a temporary name and renamed once its content is verified, so
 //! it is always complete.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -12,6 +12,7 @@ use std::time::SystemTime;
 
 use data_encoding::HEXLOWER;
 use raptor_model::Timestamp;
+use raptor_model::manifest::PACK_BYTES_MAX;
 use raptor_sys::files::{FileError, create_folder, sha256, sync_folder};
 use sha2::{Digest, Sha256};
 
@@ -57,6 +58,21 @@ impl ArtefactStore {
     /// The layers of images in `home`; creates nothing.
     pub fn of_images(home: &Home) -> Self {
         Self { folder: home.images_folder(), bytes_max: LAYER_BYTES_MAX }
+    }
+
+    /// The manifests and packs of project folders in `home`; creates nothing.
+    pub fn of_projects(home: &Home) -> Self {
+        Self { folder: home.services_folder().join("packs"), bytes_max: PACK_BYTES_MAX }
+    }
+
+    /// The size of each file by its name, also of those that are still arriving.
+    pub fn sizes(&self) -> BTreeMap<String, u64> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| {
+                Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len()))
+            })
+            .collect()
     }
 
     pub fn folder(&self) -> &Path {

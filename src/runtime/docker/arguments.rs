@@ -62,20 +62,12 @@ pub(super) fn networks(spec: &TaskSpec) -> Vec<AppNetwork> {
     spec.service.network_keys().map(network).collect()
 }
 
-pub(super) struct VolumeName {
-    pub(super) text: String,
-    /// Whether it must exist already.
-    pub(super) is_external: bool,
-}
-
-/// The volumes that must be there, or begin with files, each with its target.
-pub(super) fn named_volumes(spec: &TaskSpec) -> Vec<(VolumeName, String)> {
+/// The volumes that must exist already, each with its target.
+pub(super) fn external_volumes(spec: &TaskSpec) -> Vec<(String, String)> {
     let name = |mount: &Mount| {
         let MountSource::Volume { name, .. } = &mount.source else { return None };
         let is_external = spec.volumes.get(name).is_some_and(|volume| volume.external);
-        let is_needed = is_external || spec.carried.contains_key(&mount.target);
-        let text = volume_name(spec, name);
-        is_needed.then(|| (VolumeName { text, is_external }, mount.target.clone()))
+        is_external.then(|| (volume_name(spec, name), mount.target.clone()))
     };
     spec.service.mounts.iter().filter_map(name).collect()
 }
@@ -195,7 +187,7 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
     let mut fields = match &mount.source {
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
         MountSource::HostPath { path } => bind(path),
-        MountSource::File { .. } | MountSource::Folder { .. } => {
+        MountSource::Project { .. } | MountSource::Inline { .. } => {
             let path = spec.carried.get(&mount.target).ok_or_else(|| missing(&mount.target))?;
             bind(&path.to_string_lossy())
         }
@@ -232,7 +224,7 @@ fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {
     match &mount.source {
         MountSource::Volume { name, .. } => Some(volume_name(spec, name)),
         MountSource::HostPath { path } => Some(path.clone()),
-        MountSource::File { .. } | MountSource::Folder { .. } => {
+        MountSource::Project { .. } | MountSource::Inline { .. } => {
             spec.carried.get(&mount.target).map(|path| path.to_string_lossy().into_owned())
         }
         MountSource::Tmpfs { .. } => None,

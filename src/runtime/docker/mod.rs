@@ -175,14 +175,8 @@ impl DockerRuntime {
             let name = self.container_of(spec.id.app(), service).await?;
             container.arguments.insert(0, format!("--network=container:{name}"));
         }
-        let initial_files = self.new_volumes(spec).await?;
-        self.run_create(&container).await?;
-        for (source, target) in initial_files {
-            let target = format!("{name}:{target}");
-            let arguments = ["cp", "--archive", &source, &target];
-            self.shared.client.run(DockerCommand::new(&arguments)).await?;
-        }
-        Ok(())
+        self.check_external_volumes(spec).await?;
+        Ok(self.run_create(&container).await?)
     }
 
     /// The newest container of a service, whose network another service uses.
@@ -232,33 +226,16 @@ impl DockerRuntime {
         engine.call(Method::POST, &path, None).await?.done("start the container").await.map(drop)
     }
 
-    /// The volumes that do not exist yet and begin with files: the folder, and where it is copied to.
-    async fn new_volumes(&self, spec: &TaskSpec) -> Result<Vec<(String, String)>, TaskCause> {
-        let mut found = Vec::new();
-        for (name, target) in arguments::named_volumes(spec) {
-            let path = format!("/volumes/{}", encode(&name.text));
-            let is_there =
-                self.engine().await?.get::<serde::de::IgnoredAny>(&path).await?.is_some();
-            if !is_there && name.is_external {
-                let message = format!(
-                    "the volume {} does not exist; `raptor volume create` makes it",
-                    name.text
-                );
+    async fn check_external_volumes(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
+        for (name, target) in arguments::external_volumes(spec) {
+            let path = format!("/volumes/{}", encode(&name));
+            if self.engine().await?.get::<serde::de::IgnoredAny>(&path).await?.is_none() {
+                let message =
+                    format!("the volume {name} does not exist; `raptor volume create` makes it");
                 return Err(TaskCause::Settings { path: target, message });
             }
-            if let Some(folder) = spec.carried.get(&target).filter(|_| !is_there) {
-                let folder = folder.display();
-                if spec.service.engine_options.iter().any(|option| option == "--read-only") {
-                    // Only the volume can be written: the content is copied without the folder.
-                    found.push((format!("{folder}/."), target));
-                    continue;
-                }
-                // The folder has the target's name. Copied over the target, it brings its owner and mode.
-                let parent = target.rsplit_once('/').map_or("", |(parent, _)| parent);
-                found.push((folder.to_string(), format!("{parent}/")));
-            }
         }
-        Ok(found)
+        Ok(())
     }
 
     async fn list_tasks(&self) -> Result<Vec<TaskStatus>, DockerError> {

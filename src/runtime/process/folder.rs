@@ -321,15 +321,11 @@ fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathB
         MountSource::Volume { name, .. } if name.is_empty() => None,
         MountSource::Volume { name, subpath } => {
             let folder = volumes.join(volume_name(spec, name));
-            let is_new = !folder.exists();
             create_folder(&folder)?;
-            if let Some(initial) = spec.carried.get(&mount.target).filter(|_| is_new) {
-                copy(initial, &folder).map_err(|error| SystemError::io("fill", &folder, error))?;
-            }
             Some(subpath.as_ref().map_or(folder.clone(), |subpath| folder.join(subpath)))
         }
         MountSource::HostPath { path } => Some(PathBuf::from(path)),
-        MountSource::File { .. } | MountSource::Folder { .. } => {
+        MountSource::Project { .. } | MountSource::Inline { .. } => {
             let path = spec.carried.get(&mount.target);
             Some(path.cloned().ok_or_else(|| missing(&mount.target))?)
         }
@@ -337,23 +333,10 @@ fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathB
     })
 }
 
-/// The error for a file that should have travelled with the revision.
+/// The error for a file that the agent should have put in place.
 pub(crate) fn missing(target: &str) -> TaskCause {
     let message = "its content is not on this machine".to_owned();
     TaskCause::Settings { path: target.to_owned(), message }
-}
-
-fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
-    for entry in walkdir::WalkDir::new(from).min_depth(1) {
-        let entry = entry?;
-        let place = to.join(entry.path().strip_prefix(from).map_err(std::io::Error::other)?);
-        if entry.file_type().is_dir() {
-            fs::create_dir_all(&place)?;
-        } else {
-            fs::copy(entry.path(), &place)?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -370,24 +353,20 @@ mod tests {
     }
 
     #[test]
-    fn volumes_outlive_tasks_and_begin_with_their_files() {
+    fn volumes_outlive_tasks() {
         let folder = tempfile::tempdir().unwrap();
         let (work, volumes) = (folder.path().join("work"), folder.path().join("volumes"));
-        let initial = folder.path().join("initial");
-        fs::create_dir_all(initial.join("a")).unwrap();
-        fs::write(initial.join("a/b"), "first").unwrap();
         let mut spec = spec("shop.db.1.1", &["true"]);
         spec.service.mounts = vec![volume("var/data")];
-        spec.carried.insert("var/data".to_owned(), initial);
-        for content in ["first", "changed"] {
+        for is_there in [false, true] {
             fs::create_dir(&work).unwrap();
             prepare(&work, &volumes, &spec).unwrap();
-            let file = work.join("var/data/a/b");
-            assert_eq!(fs::read_to_string(&file).unwrap(), content);
-            fs::write(&file, "changed").unwrap();
+            let file = work.join("var/data/a");
+            assert_eq!(file.exists(), is_there);
+            fs::write(&file, "written").unwrap();
             fs::remove_dir_all(&work).unwrap();
         }
-        assert!(volumes.join("shop_db/a/b").exists());
+        assert!(volumes.join("shop_db/a").exists());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Requests to other members.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -242,21 +243,32 @@ impl PeerClient {
         store: &ArtefactStore,
         wanted: &Artefact,
     ) -> Result<bool, AgentError> {
-        let mut incoming = store.resume(&wanted.sha256).map_err(|error| unavailable(&error))?;
+        self.download(node, store, &wanted.sha256, wanted.bytes..=wanted.bytes).await
+    }
+
+    /// The same for a file whose size is within `size`.
+    pub async fn download(
+        &self,
+        node: NodeId,
+        store: &ArtefactStore,
+        sha256: &str,
+        size: RangeInclusive<u64>,
+    ) -> Result<bool, AgentError> {
+        let mut incoming = store.resume(sha256).map_err(|error| unavailable(&error))?;
         let request =
-            PeerRequest::Artefact { sha256: wanted.sha256.clone(), offset: incoming.length() };
+            PeerRequest::Artefact { sha256: sha256.to_owned(), offset: incoming.length() };
         let (_send, mut receive) = within(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
         if within(EXCHANGE_TIMEOUT, read(&mut receive)).await?.is_empty() {
             return Ok(false);
         }
         while let Some(piece) = within(EXCHANGE_TIMEOUT, read_piece(&mut receive)).await? {
-            if incoming.length() + piece.len() as u64 > wanted.bytes {
+            if incoming.length() + piece.len() as u64 > *size.end() {
                 incoming.discard();
                 return Err(AgentError::Invalid("it is longer than it should be".to_owned()));
             }
             incoming.write(&piece).map_err(|error| unavailable(&error))?;
         }
-        if incoming.length() < wanted.bytes {
+        if incoming.length() < *size.start() {
             return Err(AgentError::Unavailable("the download was interrupted".to_owned()));
         }
         let finished = tokio::task::spawn_blocking(|| incoming.finish()).await;

@@ -60,8 +60,8 @@ pub struct PeerServer {
     own: Ipv6Addr,
     handle: AgentHandle,
     directory: Arc<PeerTable>,
-    /// Artefacts, and files of images.
-    stores: [ArtefactStore; 2],
+    /// Artefacts, and the files of images and of project folders.
+    stores: [ArtefactStore; 3],
     api: Arc<Path>,
     requests: Arc<Semaphore>,
     /// Number of open requests, by member.
@@ -118,7 +118,7 @@ impl PeerServer {
         own: Ipv6Addr,
         handle: AgentHandle,
         directory: Arc<PeerTable>,
-        stores: [ArtefactStore; 2],
+        stores: [ArtefactStore; 3],
         api: &Path,
         service_ports: ServicePorts,
         journal: JournalHandle,

@@ -3,24 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
 use raptor_api::deploy::{self, DeployOutcome, DeployResult, records};
-use raptor_api::request::{ListVolumes, PutArtefact};
+use raptor_api::request::ListVolumes;
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
-use raptor_compose::{Content, LocalPath, ProjectFiles, Reading};
-use raptor_model::service::{CarriedFile, FolderOwner};
+use raptor_compose::{ProjectFiles, Reading};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, Progress, Revision, SecretRecord,
 };
 use raptor_planner::services::{ServiceChange, Step, changes};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::sha256;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -28,6 +24,7 @@ use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 use crate::cli::operations::secrets;
@@ -43,8 +40,7 @@ pub struct Deployment {
     spec: AppSpec,
     attempt: Attempt,
     writes: Vec<DocumentChange>,
-    /// The files that travel with the revision, by their SHA-256.
-    contents: BTreeMap<String, Content>,
+    pub files: ProjectFolder,
     images: Vec<LocalImage>,
     /// True if `writes` change nothing but who wanted the revision.
     is_same: bool,
@@ -56,6 +52,8 @@ pub struct DeployPlan {
     pub app: String,
     pub revision: Revision,
     pub changes: Vec<ServiceChange>,
+    #[serde(skip_serializing_if = "FileChanges::is_empty")]
+    pub files: FileChanges,
     pub steps: Vec<Step>,
 }
 
@@ -110,6 +108,10 @@ impl Deployment {
             CliError::unknown("service", name, known, "the file lists them")
         })?;
         let mut warnings = Vec::new();
+        let files =
+            ProjectFolder::prepare(client, &reading.folder, record.as_ref(), &mut spec, only)
+                .await?;
+        warnings.extend(files.warnings.iter().cloned());
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
 
         // Folders of the machine are on the member that the first deploy talked to.
@@ -121,9 +123,9 @@ impl Deployment {
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
         // A removal is a change: a number that was set by hand ends with a file that names one.
         let is_same = writes.is_empty()
+            && files.upload.is_empty()
             && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
         writes.extend(own);
-        let contents = reading.contents;
         Ok(Self {
             connection,
             started,
@@ -131,7 +133,7 @@ impl Deployment {
             spec,
             attempt,
             writes,
-            contents,
+            files,
             images,
             is_same,
             warnings,
@@ -155,6 +157,7 @@ impl Deployment {
             app: self.spec.name.clone(),
             revision: self.attempt.revision().clone(),
             changes: changes(self.record.as_ref().and_then(deploy::running_spec), &self.spec),
+            files: self.files.changes.clone(),
             steps: Vec::new(),
         }
     }
@@ -190,16 +193,13 @@ impl Deployment {
         interrupt: &Interrupt,
     ) -> Result<Deployed, CliError> {
         let (client, app) = (&self.connection.client, &self.spec.name);
-        for (sha256, content) in &self.contents {
-            let bytes = match content {
-                Content::Inline(bytes) => bytes.clone(),
-                Content::File(path) => std::fs::read(path)
-                    .map_err(|error| CliError::file("read", path.as_ref(), &error))?,
-            };
-            client.upload(&PutArtefact { digest: sha256.clone() }, bytes).await?;
-        }
         for image in &self.images {
             push_image(globals, client, image, progress).await?;
+        }
+        let mut stop = interrupt.clone();
+        tokio::select! {
+            sent = self.files.upload.send(client, progress) => sent?,
+            () = stop.raised() => return Err(CliError::interrupted()),
         }
         let note = format!("deploy {app} {}", self.attempt.revision());
         let request = WriteRequest { note, changes: [self.writes.clone(), volumes].concat() };
@@ -381,10 +381,6 @@ fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn
 
 const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
-/// Most bytes and files that travel with a revision for one mount.
-const FOLDER_SIZE_MAX: u64 = 16 * 1024 * 1024;
-const FOLDER_FILES_MAX: usize = 2_000;
-
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Project;
 
@@ -402,85 +398,5 @@ impl ProjectFiles for Project {
             return Err("it is larger than 4 MiB".to_owned());
         }
         Ok(Some(text))
-    }
-
-    fn inspect(&self, path: &str) -> Result<LocalPath, String> {
-        inspect(Path::new(path)).map_err(|error| error.to_string())
-    }
-}
-
-fn inspect(path: &Path) -> io::Result<LocalPath> {
-    let metadata = match fs::metadata(path) {
-        Ok(metadata) => metadata,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(LocalPath::Missing),
-        Err(error) => return Err(error),
-    };
-    if metadata.is_file() {
-        if metadata.len() > FOLDER_SIZE_MAX {
-            return Ok(LocalPath::TooLarge);
-        }
-        return Ok(LocalPath::File(carried(path, String::new())?));
-    }
-    if !metadata.is_dir() {
-        return Ok(LocalPath::Special);
-    }
-    let (mut names, mut size) = (Vec::new(), 0);
-    for entry in walkdir::WalkDir::new(path).sort_by_file_name() {
-        let entry = entry?;
-        let metadata = fs::metadata(entry.path());
-        // A socket or a broken link in the folder does not travel.
-        let Some(metadata) = metadata.ok().filter(fs::Metadata::is_file) else { continue };
-        size += metadata.len();
-        if size > FOLDER_SIZE_MAX || names.len() >= FOLDER_FILES_MAX {
-            return Ok(LocalPath::TooLarge);
-        }
-        names.push(entry.into_path());
-    }
-    let file = |name: &PathBuf| {
-        let inner = name.strip_prefix(path).map_err(io::Error::other)?;
-        carried(name, inner.to_string_lossy().into_owned())
-    };
-    let is_mine = metadata.uid() == rustix::process::getuid().as_raw();
-    let owner = FolderOwner {
-        uid: metadata.uid(),
-        gid: metadata.gid(),
-        mode: metadata.permissions().mode() & 0o7777,
-    };
-    let owner = if names.is_empty() && is_mine { None } else { Some(owner) };
-    Ok(LocalPath::Folder(names.iter().map(file).collect::<io::Result<_>>()?, owner))
-}
-
-fn carried(path: &Path, name: String) -> io::Result<CarriedFile> {
-    let file = fs::File::open(path)?;
-    let metadata = file.metadata()?;
-    let mode = metadata.permissions().mode() & 0o777;
-    Ok(CarriedFile { path: name, sha256: sha256(file)?, size_bytes: metadata.len(), mode })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn folder_travels_unless_it_is_too_large() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).display().to_string();
-        fs::create_dir(path("a")).unwrap();
-        fs::write(path("a/b"), "text").unwrap();
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o700)).unwrap();
-        let LocalPath::Folder(files, Some(owner)) = Project.inspect(&path("")).unwrap() else {
-            panic!()
-        };
-        assert_eq!((files[0].path.as_str(), files[0].size_bytes), ("a/b", 4));
-        assert_eq!((owner.uid, owner.mode), (rustix::process::getuid().as_raw(), 0o700));
-        fs::create_dir(path("empty")).unwrap();
-        assert_eq!(Project.inspect(&path("empty")), Ok(LocalPath::Folder(Vec::new(), None)));
-        assert!(matches!(Project.inspect(&path("a/b")), Ok(LocalPath::File(_))));
-        assert_eq!(Project.inspect(&path("none")), Ok(LocalPath::Missing));
-        assert_eq!(Project.inspect("/dev/null"), Ok(LocalPath::Special));
-        let large = fs::File::create(path("large")).unwrap();
-        large.set_len(FOLDER_SIZE_MAX + 1).unwrap();
-        assert_eq!(Project.inspect(&path("")), Ok(LocalPath::TooLarge));
-        assert_eq!(Project.read(&path("none")), Ok(None));
     }
 }

@@ -5,6 +5,9 @@
 pub mod change;
 pub mod deploy;
 pub mod images;
+pub mod project_folder;
+mod project_scan;
+pub mod project_upload;
 
 use std::str::FromStr;
 

@@ -260,7 +260,6 @@ fn container_gets_its_variables_secrets_files_and_volumes() {
     let target = "/run/secrets/db_password".to_owned();
     let secret = "password".to_owned();
     spec.service.secrets = vec![SecretMount { secret, target, uid: None, gid: None, mode: 0o400 }];
-    // The folder of a volume is called as its target.
     let initial = folder.path().join("data");
     fs::create_dir(&initial).unwrap();
     fs::write(initial.join("first"), "1").unwrap();
@@ -271,16 +270,19 @@ fn container_gets_its_variables_secrets_files_and_volumes() {
         read_only: false,
         options: Vec::new(),
     };
-    let configuration = MountSource::Folder { files: Vec::new() };
+    let configuration = MountSource::Project {
+        path: "./data".to_owned(),
+        digest: String::new(),
+        is_written: false,
+    };
     spec.service.mounts = vec![mount("/data", volume), mount("/etc/app", configuration)];
-    spec.carried.insert("/data".to_owned(), initial.clone());
     spec.carried.insert("/etc/app".to_owned(), initial);
     app.agent().start_task(&spec).unwrap();
     app.agent().wait(&spec.id, "ready", is_ready);
     let script = "echo \"$LINES_OF_TEXT\" \"$PLAIN\"; \
-        cat /run/secrets/db_password /data/first /etc/app/first; echo 2 >/data/second";
+        cat /run/secrets/db_password /etc/app/first; echo 2 >/data/second";
     let output = app.exec(&spec, &["sh", "-c", script]).unwrap();
-    assert_eq!(output, "one\ntwo a b=c\nhunter211");
+    assert_eq!(output, "one\ntwo a b=c\nhunter21");
     let volume = format!("{}_data", app.name);
     let app_label = "{{index .Labels \"raptor.app\"}}";
     assert_eq!(docker(&["volume", "inspect", "--format", app_label, &volume]), app.name);
@@ -288,7 +290,7 @@ fn container_gets_its_variables_secrets_files_and_volumes() {
     app.agent().remove(&spec.id);
     app.agent().start_task(&spec).unwrap();
     app.agent().wait(&spec.id, "ready", is_ready);
-    assert_eq!(app.exec(&spec, &["ls", "/data"]).unwrap(), "first\nsecond");
+    assert_eq!(app.exec(&spec, &["ls", "/data"]).unwrap(), "second");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Services in Docker containers, deployed by a local member.
 
+mod project_folder;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -1,0 +1,385 @@
+//! The project folders of the apps on this member.
+//!
+//! A path that nobody writes is a copy that never changes, so an old task keeps its files during an update.
+//! The written paths of an app are in the volume `APP.project`, into which each start merges the manifest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_model::manifest::{
+    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_plain, is_within,
+    location, project_paths, subtree,
+};
+use raptor_model::service::MountSource;
+use raptor_model::{AppRecord, AppSpec, TaskSpec};
+use raptor_runtime::NamedLocks;
+use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
+use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::services::handle::AppsHandle;
+use crate::services::project_merge::{Changes, Merge, changes, set_attributes};
+
+/// How long a task waits for its files while no byte arrives, and the poll interval.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Most files that a task names for one mount.
+const NOTICES_MAX: usize = 10;
+
+/// Beside `files`, where no mount reaches it.
+const STATE_FILE: &str = "applied.json";
+
+#[derive(Clone)]
+pub(super) struct ProjectFolders {
+    store: ArtefactStore,
+    /// Has `APP/DIGEST/content`.
+    copies: PathBuf,
+    volumes: PathBuf,
+    locks: Arc<NamedLocks>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TaskFiles {
+    /// By the target of their mount.
+    pub(super) sources: BTreeMap<String, PathBuf>,
+    pub(super) notices: Vec<String>,
+}
+
+/// What deploys have brought to the written paths of an app.
+#[derive(Default, Serialize, Deserialize)]
+struct Applied {
+    entries: Tree,
+    /// The digest with which each location was mounted last.
+    digests: BTreeMap<String, String>,
+    /// What a merge has begun. After a crash, the disk says how far it came.
+    pending: Changes,
+}
+
+impl ProjectFolders {
+    pub(super) fn new(home: &Home) -> Self {
+        Self {
+            store: ArtefactStore::of_projects(home),
+            copies: home.services_folder().join("files"),
+            volumes: home.volumes_folder(),
+            locks: Arc::default(),
+        }
+    }
+
+    /// Returns the app's manifest when all is here that `service` mounts. The error is for people.
+    pub(super) async fn wait_for_files(
+        &self,
+        app: &AppSpec,
+        service: &str,
+        stage: &(dyn Fn(&str) + Sync),
+    ) -> Result<Manifest, String> {
+        let mounts: Vec<ProjectPath<'_>> =
+            app.services.get(service).into_iter().flat_map(project_paths).collect();
+        let Some(digest) = app.manifest.as_deref().filter(|_| !mounts.is_empty()) else {
+            return Ok(Manifest::default());
+        };
+        let path = self.arrival(digest, "waits for its files", stage).await?;
+        let read = spawn_blocking(move || {
+            Manifest::parse(
+                &read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?,
+            )
+        });
+        let read = read.await.unwrap_or_else(|error| Err(error.to_string()));
+        let manifest =
+            read.map_err(|reason| format!("the list of its files is refused: {reason}"))?;
+        let packs = packs_of(&manifest, &mounts);
+        for (index, pack) in packs.iter().enumerate() {
+            let text = format!("waits for its files, part {} of {}", index + 1, packs.len());
+            self.arrival(pack, &text, stage).await?;
+        }
+        Ok(manifest)
+    }
+
+    async fn arrival(
+        &self,
+        digest: &str,
+        text: &str,
+        stage: &(dyn Fn(&str) + Sync),
+    ) -> Result<PathBuf, String> {
+        if let Some(path) = self.store.find(digest) {
+            return Ok(path);
+        }
+        stage(text);
+        let (mut stored, mut since) = (self.store.sizes(), Instant::now());
+        loop {
+            sleep(POLL_INTERVAL).await;
+            if let Some(path) = self.store.find(digest) {
+                stage("");
+                return Ok(path);
+            }
+            if since.elapsed() < STALL_TIMEOUT {
+                continue;
+            }
+            if std::mem::replace(&mut stored, self.store.sizes()) == stored {
+                return Err(
+                    "its files do not arrive: this member's disk is full, or no member that \
+                            answers has them; `raptor deploy` sends them again"
+                        .to_owned(),
+                );
+            }
+            since = Instant::now();
+        }
+    }
+
+    pub(super) async fn lock(&self, app: &str) -> OwnedMutexGuard<()> {
+        self.locks.lock(app).await
+    }
+
+    /// Puts the files of a task in place. Blocks, and needs [`Self::lock`]. The error is for people.
+    pub(super) fn apply(
+        &self,
+        spec: &TaskSpec,
+        manifest: &Manifest,
+        record: &AppRecord,
+    ) -> Result<TaskFiles, String> {
+        let (app, mut files) = (spec.id.app(), TaskFiles::default());
+        for mount in &spec.service.mounts {
+            let source =
+                if let MountSource::Project { path, digest, is_written: true } = &mount.source {
+                    let mount =
+                        ProjectPath { path, digest, is_written: true, read_only: mount.read_only };
+                    self.merge(app, mount, manifest, record, &mut files.notices)
+                } else if let Some(name) = copy_name(&mount.source) {
+                    self.copy(app, &name, &mount.source, manifest)
+                } else {
+                    continue;
+                };
+            let source =
+                source.map_err(|error| format!("files for {}: {}", mount.target, chain(&error)))?;
+            files.sources.insert(mount.target.clone(), source);
+        }
+        Ok(files)
+    }
+
+    fn copy(
+        &self,
+        app: &str,
+        name: &str,
+        source: &MountSource,
+        manifest: &Manifest,
+    ) -> io::Result<PathBuf> {
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(io::Error::other(format!("{name:?} is no digest")));
+        }
+        let folder = self.copies.join(app);
+        let (new, place) = (folder.join(".new"), folder.join(name));
+        if place.exists() {
+            return Ok(place.join(COPY_ROOT));
+        }
+        // An agent that died may have left one.
+        let _ = fs::remove_dir_all(&new);
+        create_folder(&new).map_err(io::Error::other)?;
+        if let MountSource::Inline { text, mode, uid, gid } = source {
+            let mut file = File::create_new(new.join(COPY_ROOT))?;
+            file.write_all(text.as_bytes())?;
+            set_attributes(&new.join(COPY_ROOT), *mode, (uid.unwrap_or(0), gid.unwrap_or(0)))?;
+            file.sync_all()?;
+        } else {
+            let tree = manifest.copies.get(name);
+            let tree = tree.ok_or_else(|| io::Error::other("the revision does not list them"))?;
+            let (merge, mut none) = (Merge::new(&new, manifest, &self.store), Tree::new());
+            merge.run(&changes(&none, tree, COPY_ROOT), &mut none)?;
+            merge.make_path(COPY_ROOT)?;
+        }
+        sync_folder(&new).map_err(io::Error::other)?;
+        fs::rename(&new, &place)?;
+        sync_folder(&folder).map_err(io::Error::other)?;
+        Ok(place.join(COPY_ROOT))
+    }
+
+    fn merge(
+        &self,
+        app: &str,
+        mount: ProjectPath<'_>,
+        manifest: &Manifest,
+        record: &AppRecord,
+        notices: &mut Vec<String>,
+    ) -> io::Result<PathBuf> {
+        let (root, top) = (self.volumes.join(format!("{app}.project")), location(mount.path));
+        if !is_plain(&top) {
+            return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
+        }
+        create_folder(&root).map_err(io::Error::other)?;
+        let merge = Merge::new(&root, manifest, &self.store);
+        let mut applied = Applied::read(&root)?;
+        let is_interrupted = !applied.pending.is_empty();
+        merge.recover(std::mem::take(&mut applied.pending), &mut applied.entries)?;
+        let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, record);
+        let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
+        let mut is_changed =
+            is_interrupted || has_forgotten || digest.as_deref() != Some(mount.digest);
+        if let Some((above, _)) = top.rsplit_once('/') {
+            merge.make_path(above)?;
+        }
+        applied.pending = changes(&applied.entries, &manifest.written, &top);
+        if !applied.pending.is_empty() {
+            applied.write(&root)?;
+            let kept = merge.run(&std::mem::take(&mut applied.pending), &mut applied.entries)?;
+            notices.extend(kept.iter().take(NOTICES_MAX).map(|entry| {
+                format!("{} was changed on the member, too; that version stays", mount.show(entry))
+            }));
+            if kept.len() > NOTICES_MAX {
+                let (path, more) = (mount.path, kept.len() - NOTICES_MAX);
+                notices.push(format!(
+                    "{path} has {more} more files whose version on the member stays"
+                ));
+            }
+            is_changed = true;
+        }
+        merge.make_path(&top)?;
+        if is_changed {
+            applied.write(&root)?;
+        }
+        Ok(root.join(top))
+    }
+
+    /// Deletes the copies that no kept revision and no task needs, as long as the agent runs.
+    pub(super) async fn remove_unused(&self, apps: &AppsHandle) {
+        let (mut records, mut own) = (apps.records.subscribe(), apps.own.subscribe());
+        let mut last = None;
+        loop {
+            let needed = needed_copies(apps);
+            if needed != last {
+                for entry in fs::read_dir(&self.copies).into_iter().flatten().flatten() {
+                    let app = entry.file_name().to_string_lossy().into_owned();
+                    let guard = self.lock(&app).await;
+                    // A task may have got a new copy while this waited.
+                    let kept = needed_copies(apps).and_then(|mut needed| {
+                        needed.remove(&app).unwrap_or_else(|| Some(BTreeSet::new()))
+                    });
+                    let Some(kept) = kept else { continue };
+                    let folder = entry.path();
+                    if let Ok(Err(error)) =
+                        spawn_blocking(move || remove_copies(&folder, &kept)).await
+                    {
+                        tracing::warn!(%app, %error, "unused copies of an app's files stay");
+                    }
+                    drop(guard);
+                }
+                last = needed;
+            }
+            // `apps` keeps the senders.
+            tokio::select! {
+                _ = records.changed() => {}
+                _ = own.changed() => {}
+            }
+        }
+    }
+}
+
+impl Applied {
+    /// If the state is lost, all that is there counts as the services' own.
+    fn read(root: &Path) -> io::Result<Self> {
+        match fs::read(root.join(STATE_FILE)) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => {
+                Err(io::Error::other(FileError::new("read", &root.join(STATE_FILE))(error)))
+            }
+        }
+    }
+
+    fn write(&self, root: &Path) -> io::Result<()> {
+        write_atomic(&root.join(STATE_FILE), &serde_json::to_vec(self)?).map_err(io::Error::other)
+    }
+
+    /// Leaves to the services those files within `top` that `new` lacks, and about which no deploy has asked.
+    /// A deploy asks only if the person has the path, and only about files of kept revisions: so not after
+    /// `service rm`. Returns true if there were any.
+    fn forget_unconfirmed(&mut self, top: &str, new: &Tree, record: &AppRecord) -> bool {
+        let services = record.all_specs().flat_map(|spec| spec.services.values());
+        let known: Vec<String> = services
+            .flat_map(project_paths)
+            .filter(|mount| mount.is_written && new.contains_key(top))
+            .map(|mount| (location(mount.path), mount.digest))
+            .filter(|(place, digest)| self.digests.get(place).map(String::as_str) == Some(*digest))
+            .map(|(place, _)| place)
+            .collect();
+        let count = self.entries.len();
+        self.entries.retain(|path, _| {
+            !is_within(path, top)
+                || new.contains_key(path)
+                || known.iter().any(|place| is_within(path, place))
+        });
+        self.entries.len() < count
+    }
+}
+
+fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String> {
+    let mut packs = BTreeSet::new();
+    for mount in mounts {
+        let (tree, top) = if mount.is_written {
+            (Some(&manifest.written), location(mount.path))
+        } else {
+            (manifest.copies.get(mount.digest), COPY_ROOT.to_owned())
+        };
+        let Some(tree) = tree else { continue };
+        let files = subtree(tree, &top).map(|(_, entry)| entry).filter_map(Entry::file);
+        let pieces = files.filter_map(|(sha256, _)| manifest.pieces.get(sha256));
+        packs.extend(pieces.map(|piece| piece.pack.clone()));
+    }
+    packs
+}
+
+fn copy_name(source: &MountSource) -> Option<String> {
+    match source {
+        MountSource::Project { digest, is_written: false, .. } => Some(digest.clone()),
+        MountSource::Inline { .. } => Some(digest_of(&serde_json::to_vec(source).ok()?)),
+        _ => None,
+    }
+}
+
+/// By app; none for an app with a task whose mounts are unknown. None at all before the document and the
+/// tasks are known.
+fn needed_copies(apps: &AppsHandle) -> Option<BTreeMap<String, Option<BTreeSet<String>>>> {
+    let records = apps.records.borrow().clone()?;
+    let own = apps.own.borrow();
+    let kept = records.iter().flat_map(|(app, record)| {
+        let services = record.all_specs().flat_map(|spec| spec.services.values());
+        services.map(move |service| (app.as_str(), Some(service)))
+    });
+    let running = own.tasks.iter().map(|(id, task)| (id.app(), task.service()));
+    let mut needed = BTreeMap::new();
+    for (app, service) in kept.chain(running) {
+        let names = needed.entry(app.to_owned()).or_insert_with(|| Some(BTreeSet::new()));
+        let Some(service) = service else {
+            *names = None;
+            continue;
+        };
+        if let Some(names) = names {
+            names.extend(service.mounts.iter().filter_map(|mount| copy_name(&mount.source)));
+        }
+    }
+    (own.version > 0).then_some(needed)
+}
+
+fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
+    let old = folder.join(".old");
+    // An agent that died may have left one.
+    let _ = fs::remove_dir_all(&old);
+    for entry in fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()? {
+        if !entry.file_name().to_str().is_some_and(|name| kept.contains(name)) {
+            // Half a copy must not have the name of a whole one.
+            fs::rename(entry.path(), &old)?;
+            fs::remove_dir_all(&old)?;
+        }
+    }
+    if kept.is_empty() { fs::remove_dir(folder) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! The project folder, from the person's disk to the containers and to every member.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
+use std::path::Path;
+
+use super::Containers;
+use crate::e2e::services::Shop;
+use crate::support::docker::{LABEL, image, run_name};
+use crate::support::sandbox::CONVERGENCE_LIMIT;
+use crate::support::wait::wait_until;
+
+const LARGE_BYTES: usize = 17_000_000;
+
+fn write_project(app: &Containers, folder: &Path) {
+    let common = format!(
+        "image: {}, command: sleep 1000, stop_signal: SIGKILL, labels: {{{LABEL}: {}}}",
+        image(),
+        run_name()
+    );
+    let text = format!(
+        "name: {}
+services:
+  writer: {{{common}, volumes: ['./shared:/s']}}
+  reader: {{{common}, user: '1000', configs: [motd],
+    volumes: ['./shared:/s:ro', './key.pem:/key.pem:ro', './large:/large:ro']}}
+configs: {{motd: {{content: hello}}}}
+",
+        app.name
+    );
+    app.shop.write("compose.yaml", &text);
+    fs::create_dir_all(folder.join("shared/empty")).unwrap();
+    for name in ["shared/mine", "shared/both", "shared/gone", "key.pem"] {
+        app.shop.write(name, "1");
+    }
+    app.shop.write("large", &"x".repeat(LARGE_BYTES));
+    symlink("/only/in/the/container", folder.join("shared/link")).unwrap();
+    for (name, user, mode) in [("shared/empty", 999, 0o700), ("key.pem", 1000, 0o600)] {
+        chown(folder.join(name), Some(user), Some(user)).unwrap();
+        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn project_folder_is_copied_shared_merged_and_cleaned_up() {
+    let app = Containers { shop: Shop::new(2), name: format!("folder{}", std::process::id()) };
+    let sandbox = &app.shop.sandbox;
+    let folder = sandbox.path().join("shop");
+    let homes = ["local-1", "local-2"].map(|name| sandbox.machine(name));
+    let shell = |service: &str, script: &str| {
+        let service = format!("{}/{service}", app.name);
+        sandbox.raptor(["service", "exec", &service, "--", "sh", "-c", script]).success().stdout
+    };
+    let wait_for_entries = |place: &str, count: usize| {
+        wait_until(CONVERGENCE_LIMIT, &format!("{count} in {place} of each member"), || {
+            let entries = homes.iter().map(|home| {
+                let names = fs::read_dir(home.join(place)).into_iter().flatten().flatten();
+                names.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')).count()
+            });
+            let found: Vec<usize> = entries.collect();
+            if found == [count; 2] { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    };
+    write_project(&app, &folder);
+    app.shop.deploy(&[]).success();
+    shell("writer", "echo -n new > /s/new; echo -n service > /s/both");
+    let script =
+        "stat -c '%u %a' /s/empty; readlink /s/link; wc -c < /large; cat /key.pem /motd /s/new";
+    let expected = format!("999 700\n/only/in/the/container\n{LARGE_BYTES}\n1hellonew");
+    assert_eq!(shell("reader", script), expected);
+    // The manifest and one pack.
+    wait_for_entries("services/packs", 2);
+
+    app.shop.write("shared/mine", "2");
+    app.shop.write("shared/both", "2");
+    fs::remove_file(folder.join("shared/gone")).unwrap();
+    app.shop.deploy(&[]).run().status(1).stderr_contains("./shared/gone").stderr_contains("--yes");
+    app.shop
+        .deploy(&["--yes"])
+        .success()
+        .stderr_contains("./shared/both was changed on the member");
+    assert_eq!(shell("reader", "cd /s; cat mine both new; ls gone 2>&- || true"), "2servicenew");
+
+    sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
+    wait_for_entries("services/packs", 0);
+    wait_for_entries("services/files", 0);
+    let written = format!("volumes/{}.project/files/shared/new", app.name);
+    assert_eq!(homes.iter().filter(|home| home.join(&written).exists()).count(), 1);
+}
