@@ -17,6 +17,7 @@ mod interpolate;
 mod load;
 mod mounts;
 mod ports;
+mod project_paths;
 mod read;
 mod resources;
 mod service;
@@ -26,7 +27,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use raptor_model::AppSpec;
-use raptor_model::service::{CarriedFile, FolderOwner};
 use zeroize::Zeroizing;
 
 pub use config::to_yaml;
@@ -63,23 +63,6 @@ pub trait ProjectFiles {
     fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, String> {
         Ok(self.read(path)?.map(SecretFile::from))
     }
-
-    /// What is at a path that a service mounts. The error is for people.
-    fn inspect(&self, path: &str) -> Result<LocalPath, String>;
-}
-
-/// What is at a path on the person's computer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LocalPath {
-    Missing,
-    File(CarriedFile),
-    /// A folder with these files, at any depth, and whom it belongs to. None: it is empty, and its owner says
-    /// nothing about who will write to it.
-    Folder(Vec<CarriedFile>, Option<FolderOwner>),
-    /// More than can travel with a revision.
-    TooLarge,
-    /// A socket or a device.
-    Special,
 }
 
 /// What a file means.
@@ -95,8 +78,6 @@ pub struct Reading {
     pub files: Vec<String>,
     /// Images to build before the deploy, by service.
     pub builds: BTreeMap<String, Build>,
-    /// The bytes that travel with the revision, by their SHA-256.
-    pub contents: BTreeMap<String, Content>,
     /// Secrets to store in the cluster before the deploy.
     pub secrets: Vec<NewSecret>,
     /// What works differently here, or not at all, and does no harm.
@@ -105,15 +86,6 @@ pub struct Reading {
     pub refusals: Vec<Finding>,
     /// All files as one, as `docker compose config` prints it.
     pub config: serde_json::Value,
-}
-
-/// Where the bytes of a file are that travels with a revision.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Content {
-    /// In this file of the person.
-    File(String),
-    /// In the Compose file itself.
-    Inline(Vec<u8>),
 }
 
 pub struct SecretFile {

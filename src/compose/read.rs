@@ -11,7 +11,9 @@ use crate::dotenv::Variables;
 use crate::fields::{self, Notes};
 use crate::load::{Loader, locate};
 use crate::yaml::{Map, Node, Place};
-use crate::{ProjectFiles, Reading, Request, config, differences, mounts, resources, service};
+use crate::{
+    ProjectFiles, Reading, Request, config, differences, mounts, project_paths, resources, service,
+};
 
 /// How to start services that have a profile.
 const CHOOSE_PROFILE: &str = "Name the profile: raptor deploy --profile NAME";
@@ -133,6 +135,7 @@ impl Reader<'_> {
             self.notes.refuse(node.place, reason, CHOOSE_PROFILE);
         }
         mounts::read_volumes_from(self, services);
+        project_paths::share(self, services);
         read_shared_networks(self, services);
         self.check_container_names(services);
         for (service, alias) in std::mem::take(&mut self.link_aliases) {

@@ -3,6 +3,7 @@ mod config;
 mod keys;
 mod kinds;
 mod project;
+mod project_paths;
 mod published;
 mod refusals;
 mod schema;

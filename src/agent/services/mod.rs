@@ -19,6 +19,8 @@ mod logs;
 mod manager;
 mod member_link;
 mod one_off;
+mod project_folder;
+mod project_merge;
 mod publish;
 mod runner;
 mod runtime_watch;
@@ -36,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::error::chain;
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskError};
 use raptor_sys::clock::wall_clock;
@@ -53,6 +55,7 @@ use crate::services::handle::LocalTasks;
 use crate::services::hooks::{AppHooks, run_hooks};
 use crate::services::logs::PreviousLogs;
 use crate::services::manager::{ManagerParts, TaskManager};
+use crate::services::project_folder::ProjectFolders;
 use crate::services::service_names::ServiceNames;
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
@@ -130,6 +133,7 @@ impl AppController {
         }
         let link = Arc::new(self.context.clone());
         let takeovers = Takeovers::new(*me, *cluster, home.services_folder(), apps.clone(), link);
+        let projects = ProjectFolders::new(home);
         let parts = ManagerParts {
             takeovers: Arc::clone(&takeovers),
             me: *me,
@@ -139,7 +143,7 @@ impl AppController {
             preparer: TaskPreparer {
                 cluster: *cluster,
                 folder: home.services_folder(),
-                artefacts: ArtefactStore::new(home),
+                projects: projects.clone(),
                 vault: Arc::clone(&self.vault),
             },
             guard: self.context.data_guard().clone(),
@@ -160,7 +164,8 @@ impl AppController {
         });
         tokio::join!(
             TaskManager::new(parts, local).run(queue),
-            takeovers.run(self.context.handle())
+            takeovers.run(self.context.handle()),
+            projects.remove_unused(apps)
         );
     }
 

@@ -1,12 +1,13 @@
 //! `raptor deploy` runs the services of a Compose file; `raptor run` makes such a file of its arguments.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::{DeployResult, records};
-use raptor_compose::{LocalPath, ProjectFiles, Reading, Request, read};
+use raptor_compose::{ProjectFiles, Reading, Request, read};
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -101,8 +102,15 @@ pub(super) async fn run_reading<'a>(
     let planned = Rc::clone(&deployment);
     Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
         globals.note_for_people(summary(&deployment.summary()).trim_end());
-        if let Some(question) = &deployment.data.question {
-            confirm(globals, question).await?;
+        let deletes = deployment
+            .files
+            .changes
+            .removes_data()
+            .then_some("deploy, and delete on the member the files that are gone here");
+        let questions: Vec<&str> =
+            deployment.data.question.as_deref().into_iter().chain(deletes).collect();
+        if !questions.is_empty() {
+            confirm(globals, &questions.join("; ")).await?;
         } else if std::io::stdin().is_terminal() {
             confirm_unless_no(globals, "deploy").await?;
         }
@@ -169,7 +177,7 @@ impl Report for DeployPlan {
 }
 
 /// The services of a deploy, one in a line.
-fn summary(DeployPlan { app, revision, changes, data, .. }: &DeployPlan) -> String {
+fn summary(DeployPlan { app, revision, changes, data, files, .. }: &DeployPlan) -> String {
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
     let what = if count == 1 { "service changes" } else { "services change" };
@@ -181,6 +189,9 @@ fn summary(DeployPlan { app, revision, changes, data, .. }: &DeployPlan) -> Stri
     }
     for finding in data {
         let _ = writeln!(text, "  {finding}");
+    }
+    for line in files.lines() {
+        let _ = writeln!(text, "{line}");
     }
     text
 }
@@ -225,7 +236,9 @@ impl Report for Deployed {
         }
         for service in &self.services {
             let note = Some(&service.note).filter(|note| !note.is_empty());
-            for warning in service.unpublished.iter().chain(note) {
+            let notices: BTreeSet<&String> =
+                service.tasks.iter().flat_map(|task| &task.notices).collect();
+            for warning in service.unpublished.iter().chain(note).chain(notices) {
                 text.note(format!("warning: {}: {warning}", service.service));
             }
         }
@@ -378,10 +391,6 @@ struct Generated {
 impl ProjectFiles for Generated {
     fn read(&self, path: &str) -> Result<Option<String>, String> {
         if path == self.path { Ok(Some(self.text.clone())) } else { Project.read(path) }
-    }
-
-    fn inspect(&self, path: &str) -> Result<LocalPath, String> {
-        Project.inspect(path)
     }
 }
 

@@ -9,6 +9,9 @@ pub mod deploy;
 pub mod effects;
 pub mod images;
 pub mod jobs;
+pub mod project_folder;
+mod project_scan;
+pub mod project_upload;
 mod secret_file;
 mod survey;
 
