@@ -123,6 +123,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             is_alive: true,
             is_drained: false,
             has_docker: true,
+            is_full: false,
             architecture: "amd64".to_owned(),
             memory_bytes: 0,
             reserved_bytes: 0,

@@ -148,7 +148,7 @@ fn lose_four(user: &User) -> Lost {
     ] {
         run(&mut user.raptor(&["config", "set", path, &value.to_string()]));
     }
-    let output = run(&mut user.raptor(&["status", "-o", "json"]));
+    let output = user.raptor(&["status", "-o", "json"]).output().unwrap();
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let cluster = format!("label=raptor.cluster={}", status["cluster_id"].as_str().unwrap());
     let format = "{{.ID}} {{.Label \"raptor.name\"}}";

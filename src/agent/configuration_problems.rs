@@ -2,10 +2,23 @@
 
 use raptor_machines::config::{Problem, Severity};
 use raptor_machines::ssh::shell::quote;
-use raptor_model::{FieldChange, FieldPath};
+use raptor_model::{FieldChange, FieldPath, ProblemKind};
 
 /// The problem, its effect, and the command that fixes it.
 pub fn to_text(problem: &Problem) -> String {
+    let mend = problem.mend.as_ref().map(|change| format!(" (`{}` fixes it)", command(change)));
+    message(problem) + &mend.unwrap_or_default()
+}
+
+/// The same for `raptor status`.
+pub(crate) fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
+    let mend = problem.mend.as_ref().map(command);
+    let command = mend.as_ref().map_or("config edit", |line| line.trim_start_matches("raptor "));
+    let kind = ProblemKind::Configuration;
+    raptor_model::Problem::with_command(kind, message(problem), command, "fixes it")
+}
+
+fn message(problem: &Problem) -> String {
     let Problem { path, what, severity, mend, .. } = problem;
     let nearest = problem.nearest.as_ref().map(|nearest| format!("; did you mean {nearest:?}?"));
     let effect = match (severity, mend) {
@@ -13,9 +26,7 @@ pub fn to_text(problem: &Problem) -> String {
         (Severity::Fault, None) => "; it is ignored".to_owned(),
         _ => String::new(),
     };
-    let mend = mend.as_ref().map(|change| format!(" (`{}` fixes it)", command(change)));
-    let (nearest, mend) = (nearest.unwrap_or_default(), mend.unwrap_or_default());
-    format!("configuration: {path}: {what}{nearest}{effect}{mend}")
+    format!("configuration: {path}: {what}{}{effect}", nearest.unwrap_or_default())
 }
 
 /// Whether the problem is only that this member does not have a module whose variables are set. Modules may

@@ -33,13 +33,16 @@ use raptor_runtime::{
 };
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
+use raptor_sys::error::mentions_full_disk;
 use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::sync::RwLock;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
+use crate::disks;
 use crate::handle::{AgentHandle, Command};
 use crate::net::PeerClient;
 use crate::secrets::Vault;
@@ -77,6 +80,8 @@ struct Shared {
     handle: AgentHandle,
     vault: Arc<Vault>,
     locks: NamedLocks,
+    /// Read by all who need the files in `store` to stay.
+    transfers: RwLock<()>,
     /// The files of images that were exported, by the image's id.
     exports: Mutex<BTreeMap<String, Export>>,
 }
@@ -129,6 +134,7 @@ impl Images {
             handle,
             vault,
             locks: NamedLocks::default(),
+            transfers: RwLock::default(),
             exports: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -142,6 +148,42 @@ impl Images {
     pub fn runtime(&self, settings: &DockerRuntimeSettings) -> DockerRuntime {
         let source = Arc::new(self.clone());
         DockerRuntime::with_images(settings, self.shared.docker.clone(), Some(source))
+    }
+
+    pub(crate) async fn docker_root(&self) -> Option<PathBuf> {
+        self.shared.docker.root().await
+    }
+
+    /// Removes the copies of layers that are older than `age`, but for `kept`. The engine has its own.
+    pub(crate) fn free_layers(&self, kept: &[&str], age: Duration) {
+        if let Ok(_alone) = self.shared.transfers.try_write()
+            && let Err(error) =
+                self.shared.store.prune(&kept.iter().copied().collect(), before(wall_clock(), age))
+        {
+            tracing::warn!(%error, "copies of layers stay although the disk is short of room");
+        }
+    }
+
+    /// Frees layers if the image would not fit, and fails if its files still do not.
+    async fn make_room(&self, content: &ImageContent) -> Result<(), AgentError> {
+        let store = &self.shared.store;
+        let mut needed = 0_u64;
+        for blob in content.blobs().filter(|blob| store.find(&blob.sha256).is_none()) {
+            needed = needed.saturating_add(blob.bytes);
+        }
+        let Some(home) = store.folder().parent() else { return Ok(()) };
+        // Once for the files, and once for the engine.
+        if disks::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
+            return Ok(());
+        }
+        let kept: Vec<&str> = content.blobs().map(|blob| blob.sha256.as_str()).collect();
+        self.free_layers(&kept, Duration::ZERO);
+        if disks::space(home).await.is_none_or(|(free, _)| free >= needed) {
+            return Ok(());
+        }
+        let name = self.shared.handle.ask(Command::Status).await?.name;
+        let megabytes = needed.div_ceil(1_000_000);
+        Err(AgentError::Conflict(format!("{name} has no space left for {megabytes} MB of layers")))
     }
 
     /// Those of `images` that this member has.
@@ -233,6 +275,7 @@ impl Images {
             AgentError::NotFound(format!("this member does not have the image {}", request.image))
         })?;
         let _lock = self.shared.locks.lock(&image.id).await;
+        let _transfer = self.shared.transfers.read().await;
         let mut export = match self.known_export(&image, &request.layers) {
             Some(export) => export,
             None => self.save(&image, &request.layers).await?,
@@ -282,8 +325,10 @@ impl Images {
         let missing = content.blobs().filter(|blob| store.find(&blob.sha256).is_none());
         let missing: Vec<String> = missing.map(|blob| blob.sha256.clone()).collect();
         let Some(config) = store.find(&content.config.sha256).filter(|_| missing.is_empty()) else {
+            self.make_room(content).await?;
             return Ok(LoadReport { missing });
         };
+        let _transfer = self.shared.transfers.read().await;
         if let Some(cause) = self.missing_engine().await {
             return self.load_elsewhere(content, cause).await;
         }
@@ -597,6 +642,8 @@ impl Images {
         stage("waiting for another member's copy of the image");
         let question = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
         let content: ImageContent = self.shared.client.api(node).call(&question).await?;
+        self.make_room(&content).await?;
+        let _transfer = self.shared.transfers.read().await;
         let count = content.blobs().count();
         for (number, blob) in content.blobs().enumerate() {
             let megabytes = blob.bytes.div_ceil(1_000_000);
@@ -655,6 +702,10 @@ impl ImageSource for Images {
         for node in members {
             match self.copy_from(node, request.image, stage).await {
                 Ok(()) => return Ok(()),
+                // No other member could help, and the sender is not to blame.
+                Err(error @ AgentError::Conflict(_)) if mentions_full_disk(&error.to_string()) => {
+                    return Err(error.to_string());
+                }
                 Err(error) => failures.push(format!("member {}: {error}", node.short())),
             }
         }

@@ -11,6 +11,7 @@ pub mod configuration_problems;
 pub(crate) mod context;
 pub mod controller;
 pub(crate) mod core;
+pub(crate) mod disks;
 pub(crate) mod event_loop;
 pub mod exec;
 pub(crate) mod handle;

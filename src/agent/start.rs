@@ -42,7 +42,7 @@ use crate::net::{
 use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
-use crate::{AgentContext, bans};
+use crate::{AgentContext, bans, disks};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -168,7 +168,6 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         clock,
         seed,
         instance: AgentInstance::new(epoch, is_original),
-        problems: Vec::new(),
         repairs: repairs(&notes),
     };
     Ok(StartedAgent {
@@ -301,6 +300,7 @@ impl StartedAgent {
         background
             .spawn(bans::run(self.context.clone(), Arc::clone(&self.controller.bans_changed)));
         background.spawn(self.context.images().clone().clean());
+        background.spawn(disks::run(self.context.clone(), home.root().to_owned()));
         background.spawn(self.context.journal().clone().run_hooks(home.clone()));
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);

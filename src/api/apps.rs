@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use raptor_model::gateway::ListenerReport;
 use raptor_model::{
-    Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Revision, ServiceSpec, TaskId,
-    Timestamp,
+    Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
+    Severity, TaskId, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,12 @@ pub struct AppStatus {
     pub revision: Revision,
     /// Its services.
     pub services: Vec<ServiceReport>,
+    /// During a deploy, those that the last good revision does not have. Nobody misses them yet.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub new_services: BTreeSet<String>,
+    /// Those that its services do not show. [`crate::problems`] makes the whole list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
 }
 
 /// How far an app is.
@@ -78,6 +84,8 @@ pub struct AppReport {
     pub services: Vec<ServiceReport>,
     /// The last lines of the task because of which the last attempt failed.
     pub log: Vec<String>,
+    /// See [`AppStatus::problems`].
+    pub problems: Vec<Problem>,
 }
 
 /// `POST /v1/apps/{app}/plan`: what would happen if this revision were deployed.
@@ -132,8 +140,8 @@ pub struct ServiceReport {
     /// Why ports are not published, with the members if it is not all.
     #[serde(default)]
     pub unpublished: Vec<String>,
-    /// For each member with its containers whose Docker engine does not answer: the member, why, and the
-    /// remedy. The states of those tasks are the last known ones.
+    /// For each member that has or must have its containers, and whose Docker engine does not answer: the
+    /// member, why, and the remedy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub engine_problems: BTreeSet<String>,
     /// What is wrong, or what it waits for.
@@ -212,6 +220,12 @@ pub struct TaskReport {
     pub started_at: Option<Timestamp>,
     /// Why it is not ready.
     pub problem: String,
+    /// What has gone wrong lately, also while it is ready: its restarts with the last reason, or its stop.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub note: String,
+    /// How bad that is; none if it is long ago.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub severity: Option<Severity>,
 }
 
 /// The [`TaskState`] and [`Traffic`] of a task in one word, for people.
@@ -230,6 +244,8 @@ pub enum ReportedState {
     Stopping,
     /// Its program has ended and is not started again.
     Ended,
+    /// Its engine or its member does not answer.
+    Unknown,
 }
 
 impl ReportedState {
@@ -254,6 +270,7 @@ impl ReportedState {
             Self::Draining => "draining",
             Self::Stopping => "stopping",
             Self::Ended => "ended",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -266,9 +283,9 @@ impl ReportedState {
 pub struct MemberReport {
     /// Grows with each change, also over restarts of the agent.
     pub version: u64,
-    /// Whether it has a Docker engine.
+    /// Whether it has a Docker engine that answers.
     pub has_docker: bool,
-    /// Why its engine does not list its containers, with the remedy. They keep their last known state.
+    /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
     pub docker_problem: Option<String>,
     /// Its architecture, as Docker names it.
     pub architecture: String,

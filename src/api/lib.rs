@@ -12,6 +12,7 @@ pub mod images;
 pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
+pub mod problems;
 pub mod request;
 pub mod ring;
 pub mod terminal_frame;
@@ -22,9 +23,9 @@ pub mod watch;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    ANY_ADDRESS, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, JobReport, LogRecord,
-    LogsRequest, MemberReport, MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport,
-    TaskAction, TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
+    ANY_ADDRESS, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, JobReport,
+    LogRecord, LogsRequest, MemberReport, MemberTask, PlanRequest, ReportedState, ServiceKind,
+    ServiceReport, TaskAction, TaskCommand, TaskReport, VolumeDriver, VolumeReport, VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use error::{AgentError, ClientError};

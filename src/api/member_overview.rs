@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raptor_model::{
-    Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Selectable,
-    Status, Timestamp,
+    Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem,
+    ProblemKind, Selectable, Status, Timestamp,
 };
 use raptor_store::document::{MemberRecord, TicketRecord};
 
@@ -123,33 +123,49 @@ pub enum RecoveryForecast {
     /// It announced a restart.
     Restarts,
     /// A rule will replace it. The plan describes that.
-    IsReplaced,
+    WillBeReplaced,
+    /// A rule has replaced it.
+    Replaced,
     /// Nothing happens automatically.
     Unknown,
 }
 
 /// The problem of a member for `raptor status`; `None` if it is alive.
-pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<String> {
-    let name = &member.name;
-    match member.status {
-        Status::Alive => None,
-        _ if outlook == RecoveryForecast::Restarts => {
-            Some(format!("{name} was shut down or is restarting"))
+pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
+    let (name, kind) = (&member.name, ProblemKind::Member);
+    let failed = format!("{name} failed: no member can reach it");
+    let start = "`raptor agent start` on that machine starts its agent, `raptor prune` removes it";
+    let ping = |message: String, effect: &str| {
+        Problem::with_command(kind, message, &format!("net ping {name}"), effect)
+    };
+    Some(match (member.status, outlook) {
+        (Status::Alive, _) => return None,
+        (Status::Failed | Status::Left, RecoveryForecast::Replaced) => {
+            let message = format!("{name} failed, and has been replaced");
+            Problem::with_command(kind, message, "plan", "says what becomes of its machine")
+                .warning()
         }
-        Status::Failed if outlook == RecoveryForecast::IsReplaced => {
-            Some(format!("{name} failed: no member can reach it"))
+        (_, RecoveryForecast::Restarts) => {
+            ping(format!("{name} was shut down or is restarting"), "shows when it is back")
         }
-        Status::Failed => Some(format!(
-            "{name} failed: no member can reach it; `raptor agent start` on that machine starts its agent, \
-             `raptor prune` removes it; if UDP is blocked there, see `raptor help net relay`"
-        )),
-        Status::Suspect => Some(format!("{name} does not answer; checking through other members")),
-        Status::Left => Some(format!(
-            "{name} left: its agent was stopped; `raptor agent start` on that machine starts it, `raptor \
-             prune` removes it from the cluster"
-        )),
-        Status::Booting => Some(format!("{name} has joined but has not been seen yet")),
-    }
+        (Status::Failed, RecoveryForecast::WillBeReplaced) => {
+            Problem::with_command(kind, failed, "plan", "says when a rule replaces it")
+        }
+        (Status::Failed, _) => {
+            let remedy = format!("{start}; if UDP is blocked there, see `raptor help net relay`");
+            Problem::new(kind, failed, remedy)
+        }
+        (Status::Suspect, _) => {
+            ping(format!("{name} does not answer, so its state is unknown"), "tries to reach it")
+        }
+        (Status::Left, _) => {
+            Problem::new(kind, format!("{name} left: its agent was stopped"), start)
+        }
+        (Status::Booting, _) => ping(
+            format!("{name} has joined but has not been seen yet"),
+            "tries to reach it; check that its agent runs and that UDP reaches it",
+        ),
+    })
 }
 
 /// Messages for `raptor status` about machines whose member was evicted by a user. They still run and may
@@ -157,17 +173,17 @@ pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<String> {
 pub fn evicted_machines<'a>(
     machines: &'a MachineRecords,
     evicted: &'a BTreeMap<NodeId, MemberRecord>,
-) -> impl Iterator<Item = String> + 'a {
+) -> impl Iterator<Item = Problem> + 'a {
     let is_evicted = |record: &&MachineRecord| {
         record.lifecycle.ending().is_none()
             && record.node.is_some_and(|node| evicted.contains_key(&node))
     };
     machines.values().filter(is_evicted).map(|record| {
         let name = &record.name;
-        format!(
-            "{name} was evicted, but its machine still exists ({}); `raptor destroy {name}` removes it",
-            record.compute_type
-        )
+        let message =
+            format!("{name} was evicted, but its machine still exists ({})", record.compute_type);
+        let remedy = format!("`raptor destroy {name}` removes it");
+        Problem::new(ProblemKind::Fleet, message, remedy).warning()
     })
 }
 
@@ -290,6 +306,14 @@ mod tests {
         assert!(error.to_string().contains("did you mean"), "{error}");
         assert_eq!(find(&members, "xyz").unwrap_err().to_string(), "no member \"xyz\"");
         assert!(find(&members, "").is_err());
+    }
+
+    #[test]
+    fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {
+        let failed = Member { status: Status::Failed, ..members(&["web-1"]).remove(0) };
+        assert!(!trouble(&failed, RecoveryForecast::WillBeReplaced).unwrap().is_warning());
+        let replaced = trouble(&failed, RecoveryForecast::Replaced).unwrap();
+        assert!(replaced.is_warning() && replaced.message.ends_with("has been replaced"));
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 
 use raptor_model::{
-    ClusterId, Genesis, Labels, Name, NodeId, RequestId, Role, Selector, Timestamp, is_mass_failure,
+    ClusterId, Genesis, Labels, Name, NodeId, Problem, ProblemKind, RequestId, Role, Selector,
+    Timestamp, is_mass_failure,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -61,9 +62,31 @@ pub struct AgentStatus {
     pub is_journal_incomplete: bool,
     /// Current problems, as sentences; empty if all is well.
     pub problems: Vec<String>,
+    /// What threatens nothing now, as sentences.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Both, with their kinds and remedies.
+    #[serde(default)]
+    pub details: Vec<Problem>,
 }
 
 impl AgentStatus {
+    pub fn set_problems(&mut self, details: Vec<Problem>) {
+        let texts = |are_warnings: bool| -> Vec<String> {
+            let chosen = details.iter().filter(|problem| problem.is_warning() == are_warnings);
+            chosen.map(ToString::to_string).collect()
+        };
+        (self.problems, self.warnings) = (texts(false), texts(true));
+        self.details = details;
+    }
+
+    /// [`Self::details`], also of an older agent, which sends only sentences.
+    pub fn own_problems(&self) -> Vec<Problem> {
+        let untyped = self.problems.iter().filter(|_| self.details.is_empty());
+        let typed = |text: &String| Problem::from_error(ProblemKind::Unknown, text, "see its log");
+        untyped.map(typed).chain(self.details.iter().cloned()).collect()
+    }
+
     /// Whether this member misses so many others that it may be cut off itself.
     pub fn may_be_cut_off(&self) -> bool {
         is_mass_failure(self.members.failed, self.members.all)

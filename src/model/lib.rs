@@ -20,6 +20,7 @@ pub mod label;
 pub mod machine;
 pub mod member;
 pub mod name;
+pub mod problem;
 pub mod progress;
 pub mod root_cause;
 pub mod scaling_rule;
@@ -53,6 +54,7 @@ pub use machine::{
 };
 pub use member::{Member, Role, Status, is_mass_failure};
 pub use name::Name;
+pub use problem::{Problem, ProblemKind, Severity};
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_WORDS};
 pub use secret::{EncryptedValue, SecretExposure, SecretRecord, SecretRecords};

@@ -675,7 +675,9 @@ impl Mount {
 pub fn paths_overlap(one: &str, other: &str) -> bool {
     let is_inside = |inner: &str, outer: &str| {
         let rest = inner.strip_prefix(outer.trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../")))
+        rest.is_some_and(|rest| {
+            rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../"))
+        })
     };
     is_inside(one, other) || is_inside(other, one)
 }

@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::{NetworkSpec, Runtime};
 use raptor_model::{
-    AppSpec, ClusterId, LogLine, LogQuery, ServiceSpec, TaskId, TaskSpec, TaskStatus,
+    AppSpec, ClusterId, LogLine, LogQuery, ServiceSpec, TaskExit, TaskId, TaskSpec, TaskStatus,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -64,6 +64,16 @@ pub trait TaskRuntime: Send + Sync {
 
     /// All tasks of this member, also those that an earlier agent started.
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError>;
+
+    /// A question that costs nothing, and that even a busy runtime answers.
+    async fn ping(&self) -> Result<(), TaskError> {
+        Ok(())
+    }
+
+    /// How a task's program ended last, for runtimes that start it again too quickly for a listing.
+    fn last_exit(&self, _id: &TaskId) -> Option<TaskExit> {
+        None
+    }
 
     /// Changes when the phase or health of a task does. Ports that a program opens cause no event.
     fn changes(&self) -> watch::Receiver<()>;

@@ -87,7 +87,10 @@ impl DockerError {
                 format!("check the name {image}, the connection to its registry, and the login there")
             }
             Self::NameTaken => "remove or rename that container".to_owned(),
-            Self::Refused { .. } => "the log of the Docker engine may say more".to_owned(),
+            // The command is named by its first words only, and nobody could repeat it.
+            Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
+                "the log of the Docker engine may say more".to_owned()
+            }
             Self::System(error) => error.hint(),
         }
     }

@@ -36,6 +36,12 @@ pub enum SystemError {
     Io { action: &'static str, path: PathBuf, source: io::Error },
 }
 
+/// Whether an error that has become text, such as one of another program or member, is about a full disk.
+pub fn mentions_full_disk(error: &str) -> bool {
+    let error = error.to_ascii_lowercase();
+    error.contains("no space left") || error.contains("disk quota exceeded")
+}
+
 impl From<FileError> for SystemError {
     fn from(error: FileError) -> Self {
         Self::io(error.action, error.path, error.source)

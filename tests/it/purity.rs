@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 12] = [
+const PURE: [&str; 13] = [
+    "src/api/problems",
     "src/cli/ui/board",
     "src/cli/ui/guard",
     "src/cli/ui/login",

@@ -50,7 +50,8 @@ const FILE_SIZE_MAX: u64 = 256 * 1024 * 1024;
 /// Members that a warning names.
 const NAMES_MAX: usize = 5;
 
-const SHARED: &str = "not enforced: a machine that shares its computer leaves the firewall alone";
+pub(crate) const SHARED: &str =
+    "not enforced: a machine that shares its computer leaves the firewall alone";
 
 /// What the event loop knows that bans depend on.
 #[derive(Debug)]
@@ -271,19 +272,22 @@ fn not_enforced(error: &io::Error) -> String {
 
 /// One sentence for each problem, with the members that have it.
 pub(crate) fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
-    let mut members = BTreeMap::<String, Vec<String>>::new();
+    let mut members = BTreeMap::<String, Vec<Name>>::new();
     for (name, problem) in problems {
-        members.entry(problem).or_default().push(name.to_string());
+        members.entry(problem).or_default().push(name);
     }
-    let mut warnings = Vec::new();
-    for (problem, mut names) in members {
-        names.sort();
-        let more = names.len().saturating_sub(NAMES_MAX);
-        names.truncate(NAMES_MAX);
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        warnings.push(format!("bans on {}{more}: {problem}", names.join(", ")));
+    let sentences = members.into_iter();
+    sentences.map(|(problem, names)| format!("bans on {}: {problem}", some_names(names))).collect()
+}
+
+/// `a, b, c, d, e and 3 more`.
+pub(crate) fn some_names(mut names: Vec<Name>) -> String {
+    names.sort();
+    let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(Name::as_str).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
     }
-    warnings
 }
 
 /// Removes the rules of the member in `home`, whose agent must not make new ones.

@@ -21,7 +21,7 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::HTTPS_PORT;
 use raptor_model::{
     AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Genesis, Name, NodeId,
-    SecretRecords,
+    Problem, ProblemKind, SecretRecords,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
 use serde_json::{Value, json};
@@ -240,11 +240,14 @@ pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
     (!is_empty).then_some(family)
 }
 
-/// Problems for `raptor status`, as sentences.
-pub fn problems(controller: &ControllerHandle) -> Vec<String> {
+/// The orders that have failed.
+pub fn problems(controller: &ControllerHandle) -> Vec<Problem> {
     let failed = statuses(controller).into_iter().filter(|certificate| certificate.error.is_some());
-    let own = controller.certificates.problems.borrow().clone();
-    failed.filter_map(|certificate| certificate.problem()).chain(own).collect()
+    let effect = "shows more; check that the name leads to a member, and port 80";
+    let problem = |text: String| {
+        Problem::with_command(ProblemKind::Certificate, text, "service certificates", effect)
+    };
+    failed.filter_map(|certificate| certificate.problem()).map(problem).collect()
 }
 
 /// Adds to each service what is wrong with the certificates of its hosts.

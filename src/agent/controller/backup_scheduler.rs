@@ -9,7 +9,7 @@ use raptor_api::error::chain;
 use raptor_api::{AgentError, DocumentChange, WriteRequest};
 use raptor_machines::config::{BackupConfig, BackupTarget, Home};
 use raptor_machines::executor::create::sibling_home;
-use raptor_model::{FieldPath, NodeId, Role, Status, Timestamp};
+use raptor_model::{FieldPath, NodeId, Problem, ProblemKind, Role, Status, Timestamp};
 use raptor_store::backup::{
     ArchiveHeader, BackupReceipt, Credentials, StoreAccess, catalog, store,
 };
@@ -75,17 +75,26 @@ impl BackupState {
         }
     }
 
-    pub fn problems(&self) -> impl Iterator<Item = String> {
+    pub fn problems(&self) -> impl Iterator<Item = Problem> {
         let mut problems = Vec::new();
         for (name, record) in &self.records {
             if !self.config.targets.contains_key(name) {
                 continue;
             }
             if let Some(why) = &record.error {
-                problems.push(format!("the backup to {name} failed: {why}"));
+                let message = format!("the backup to {name} failed: {why}");
+                let effect = "tries again; check that target first";
+                problems.push(Problem::with_command(
+                    ProblemKind::Backup,
+                    message,
+                    "backup",
+                    effect,
+                ));
             }
             if let Some(why) = &record.left {
-                problems.push(format!("old backups in {name} could not be deleted: {why}"));
+                let message = format!("old backups in {name} could not be deleted: {why}");
+                let remedy = "allow raptor to delete files in that target";
+                problems.push(Problem::new(ProblemKind::Backup, message, remedy).warning());
             }
         }
         problems.into_iter()

@@ -15,7 +15,7 @@ use std::time::Duration;
 use raptor_api::ApiClient;
 use raptor_machines::config::{Home, LoadedConfig, load};
 use raptor_machines::executor::create::sibling_home;
-use raptor_model::{EventKind, Genesis, Moment, NodeId};
+use raptor_model::{EventKind, Genesis, Moment, NodeId, Problem, ProblemKind};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
 use raptor_sys::clock::{Clock, wall_clock};
@@ -23,13 +23,14 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::artefact_fetcher::RequiredArtefacts;
 use crate::certificates::CertificatesHandle;
-use crate::configuration_problems::{is_of_absent_module, to_text};
+use crate::configuration_problems::{is_of_absent_module, to_cluster_problem};
 use crate::controller::backup_scheduler::{BackupScheduler, BackupState};
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::observer::FleetObserver;
 use crate::controller::step_events::StepEvents;
 use crate::controller::step_runner::{StepResult, StepRunner};
+use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, Command};
 use crate::journal::JournalHandle;
 use crate::secrets::Vault;
@@ -128,7 +129,7 @@ struct ControllerContext {
     handle: AgentHandle,
     client: ApiClient,
     vault: Arc<Vault>,
-    faults: Arc<watch::Sender<Vec<String>>>,
+    faults: Arc<watch::Sender<Vec<Problem>>>,
 }
 
 struct ControllerState {
@@ -151,6 +152,8 @@ impl ControllerState {
         let Some((view, plan)) = self.observe_and_plan(shared, now).await else {
             return BUSY_INTERVAL;
         };
+        let failing = self.step_events.failing(now);
+        let _ = shared.handle.ask(|reply| Command::Problem(Subsystem::Fleet, failing, reply)).await;
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
         }
@@ -200,6 +203,7 @@ impl ControllerState {
             Err(error) => {
                 // Only a local file can be the reason. Report it and read it again later.
                 let why = format!("this member does not manage the fleet: {error}");
+                let why = Problem::new(ProblemKind::Configuration, why, "correct that file");
                 if *shared.faults.borrow() != [why.clone()] {
                     tracing::warn!("{why}");
                     shared.faults.send_replace(vec![why]);
@@ -208,7 +212,7 @@ impl ControllerState {
             }
         };
         let problems = warnings.iter().filter(|problem| !is_of_absent_module(problem));
-        let faults: Vec<String> = problems.map(to_text).collect();
+        let faults: Vec<Problem> = problems.map(to_cluster_problem).collect();
         if *shared.faults.borrow() != faults {
             for fault in &faults {
                 tracing::warn!("{fault}");
@@ -265,8 +269,8 @@ pub struct ControllerHandle {
     pub vault: Arc<Vault>,
     pub backups: Arc<watch::Sender<BackupState>>,
     pub artefacts: Arc<watch::Sender<RequiredArtefacts>>,
-    /// Problems of the configuration, as sentences.
-    pub faults: Arc<watch::Sender<Vec<String>>>,
+    /// Problems of the configuration.
+    pub faults: Arc<watch::Sender<Vec<Problem>>>,
     pub apps: AppsHandle,
     pub certificates: CertificatesHandle,
     pub journal: JournalHandle,

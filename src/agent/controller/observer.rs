@@ -41,6 +41,10 @@ pub struct FleetObservation {
     pub data: BTreeMap<NodeId, String>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
+    /// The members that must not plan, because their disks take no changes. Empty if no other could.
+    pub unable_to_store: BTreeSet<NodeId>,
+    /// The members with a full disk, also if it is only Docker's.
+    pub full: BTreeSet<NodeId>,
     /// Current times of the neighbours' clocks.
     pub clocks: Vec<Timestamp>,
 }
@@ -334,6 +338,8 @@ mod tests {
             drained: BTreeSet::new(),
             data: BTreeMap::new(),
             started_now: BTreeSet::new(),
+            unable_to_store: BTreeSet::new(),
+            full: BTreeSet::new(),
             me: key(1).node_id(),
             machines: MachineRecords::new(),
             tombstones: Tombstones::new(),

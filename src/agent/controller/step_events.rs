@@ -1,4 +1,4 @@
-//! Decides what the journal says about the steps of the fleet controller.
+//! Decides what the journal and `raptor status` say about the steps of the fleet controller.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +9,18 @@ use raptor_planner::machines::{FleetStep, FleetView, OperationId, StepOutcome};
 /// A step that keeps failing is written once in this time.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
+/// A step that has failed so often in a row is a problem, until it succeeds or is not tried for a while.
+const FAILING_MIN: u32 = 3;
+const FAILING_KEPT: Duration = Duration::from_secs(10 * 60);
+
+/// As in "could not create", and as in "created". None: its success is not worth an event.
+type Verbs = (&'static str, Option<&'static str>);
+
 #[derive(Debug)]
 struct StepSummary {
     machine: String,
     compute_type: String,
-    /// As in "could not create", and as in "created". None: its success is not worth an event.
-    verbs: (&'static str, Option<&'static str>),
+    verbs: Verbs,
     /// What follows the machine's name.
     details: String,
 }
@@ -27,6 +33,8 @@ pub(super) struct StepEvents {
     running: BTreeMap<OperationId, StepSummary>,
     /// When a failure was last written, by verb and compute type: each attempt may have another name.
     failures: BTreeMap<(&'static str, String), Moment>,
+    /// By verbs and compute type: the failures in a row, and the time and reason of the last one.
+    streaks: BTreeMap<(Verbs, String), (u32, Moment, String)>,
 }
 
 impl StepEvents {
@@ -44,10 +52,14 @@ impl StepEvents {
     ) -> Option<StepEvent> {
         let StepSummary { machine, compute_type, verbs: (verb, done), details } =
             self.running.remove(&id)?;
+        self.streaks.retain(|_, (_, at, _)| now.since(*at) < FAILING_KEPT);
+        let step = ((verb, done), compute_type.clone());
+        let streak = self.streaks.remove(&step).map_or(0, |(count, ..)| count);
         let StepOutcome::Failed(why) = outcome else {
             let text = format!("{} {machine}{details}", done.filter(|_| !was_needless)?);
             return Some((machine, text, None));
         };
+        self.streaks.insert(step, (streak.saturating_add(1), now, why.clone()));
         self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
         let key = (verb, compute_type);
         if self.failures.contains_key(&key) {
@@ -56,6 +68,15 @@ impl StepEvents {
         self.failures.insert(key, now);
         let text = format!("could not {verb} {machine}{details}");
         Some((machine, text, Some(why.clone())))
+    }
+
+    /// A step that keeps failing.
+    pub(super) fn failing(&self, now: Moment) -> Option<String> {
+        self.streaks.iter().find_map(|(((verb, _), compute_type), (count, at, why))| {
+            (*count >= FAILING_MIN && now.since(*at) < FAILING_KEPT).then(|| {
+                format!("every attempt to {verb} a machine of {compute_type} fails: {why}")
+            })
+        })
     }
 }
 
@@ -120,7 +141,12 @@ mod tests {
         let texts: Vec<&str> = written.iter().map(|(_, text, _)| text.as_str()).collect();
         assert_eq!(texts, ["could not create web-0", "could not create web-15"]);
         assert_eq!(written[0].2.as_deref(), Some("no quota"));
+        let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
+        let failing = "every attempt to create a machine of hetzner fails: no quota";
+        assert_eq!(events.failing(at(20)).as_deref(), Some(failing));
+        assert_eq!(events.failing(at(30)), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);
+        assert_eq!(events.failing(at(20)), None);
         assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
     }
 }

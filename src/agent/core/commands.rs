@@ -38,10 +38,6 @@ const ALONE_AFTER: Duration = Duration::from_secs(30);
 const CONFINED_IN_PART: &str =
     "partly: systemd cannot create namespaces here (a container without nesting)";
 
-/// Shown by `raptor status` on a member whose disk was copied.
-const COPIED: &str = "another machine uses this machine's key, probably on a copy of its disk. It was \
-                      told to stop; run `sudo raptor clean` there to make it a separate machine";
-
 impl Core {
     pub fn handle_command(&mut self, command: Command) {
         match command {
@@ -156,33 +152,6 @@ impl Core {
 
     fn status(&self) -> AgentStatus {
         let genesis = &self.parts.genesis;
-        let mut problems = self.parts.problems.clone();
-        problems.extend(self.parts.repairs.iter().cloned());
-        if !self.is_ready() {
-            problems.push(not_synced().to_string());
-        }
-        problems.extend(self.disk_problem.iter().map(|why| format!("not on disk: {why}")));
-        problems.extend(self.facts_problem.clone());
-        problems.extend(self.parts.interface.problems());
-        problems.extend(self.controller_problems());
-        let names = self.parts.names.report();
-        problems.extend(names.problem);
-        problems.extend(self.is_copied.then(|| COPIED.to_owned()));
-        problems.extend(self.endpoint_tracker.mapping_problem.clone());
-        problems.extend(self.clock_problem());
-        problems.extend(self.ahead_problem());
-        problems.extend(self.recent_notices());
-        let facts = |node| self.parts.gossip.facts(node);
-        let link_mode = |node| facts(node).map(|facts| facts.link_mode).unwrap_or_default();
-        let (members, link_policy) = (&self.document_members().members, &self.parts.link_policy);
-        problems.extend(link_policy.problem(members, self.me(), link_mode));
-        match self.isolation_problem() {
-            Some(problem) => problems.push(problem),
-            None => problems.extend(self.member_problems()),
-        }
-        let machines = &self.fleet_records().machines;
-        problems
-            .extend(member_overview::evicted_machines(machines, &self.document_members().evicted));
         let links = self
             .parts
             .mesh
@@ -196,7 +165,7 @@ impl Core {
                 rtt_ms: link.rtt_ms,
             })
             .collect();
-        AgentStatus {
+        let mut status = AgentStatus {
             node: self.me(),
             name: self.own_name(),
             cluster: genesis.name.clone(),
@@ -210,20 +179,24 @@ impl Core {
             endpoints: self.endpoints(),
             document_updates: u64::try_from(self.parts.document.len()).unwrap_or(u64::MAX),
             interface: self.parts.interface.summary(),
-            names: names.summary,
+            names: self.parts.names.report().summary,
             confinement: std::env::var_os(CONFINED)
                 .map(|_| CONFINED_IN_PART.to_owned())
                 .unwrap_or_default(),
             members: self.member_count(),
             links,
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
-            problems,
-        }
+            problems: Vec::new(),
+            warnings: Vec::new(),
+            details: Vec::new(),
+        };
+        status.set_problems(self.known_problems());
+        status
     }
 
     /// Reports that no member answers, after enough time has passed. Evicted machines get no answer at all,
     /// so an agent cannot tell the reason.
-    fn isolation_problem(&self) -> Option<String> {
+    pub(super) fn isolation_problem(&self) -> Option<String> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
         if others == 0 || is_early || !self.living().is_empty() {

@@ -314,11 +314,15 @@ impl Core {
     }
 
     pub fn stored(&mut self, stored: StorageResult) {
+        let had_problem = self.disk_problem.is_some();
         match stored {
             StorageResult::Rewritten(outcome) => self.disk_problem = outcome.err(),
             StorageResult::Appended { outcome, is_rewrite_due } => {
                 self.appended(outcome, is_rewrite_due);
             }
+        }
+        if had_problem != self.disk_problem.is_some() {
+            self.publish_problems();
         }
         self.drain_outputs();
     }

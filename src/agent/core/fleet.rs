@@ -8,16 +8,17 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
-use raptor_model::{Facts, Member, Moment, NodeId, RequestId, Status, Timestamp};
+use raptor_model::{
+    Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status, Timestamp,
+};
 use raptor_planner::machines::SeenMember;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
-use crate::certificates;
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
 use crate::core::membership::INSTANCE;
-use crate::core::problems::PROBLEMS;
+use crate::core::problems::{PROBLEMS, Subsystem};
 use crate::core::{Core, not_synced, send_if_changed};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
@@ -31,6 +32,9 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// How long after its start an agent reports a clock that went backwards.
 const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
+
+/// A machine that joined so long before a failure was noticed may still be its replacement.
+const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
 
 impl Core {
     pub(super) fn fleet_inputs(&mut self) -> FleetObservation {
@@ -50,6 +54,20 @@ impl Core {
                 ..seen_member(me, *node, admission, &statuses, now)
             };
             members.insert(*node, seen);
+        }
+        let mut unable_to_store = self.members_with(&[Subsystem::Document, Subsystem::FullDisk]);
+        let mut full = self.members_with(&[Subsystem::FullDockerDisk]);
+        full.extend(&unable_to_store);
+        let can_plan = |(node, seen): (&NodeId, &SeenMember)| {
+            seen.status == Status::Alive
+                && seen.role == Role::Full
+                && !unable_to_store.contains(node)
+        };
+        if !members.iter().any(can_plan) {
+            unable_to_store.clear();
+        }
+        for (_, seen) in members.iter_mut().filter(|(node, _)| unable_to_store.contains(*node)) {
+            seen.drives = None;
         }
         let not_synced = self.not_synced_reason(&members);
         let is_settled = self.is_ready()
@@ -74,8 +92,17 @@ impl Core {
             drained: records.drained.clone(),
             data: records.data.clone(),
             started_now,
+            unable_to_store,
+            full,
             clocks,
         }
+    }
+
+    /// By the facts, also for this member, so that all members agree.
+    fn members_with(&self, problems: &[Subsystem]) -> BTreeSet<NodeId> {
+        let has_one = |facts: &Facts| problems.iter().any(|problem| problem.has_problem(facts));
+        let members = self.document_members().members.keys().copied();
+        members.filter(|node| self.parts.gossip.facts(*node).is_some_and(has_one)).collect()
     }
 
     fn not_synced_reason(&mut self, members: &BTreeMap<NodeId, SeenMember>) -> Option<String> {
@@ -93,15 +120,6 @@ impl Core {
         })
     }
 
-    pub(super) fn controller_problems(&self) -> Vec<String> {
-        let controller = &self.parts.controller;
-        let mut problems: Vec<String> = controller.backups.borrow().problems().collect();
-        problems.extend(controller.faults.borrow().iter().cloned());
-        problems.extend(certificates::problems(controller));
-        problems.extend(self.subsystem_problems());
-        problems
-    }
-
     /// Notifies the gateway which members have died. An announced restart makes no difference: other members
     /// reach its tasks only through its agent.
     pub(super) fn publish_dead_members(&self) {
@@ -115,17 +133,37 @@ impl Core {
     }
 
     /// The current problems with members, and what happens to members that do not answer.
-    pub(super) fn member_problems(&self) -> Vec<String> {
+    pub(super) fn member_problems(&self) -> Vec<Problem> {
+        let mut members = self.members();
+        let alive: Vec<Member> = members.extract_if(.., |it| it.status == Status::Alive).collect();
         let config = &self.fleet_records().config;
         // The controller ignores single invalid rules, so the others still replace members.
-        let has_rules = config.get("rules").is_some()
-            && !of_document(config, &["rules", "fleet"]).rules.is_empty();
-        let forecast = |member: &Member| match self.parts.gossip.facts(member.id) {
-            Some(facts) if is_restarting(facts) => RecoveryForecast::Restarts,
-            _ if has_rules => RecoveryForecast::IsReplaced,
-            _ => RecoveryForecast::Unknown,
+        let rules = config.get("rules").filter(|_| !members.is_empty());
+        let rules =
+            rules.map(|_| of_document(config, &["rules", "fleet"]).rules).unwrap_or_default();
+        let statuses = self.parts.gossip.statuses();
+        let has_replaced = |rule: &ScalingRule, member: &Member| {
+            let since = statuses.get(&member.id).map_or(self.now(), |(_, since)| *since);
+            let lost_for = self.now().since(since) + REPLACEMENT_LEAD;
+            let mut others = alive.iter().filter(|other| rule.select.matches(*other));
+            others.clone().count() >= rule.min as usize
+                && others.any(|other| {
+                    other.joined_at > member.joined_at
+                        && wall_clock().since(other.joined_at) < lost_for
+                })
         };
-        let members = self.members();
+        let forecast = |member: &Member| {
+            let mut own_rules =
+                rules.values().filter(|rule| rule.select.matches(member)).peekable();
+            let has_rules = own_rules.peek().is_some();
+            let is_replaced = has_rules && own_rules.all(|rule| has_replaced(rule, member));
+            match self.parts.gossip.facts(member.id) {
+                _ if is_replaced => RecoveryForecast::Replaced,
+                Some(facts) if is_restarting(facts) => RecoveryForecast::Restarts,
+                _ if has_rules => RecoveryForecast::WillBeReplaced,
+                _ => RecoveryForecast::Unknown,
+            }
+        };
         members
             .iter()
             .filter_map(|member| member_overview::trouble(member, forecast(member)))
@@ -152,8 +190,7 @@ impl Core {
         let drives = self.drives.iter().map(|drives| (DRIVES.to_owned(), json!(drives)));
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
-        let problems =
-            (!self.problems.is_empty()).then(|| (PROBLEMS.to_owned(), json!(self.problems)));
+        let problems = self.problem_facts().map(|problems| (PROBLEMS.to_owned(), problems));
         drives.chain(restarts).chain(problems).chain([instance]).collect()
     }
 
@@ -198,11 +235,7 @@ fn skew_problem(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
         1 => "its neighbour's, so one of them is wrong",
         _ => "those of its neighbours",
     };
-    Some(format!(
-        "this machine's clock is {} {side} {whose}: run `timedatectl set-ntp true` to set \
-         it",
-        rounded(off(&theirs))
-    ))
+    Some(format!("this machine's clock is {} {side} {whose}", rounded(off(&theirs))))
 }
 
 /// Reports that the clock showed an earlier time at this start than during the previous run.
@@ -237,7 +270,7 @@ mod tests {
             "{ahead}"
         );
         let behind = skew_problem(at(0), vec![at(1440), at(1440), at(0)]).unwrap();
-        assert!(behind.contains("is 1day behind those of its neighbours:"), "{behind}");
+        assert!(behind.ends_with("is 1day behind those of its neighbours"), "{behind}");
         assert_eq!(set_back_problem(at(500), at(499)), None);
         assert!(set_back_problem(at(320), at(500)).unwrap().contains("was 3h behind"));
     }

@@ -81,8 +81,6 @@ pub struct CoreParts {
     /// Random seed for choices that need no secrecy.
     pub seed: u64,
     pub instance: AgentInstance,
-    /// Problems found at the start, such as missing rights.
-    pub problems: Vec<String>,
     /// Repairs of the document, until another member has the same.
     pub repairs: Vec<String>,
     /// The clock's time when an agent last saved the endpoints of the others.
@@ -311,6 +309,7 @@ impl Core {
             self.redate();
             self.refresh_interface();
             self.parts.interface.check();
+            self.publish_problems();
             self.poll_addresses();
             self.report_clock();
         }

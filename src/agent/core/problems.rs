@@ -1,20 +1,82 @@
-//! Problems that members tell each other in their facts, because `raptor status` asks only one of them.
+//! The problems that an agent knows. Members tell each other theirs in their facts, because `raptor status`
+//! asks only one of them.
 
-use raptor_model::Name;
-use serde::Serialize;
-use serde_json::json;
+use std::collections::BTreeMap;
 
-use crate::bans;
-use crate::core::Core;
+use raptor_api::member_overview;
+use raptor_model::{Facts, Name, Problem, ProblemKind};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::core::{Core, not_synced};
+use crate::{bans, certificates};
 
 /// Key in the facts: a sentence for each [`Subsystem`] that has a problem.
 pub(super) const PROBLEMS: &str = "problems";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+/// Characters of each of them, so that the facts stay within their size.
+const SENTENCE_LENGTH_MAX: usize = 600;
+
+const SEE_LOG: &str = "`agent/agent.log` in raptor's home on this member may say more";
+
+const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
+
+/// Shown on a member whose disk was copied.
+const COPIED: &str = "another machine uses this machine's key, probably on a copy of its disk, and was \
+                      told to stop; run `sudo raptor clean` there to make it a separate machine";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subsystem {
     Bans,
     Journal,
+    /// The disk refuses changes of the document.
+    Document,
+    /// The disk with raptor's home.
+    FullDisk,
+    FullDockerDisk,
+    LowDisk,
+    Interface,
+    Names,
+    Https,
+    Fleet,
+    Takeover,
+}
+
+impl Subsystem {
+    pub(super) fn has_problem(self, facts: &Facts) -> bool {
+        let problems = facts.rest.get(PROBLEMS);
+        problems.is_some_and(|all| json!(self).as_str().is_some_and(|key| all.get(key).is_some()))
+    }
+
+    /// `names` are the members that have said `text`.
+    fn describe(self, names: &str, text: &str) -> Problem {
+        let error = |kind| Problem::from_error(kind, &format!("on {names}: {text}"), SEE_LOG);
+        let disk = |message: String| Problem::new(ProblemKind::Disk, message, FREE_SPACE);
+        let problem = match self {
+            Self::Bans => {
+                let text = format!("bans on {names}: {text}");
+                Problem::from_error(ProblemKind::Bans, &text, "`raptor net ban ls` lists them")
+                    .warning_if(text.ends_with(bans::SHARED))
+            }
+            Self::Journal => {
+                let message = format!("the journal of {names} may lack events");
+                Problem::new(ProblemKind::Journal, message, "check the disk there")
+            }
+            Self::Document => {
+                disk(format!("the latest changes are not on disk on {names}: {text}"))
+            }
+            Self::FullDisk | Self::FullDockerDisk => {
+                disk(format!("the disk of {names} is full ({text})"))
+            }
+            Self::LowDisk => disk(format!("the disk of {names} is nearly full ({text})")).warning(),
+            Self::Interface | Self::Names => error(ProblemKind::Network),
+            Self::Https => error(ProblemKind::Certificate),
+            Self::Fleet => error(ProblemKind::Fleet),
+            Self::Takeover => error(ProblemKind::Deploy),
+        };
+        problem.of_member(names)
+    }
 }
 
 impl Core {
@@ -26,23 +88,118 @@ impl Core {
         }
     }
 
-    /// Those of this member and of all that answer.
-    pub(super) fn subsystem_problems(&self) -> Vec<String> {
-        let mut problems = self.parts.controller.journal.problems();
-        problems.extend(self.problems_of_others(Subsystem::Journal).map(|(name, _)| {
-            format!("the journal of {name} may lack events; check its disk: `raptor ssh {name}`")
-        }));
-        let own = self.problems.get(&Subsystem::Bans).map(|own| (self.own_name(), own.clone()));
-        problems.extend(bans::warnings(self.problems_of_others(Subsystem::Bans).chain(own)));
-        problems
+    /// Renews this member's facts if they name other problems than it has.
+    pub(super) fn publish_problems(&mut self) {
+        let published = self.parts.gossip.facts(self.me()).and_then(|it| it.rest.get(PROBLEMS));
+        if published != self.problem_facts().as_ref() {
+            self.refresh_soon();
+        }
     }
 
-    fn problems_of_others(&self, subsystem: Subsystem) -> impl Iterator<Item = (Name, String)> {
-        let key = json!(subsystem);
-        self.living().into_iter().filter_map(move |node| {
-            let facts = self.parts.gossip.facts(node)?;
-            let problem = facts.rest.get(PROBLEMS)?.get(key.as_str()?)?.as_str()?;
-            Some((facts.name.clone(), problem.to_owned()))
-        })
+    pub(super) fn problem_facts(&self) -> Option<Value> {
+        let mut facts = BTreeMap::<Subsystem, String>::new();
+        for (subsystem, text) in self.subsystem_problems() {
+            facts.insert(subsystem, text.chars().take(SENTENCE_LENGTH_MAX).collect());
+        }
+        (!facts.is_empty()).then(|| json!(facts))
+    }
+
+    fn subsystem_problems(&self) -> Vec<(Subsystem, String)> {
+        let mut own: Vec<_> = self.problems.clone().into_iter().collect();
+        // Only the last cause: the names of files differ each time, and new facts go to all members.
+        let cause = self.disk_problem.as_ref().and_then(|why| why.rsplit(": ").next());
+        own.extend(cause.map(|cause| (Subsystem::Document, cause.to_owned())));
+        own.extend(
+            self.parts.interface.problems().into_iter().map(|it| (Subsystem::Interface, it)),
+        );
+        own.extend(self.parts.names.report().problem.map(|it| (Subsystem::Names, it)));
+        let https = self.parts.controller.certificates.problems.borrow().clone();
+        own.extend(https.into_iter().map(|it| (Subsystem::Https, it)));
+        own
+    }
+
+    /// Those of this member and of all that answer. Members with the same one share a sentence.
+    fn told_problems(&self) -> Vec<Problem> {
+        let mut told = BTreeMap::<(Subsystem, String), Vec<Name>>::new();
+        // The own journal tells more by itself.
+        for own in self.subsystem_problems().into_iter().filter(|own| own.0 != Subsystem::Journal) {
+            told.entry(own).or_default().push(self.own_name());
+        }
+        for facts in self.living().into_iter().filter_map(|node| self.parts.gossip.facts(node)) {
+            for (key, text) in
+                facts.rest.get(PROBLEMS).and_then(Value::as_object).into_iter().flatten()
+            {
+                if let (Ok(subsystem), Some(text)) =
+                    (serde_json::from_value::<Subsystem>(json!(key)), text.as_str())
+                {
+                    told.entry((subsystem, text.to_owned())).or_default().push(facts.name.clone());
+                }
+            }
+        }
+        let describe = |((subsystem, text), names): ((Subsystem, String), Vec<Name>)| {
+            subsystem.describe(&bans::some_names(names), &text)
+        };
+        told.into_iter().map(describe).collect()
+    }
+
+    /// All but those of the apps and of the plan for the machines.
+    pub(super) fn known_problems(&self) -> Vec<Problem> {
+        use ProblemKind::{Clock, Document, Journal, Member, Network};
+        let (controller, members) = (&self.parts.controller, self.document_members());
+        let facts = |node| self.parts.gossip.facts(node);
+        let link_mode = |node| facts(node).map(|facts| facts.link_mode).unwrap_or_default();
+        let mut own: Vec<Problem> = controller.backups.borrow().problems().collect();
+        let isolation = self.isolation_problem();
+        if isolation.is_none() {
+            own.extend(self.member_problems());
+        }
+        let (wait, set_clock) = (
+            "it ends when another member answers",
+            "run `timedatectl set-ntp true` on this machine",
+        );
+        for (kind, error, remedy) in [
+            (Member, isolation, SEE_LOG),
+            (Member, self.facts_problem.clone(), "give this member fewer labels"),
+            (Member, self.is_copied.then(|| COPIED.to_owned()), SEE_LOG),
+            (Document, (!self.is_ready()).then(|| not_synced().to_string()), wait),
+            (Clock, self.clock_problem(), set_clock),
+            (Clock, self.ahead_problem(), set_clock),
+            (
+                Network,
+                self.parts.link_policy.problem(&members.members, self.me(), link_mode),
+                SEE_LOG,
+            ),
+        ] {
+            own.extend(error.map(|error| Problem::from_error(kind, &error, remedy)));
+        }
+        own.extend(self.parts.repairs.iter().map(|repair| Problem::new(Document, repair, wait)));
+        let journal = controller.journal.problems();
+        own.extend(journal.iter().map(|it| Problem::from_error(Journal, it, "check that disk")));
+        for notice in self.recent_notices() {
+            let remedy = "check that this is as you want it; the warning ends after a day";
+            own.push(Problem::new(Document, notice, remedy).warning());
+        }
+        if let Some(why) = &self.endpoint_tracker.mapping_problem {
+            let remedy = "forward the agent's UDP port in the router";
+            own.push(Problem::new(Network, why, remedy).warning());
+        }
+        own.extend(controller.faults.borrow().iter().cloned());
+        own.extend(certificates::problems(controller));
+        let machines = &self.fleet_records().machines;
+        own.extend(member_overview::evicted_machines(machines, &members.evicted));
+        let name = self.own_name();
+        own.into_iter().map(|it| it.of_member(name.as_str())).chain(self.told_problems()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bans_that_nobody_expects_to_be_enforced_are_a_warning() {
+        assert!(Subsystem::Bans.describe("local-1", bans::SHARED).is_warning());
+        let refused = Subsystem::Bans.describe("c", "not enforced: no rights; run it as root");
+        assert_eq!((refused.is_warning(), refused.remedy.as_str()), (false, "run it as root"));
     }
 }

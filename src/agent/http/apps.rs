@@ -14,9 +14,12 @@ use raptor_api::{
     AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
     PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
 };
-use raptor_model::{AppRecord, AppRecords, Attempt, Member, Name, NodeId, ServiceSpec, Status};
+use raptor_model::{
+    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ProblemKind, ServiceSpec, Status,
+};
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_jobs;
+use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
@@ -36,6 +39,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the coordinator holds back reports that the caller knows. It is short, so that a watch soon
 /// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
 const HOLD_TIME: Duration = Duration::from_secs(1);
+
+/// A deploy that the coordinator does not know after this time is a problem.
+const PICK_UP_TIME: Duration = Duration::from_secs(10);
 
 /// The states of all apps by name, as the coordinator reports them.
 type Reports = BTreeMap<String, AppReport>;
@@ -262,7 +268,30 @@ fn status(app: &str, record: &AppRecord, known: Option<&Reports>) -> AppStatus {
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
         revision: report.revision.clone(),
         services: if known.is_none() { unknown(record) } else { report.services.clone() },
+        new_services: if state == AppState::Deploying { new_services(record) } else { [].into() },
+        problems: report.problems.iter().cloned().chain(unattended(app, record, report)).collect(),
     }
+}
+
+fn new_services(record: &AppRecord) -> BTreeSet<String> {
+    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+    let desired = record.spec(record.desired.revision()).into_iter();
+    let names = desired.flat_map(|spec| with_jobs(spec).services.into_keys());
+    names.filter(|name| !good.is_some_and(|good| good.services.contains_key(name))).collect()
+}
+
+/// A deploy that has not reached the coordinator.
+fn unattended(app: &str, record: &AppRecord, report: &AppReport) -> Option<Problem> {
+    // An attempt that this member does not know is a newer one.
+    let is_behind = report.attempt != record.desired
+        && (report.attempt.is_empty() || record.deploys.contains_key(&report.attempt));
+    let is_late = wall_clock().since(record.deploys.get(&record.desired)?.at) > PICK_UP_TIME;
+    (is_behind && is_late).then(|| {
+        let message =
+            format!("nobody works on the deploy of {app}: the member that plans lacks it");
+        let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
+        Problem::new(ProblemKind::Deploy, message, remedy)
+    })
 }
 
 /// The services of an app while nobody knows how they are.
@@ -295,6 +324,8 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
         log: Vec::new(),
         revision: report.revision.clone(),
         services: report.services.clone(),
+        new_services: BTreeSet::new(),
+        problems: Vec::new(),
     }
 }
 
@@ -387,6 +418,21 @@ mod tests {
         let (client, began) = (ApiClient::over(Arc::new(Refusing(refusal))), Instant::now());
         let ask = || async { Ok(client.call(&ListApps).await?) };
         (retry_while_unavailable(ask).await.unwrap_err(), began.elapsed())
+    }
+
+    #[test]
+    fn deploy_that_the_coordinator_lacks_for_long_is_a_problem() {
+        let is_unattended = |at: raptor_model::Timestamp, planned: &str| {
+            let deploy = raptor_model::Deploy { by: String::new(), at };
+            let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
+            let record = AppRecord { desired: "b".into(), deploys, ..AppRecord::default() };
+            let report = AppReport { attempt: planned.into(), ..AppReport::default() };
+            unattended("shop", &record, &report).is_some()
+        };
+        let long_ago = raptor_model::Timestamp::default();
+        let found = ["", "a", "b", "newer"].map(|planned| is_unattended(long_ago, planned));
+        assert_eq!(found, [true, true, false, false]);
+        assert!(!is_unattended(wall_clock(), "a"));
     }
 
     #[tokio::test(start_paused = true)]

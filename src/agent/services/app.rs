@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::{AppReport, MemberReport, MemberTask, ServiceKind, ServiceReport, TaskReport};
+use raptor_api::{
+    AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskReport,
+};
+use raptor_model::service::Runtime;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Fingerprint, Name, NodeId, Revision, ServiceSpec,
 };
@@ -133,10 +136,13 @@ impl KnownApp {
         AppReport {
             revision: plan.revision.clone(),
             attempt: self.record.desired.clone(),
-            is_complete: plan.is_complete,
+            is_complete: plan.is_complete
+                && tasks_of(name, members)
+                    .all(|(.., it)| it.report.state != ReportedState::Unknown),
             is_settled: plan.is_settled,
             services: services.map(report).collect(),
             log: Vec::new(),
+            problems: Vec::new(),
         }
     }
 
@@ -164,7 +170,7 @@ impl KnownApp {
                 // It is listed, and says nothing about the revision that is on its way.
                 continue;
             }
-            if is_ready(task) {
+            if is_ready(task) && task.report.state != ReportedState::Unknown {
                 ready += 1;
             } else if !task.report.problem.is_empty() {
                 problem.get_or_insert_with(|| task.report.problem.clone());
@@ -183,7 +189,7 @@ impl KnownApp {
             published: places,
             hash_key: spec.hash_key.as_ref().map(ToString::to_string),
             unpublished,
-            engine_problems: engine_problems(app, service, members),
+            engine_problems: engine_problems(app, service, Some(spec), members),
             note: notes.join("; "),
             tasks,
         }
@@ -257,7 +263,7 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         published: Vec::new(),
         hash_key: None,
         unpublished: Vec::new(),
-        engine_problems: engine_problems(app, service, members),
+        engine_problems: engine_problems(app, service, None, members),
         note: String::new(),
         tasks,
     };
@@ -265,17 +271,25 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
 }
 
 /// See [`ServiceReport::engine_problems`]. A member without containers needs no engine.
-fn engine_problems(app: &str, service: &str, members: &KnownReports) -> BTreeSet<String> {
-    let mut problems = BTreeSet::new();
-    for (_, member, task) in tasks_of(app, members) {
-        if task.report.is_container
-            && task.report.id.service() == service
-            && let Some(problem) = &member.report.docker_problem
-        {
-            problems.insert(format!("Docker on {}: {problem}", member.name));
-        }
-    }
-    problems
+fn engine_problems(
+    app: &str,
+    service: &str,
+    spec: Option<&ServiceSpec>,
+    members: &KnownReports,
+) -> BTreeSet<String> {
+    let is_container = |task: &MemberTask| {
+        let TaskReport { id, is_container, .. } = &task.report;
+        *is_container && id.app() == app && id.service() == service
+    };
+    let named =
+        spec.filter(|spec| spec.runtime != Runtime::Process).map(|it| &it.placement.members);
+    let problem = |KnownReport { name, report, .. }: &KnownReport| {
+        let why = report.docker_problem.as_ref()?;
+        let is_named = named.is_some_and(|names| names.contains(name.as_str()));
+        (is_named || report.tasks.iter().any(is_container))
+            .then(|| format!("Docker does not answer on {name}: {why}"))
+    };
+    members.values().filter_map(problem).collect()
 }
 
 fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {

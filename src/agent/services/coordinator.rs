@@ -13,13 +13,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raptor_api::problems::unknown;
 use raptor_api::{AppReport, DocumentChange, MemberReport, TaskAction, WriteRequest};
-use raptor_model::service::{FailureAction, Runtime};
+use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, EventKind, FieldPath, HookEvent, Moment, NodeId, Revision,
-    Status,
+    AppRecord, AppRecords, Attempt, EventKind, FieldPath, HookEvent, Moment, NodeId, Problem,
+    Revision, Status,
 };
-use raptor_planner::services::plan::{MemberViews, plan_all, successor, with_load};
+use raptor_planner::services::plan::{MemberViews, plan_all, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskView, Traffic};
 use raptor_store::document::APPS;
 use serde_json::json;
@@ -35,6 +36,9 @@ use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
+use crate::services::member_trouble::{name_member, note_full_members};
+use crate::services::runtime_watch::HANGS;
+use crate::services::spare_images::SpareImages;
 
 /// Time between two rounds: while something changes, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -101,12 +105,12 @@ struct Failure {
     lines: Option<Vec<String>>,
 }
 
-/// The images of an app go to the members that would take over, once for each revision and set of members.
+/// The members with an app's spare images are chosen once for each revision, set of members and placement.
 struct Prefetch {
     revision: Revision,
     members: BTreeSet<NodeId>,
-    /// Dropping it ends the downloads.
-    _downloads: JoinSet<()>,
+    nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    spares: SpareImages,
 }
 
 /// What the futures of a term find out.
@@ -214,7 +218,8 @@ impl Coordinator {
             views.insert(name.clone(), app.view(name, &reports, is_member_missing(app, seen)));
         }
         let mut plans = plan_all(&views, &members);
-        if term.awaits_report(now, SLOW_REPORT_TIMEOUT) {
+        let hangs = |known: &KnownReport| known.report.docker_problem.as_deref() == Some(HANGS);
+        if term.awaits_report(now, SLOW_REPORT_TIMEOUT) || reports.values().any(hangs) {
             for plan in plans.values_mut() {
                 // Without a task, the attempt fails because no member can run a service.
                 plan.steps.retain(|step| !matches!(step, Step::Fail { task: None, .. }));
@@ -226,7 +231,7 @@ impl Coordinator {
             wait = wait.min(interval(&views[name], plan));
             self.decide(term, &views[name], plan, &reports, &mut decisions);
         }
-        self.report(term, &plans, &reports);
+        self.report(term, seen, &plans, &reports);
         // Where data is must be known before a task creates it.
         self.write(decisions).await;
         self.order(term, &plans).await;
@@ -291,17 +296,26 @@ impl Coordinator {
         }
     }
 
-    fn report(&self, term: &Term, plans: &BTreeMap<String, ServicePlan>, members: &KnownReports) {
+    fn report(
+        &self,
+        term: &Term,
+        seen: &Membership,
+        plans: &BTreeMap<String, ServicePlan>,
+        members: &KnownReports,
+    ) {
         let mut reports: BTreeMap<String, AppReport> = BTreeMap::new();
         for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
             reports.insert(app.to_owned(), removed_app(app, members));
         }
+        let silent = term.silent_members(self.apps.clock.now(), seen);
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
-            reports.insert(
-                name.clone(),
-                AppReport { log, ..term.known[name].report(name, plan, members) },
-            );
+            let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
+            let problems = silent.iter().cloned().chain(spares).collect();
+            let mut report =
+                AppReport { log, problems, ..term.known[name].report(name, plan, members) };
+            note_full_members(&mut report, plan, seen);
+            reports.insert(name.clone(), report);
         }
         self.apps.reports.send_if_modified(|known| {
             let is_new = known.as_deref() != Some(&reports);
@@ -373,6 +387,18 @@ impl Term {
         members.any(|member| member.report.is_none() && now.since(member.since) < limit)
     }
 
+    /// The members that answer the others, and do not say what they run.
+    fn silent_members(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
+        let silent = self.members.iter().filter(|(_, member)| match &member.report {
+            Some((_, at)) => now.since(*at) > WATCH_TIMEOUT,
+            None => now.since(member.since) > FIRST_REPORT_TIMEOUT,
+        });
+        let names = silent.filter_map(|(node, _)| Some(&seen.members.get(node)?.name));
+        names
+            .map(|name| unknown(&format!("the tasks on {name}"), "it does not report them"))
+            .collect()
+    }
+
     fn has_tasks(&self) -> bool {
         let mut reports = self.members.values().filter_map(|member| member.report.as_ref());
         reports.any(|(report, _)| !report.tasks.is_empty())
@@ -425,7 +451,7 @@ impl Term {
         let mut reports = KnownReports::new();
         for (node, watched) in &self.members {
             if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
-                let (name, report) = (member.name.clone(), report.clone());
+                let (name, report) = (member.name.clone(), name_member(report, &member.name));
                 reports.insert(*node, KnownReport { name, report, age: now.since(*at) });
             }
         }
@@ -476,33 +502,22 @@ impl Term {
         link: &Arc<dyn MemberLink>,
     ) {
         let view = &views[app];
-        let open = members.iter().filter(|(_, member)| member.is_alive && !member.is_drained);
+        let open = members.iter().filter(|(_, member)| {
+            member.is_alive && !member.is_drained && member.has_docker && !member.is_full
+        });
         let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
-        if self
-            .prefetches
-            .get(app)
-            .is_some_and(|last| last.revision == *view.target() && last.members == open)
+        let (revision, nodes) = (view.target().clone(), nodes(view));
+        let is_same = |last: &Prefetch| {
+            last.revision == revision && last.members == open && last.nodes == nodes
+        };
+        if let Some(spec) = self.known[app].target_spec()
+            && !self.prefetches.get(app).is_some_and(is_same)
         {
-            return;
+            let members = with_load(members, views.values().filter(|other| other.name != app));
+            let spares = SpareImages::keep((&**spec, view), &nodes, &members, link);
+            self.prefetches
+                .insert(app.to_owned(), Prefetch { revision, members: open, nodes, spares });
         }
-        let members = with_load(members, views.values().filter(|other| other.name != app));
-        let mut downloads = JoinSet::new();
-        for (name, service) in
-            self.known[app].target_spec().into_iter().flat_map(|spec| &spec.services)
-        {
-            let Runtime::Docker { image, .. } = &service.runtime else { continue };
-            let Some(node) = successor(view, &members, name) else { continue };
-            let (link, image) = (Arc::clone(link), image.clone());
-            downloads.spawn(async move {
-                // Then the member gets it when it needs it.
-                if let Err(error) = link.prefetch(node, &image).await {
-                    tracing::debug!(%error, image, "an image is not prefetched");
-                }
-            });
-        }
-        let prefetch =
-            Prefetch { revision: view.target().clone(), members: open, _downloads: downloads };
-        self.prefetches.insert(app.to_owned(), prefetch);
     }
 }
 

@@ -10,18 +10,26 @@ use raptor_api::{MemberReport, MemberTask, ReportedState, TaskReport};
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{DependencyCondition, HealthTest, RestartCondition};
 use raptor_model::{
-    AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, TaskExit, TaskId, TaskPhase,
-    TaskStatus,
+    AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, Severity, TaskExit, TaskId,
+    TaskPhase, TaskStatus,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
 
+use crate::services::restarts::Restarts;
+
 /// A task that has been ready for so long has recovered.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
-/// A task that ended so often since it last stayed ready is called failing.
+/// A task that ended so often since it last stayed ready, or within minutes, is called failing.
 const FAILING_RESTARTS: u32 = 5;
+
+/// A stop that has failed so often is a problem.
+const FAILING_STOPS: u32 = 3;
+
+/// For so long, even a task without a check or a port may not be ready.
+const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
 /// For so long after it became ready, a task may open further ports.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
@@ -56,12 +64,15 @@ pub(super) struct KnownTask {
     pub(super) stage: String,
     pub(super) start_error: Option<String>,
     pub(super) traffic: Traffic,
+    /// How often it could not be stopped, and the last reason.
+    failed_stops: (u32, String),
 
     // What its runtime has reported.
     pub(super) status: Option<TaskStatus>,
     is_ready: bool,
     was_ready: bool,
     last_exit: Option<TaskExit>,
+    recent_restarts: Restarts,
     /// How often it had been started again when it last stayed ready.
     restarts_when_ready: u32,
     is_failure_notified: bool,
@@ -94,10 +105,12 @@ impl KnownTask {
             stage: String::new(),
             start_error: None,
             traffic: Traffic::Open,
+            failed_stops: (0, String::new()),
             status: None,
             is_ready: false,
             was_ready: false,
             last_exit: None,
+            recent_restarts: Restarts::default(),
             restarts_when_ready: 0,
             is_failure_notified: false,
             since: now,
@@ -164,8 +177,10 @@ impl KnownTask {
         self.was_ready |= is_ready;
         // What an earlier agent saw is forgotten.
         if is_ready && (restarts.is_none() || now.since(self.since) >= RECOVERY_TIME) {
-            (self.restarts_when_ready, self.is_failure_notified) = (status.restarts, false);
+            self.restarts_when_ready = status.restarts;
         }
+        self.recent_restarts
+            .add(now, restarts.map_or(0, |seen| status.restarts.saturating_sub(seen)));
         if let TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } = &status.phase {
             self.last_exit = Some(exit.clone());
         }
@@ -201,11 +216,45 @@ impl KnownTask {
         restarts.saturating_sub(self.restarts_when_ready)
     }
 
-    /// True once when it has ended many times without becoming ready.
+    /// True once when it has ended many times, also if it was ready in between.
     pub(super) fn begins_to_fail(&mut self) -> bool {
-        let is_new = !self.is_failure_notified && self.failures() >= FAILING_RESTARTS;
-        self.is_failure_notified |= is_new;
-        is_new
+        let is_failing = self.failures() >= FAILING_RESTARTS
+            || self.recent_restarts.last_burst() >= FAILING_RESTARTS as usize;
+        !std::mem::replace(&mut self.is_failure_notified, is_failing) && is_failing
+    }
+
+    /// Takes an exit that no listing may have shown, because the program ran again at once.
+    pub(super) fn note_exit(&mut self, exit: Option<TaskExit>) {
+        if exit.is_some() && self.phase() == Some(&TaskPhase::Running) {
+            self.last_exit = exit;
+        }
+    }
+
+    pub(super) fn note_failed_stop(&mut self, reason: String) {
+        self.failed_stops = (self.failed_stops.0.saturating_add(1), reason);
+    }
+
+    /// Why its program ended last.
+    pub(super) fn last_reason(&self) -> String {
+        self.last_exit.as_ref().map_or_else(|| "unknown".to_owned(), explain)
+    }
+
+    /// See [`TaskReport::note`].
+    fn note(&self, now: Moment) -> (Option<Severity>, String) {
+        let (stops, why) = &self.failed_stops;
+        if *stops >= FAILING_STOPS {
+            return (Some(Severity::Problem), format!("it cannot be stopped: {why}"));
+        }
+        let has_restarted = self.status.as_ref().is_some_and(|status| status.restarts > 0);
+        match self.recent_restarts.summary(now) {
+            Some((severity, text)) => {
+                (Some(severity), format!("{text}, last: {}", self.last_reason()))
+            }
+            None if has_restarted && self.last_exit.is_some() => {
+                (None, format!("last restart: {}", self.last_reason()))
+            }
+            None => (None, String::new()),
+        }
     }
 
     pub(super) fn state(&self, now: Moment) -> TaskState {
@@ -245,6 +294,7 @@ impl KnownTask {
 
     fn report(&self, now: Moment) -> MemberTask {
         let (status, state) = (self.status.as_ref(), self.state(now));
+        let (severity, note) = self.note(now);
         MemberTask {
             report: TaskReport {
                 id: self.id.clone(),
@@ -255,6 +305,8 @@ impl KnownTask {
                 restarts: status.map_or(0, |status| status.restarts),
                 started_at: status.and_then(|status| status.started_at),
                 problem: self.problem(),
+                note,
+                severity,
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,
@@ -283,6 +335,7 @@ impl KnownTask {
                 }
                 Some(port) => format!("port {port} does not accept connections"),
                 None if status.health == Health::Unhealthy => "its health check fails".to_owned(),
+                None if self.unready_for < FIRST_CHECK_TIME => "starts".to_owned(),
                 None => "its health check does not answer".to_owned(),
             },
         }
@@ -320,13 +373,20 @@ impl OwnTasks {
     }
 
     pub(super) fn report(&self, now: Moment) -> MemberReport {
+        let mut tasks: Vec<MemberTask> = self.tasks.values().map(|task| task.report(now)).collect();
+        for MemberTask { report, .. } in &mut tasks {
+            let is_live = matches!(report.state, ReportedState::Ready | ReportedState::Unhealthy);
+            if is_live && report.is_container && self.docker_problem.is_some() {
+                report.state = ReportedState::Unknown;
+            }
+        }
         MemberReport {
             version: self.version,
             has_docker: self.has_docker,
             docker_problem: self.docker_problem.clone(),
             architecture: architecture().to_owned(),
             memory_bytes: memory_bytes(),
-            tasks: self.tasks.values().map(|task| task.report(now)).collect(),
+            tasks,
             listeners: self.listeners.clone(),
         }
     }
@@ -443,6 +503,43 @@ mod tests {
         task.observe(at(61), status(5, TaskPhase::Running));
         task.observe(at(71), status(5, TaskPhase::Running));
         assert_eq!((task.failures(), task.begins_to_fail()), (0, false));
+    }
+
+    #[test]
+    fn task_that_is_killed_every_half_minute_says_why_while_it_is_up_and_fails_once() {
+        let reason = Some("it ran out of memory".to_owned());
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        let (mut task, mut hooks) = (new_task(at(0)), Vec::new());
+        for restarts in 0..=7 {
+            for seconds in [0, 25] {
+                let now = at(u64::from(restarts) * 30 + seconds);
+                task.observe(now, status(restarts, TaskPhase::Running));
+                task.note_exit(Some(TaskExit { reason: reason.clone(), ..TaskExit::default() }));
+                hooks.extend(task.begins_to_fail().then_some(restarts));
+            }
+        }
+        let report = task.report(at(235)).report;
+        assert_eq!(
+            (report.state, report.severity),
+            (ReportedState::Ready, Some(Severity::Problem))
+        );
+        assert_eq!(report.note, "restarted 7 times in 4 minutes, last: it ran out of memory");
+        assert_eq!(hooks, [5]);
+        let later = task.report(at(9_000)).report;
+        assert_eq!(
+            (later.severity, later.note.as_str()),
+            (None, "last restart: it ran out of memory")
+        );
+    }
+
+    #[test]
+    fn health_check_is_not_blamed_before_it_can_have_answered() {
+        let mut task = new_task(Moment::START);
+        let unready = TaskStatus { health: Health::Starting, ..status(0, TaskPhase::Running) };
+        task.observe(Moment::START, unready.clone());
+        assert_eq!(task.problem(), "starts");
+        task.observe(Moment::at(FIRST_CHECK_TIME), unready);
+        assert_eq!(task.problem(), "its health check does not answer");
     }
 
     #[test]

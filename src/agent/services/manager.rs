@@ -155,6 +155,7 @@ impl TaskManager {
         for (kind, runtime) in &self.runtimes {
             let file = preparer.folder.join(format!("listing-{kind:?}.json").to_lowercase());
             watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)));
+            watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)));
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)));
         watchers
@@ -221,7 +222,7 @@ impl TaskManager {
         }
         let before = std::mem::replace(&mut runtime.seen, Arc::clone(&listing));
         runtime.has_listed |= matches!(*listing, Listing::Listed { .. });
-        let now = self.apps.clock.now();
+        let (now, runtime) = (self.apps.clock.now(), Arc::clone(&runtime.watch.runtime));
         let statuses = match &*listing {
             Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
             Listing::Failed { reason, .. } => {
@@ -244,8 +245,9 @@ impl TaskManager {
             };
             task.known.send_modify(|task| {
                 task.observe(now, status.clone());
+                task.note_exit(runtime.last_exit(&status.id));
                 if task.begins_to_fail() {
-                    let (id, reason) = (&task.id, task.problem());
+                    let (id, reason) = (&task.id, task.last_reason());
                     let (app, service) = (id.app(), id.service());
                     let details =
                         json!({"app": app, "service": service, "task": id, "reason": reason});
@@ -477,10 +479,11 @@ impl TaskManager {
                 }
                 tasks.insert(id.clone(), known);
             }
+            let docker_problem = self.runtimes[&RuntimeKind::Docker].watch.problem();
             own.replace(OwnTasks {
                 version: 0,
-                has_docker: !self.runtimes[&RuntimeKind::Docker].has_failed(),
-                docker_problem: self.runtimes[&RuntimeKind::Docker].watch.problem(),
+                has_docker: docker_problem.is_none(),
+                docker_problem,
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
             })

@@ -17,13 +17,15 @@ use crate::handle::Command;
 /// What the coordinator is chosen for.
 const SUBJECT: &str = "apps";
 
-/// The member that plans, among those that answer. One whose agent has just started does not know enough yet.
+/// The member that plans, among those that answer and can store. One whose agent has just started does not
+/// know enough yet.
 pub(crate) fn coordinator(seen: &FleetObservation) -> Option<NodeId> {
     let able = seen
         .members
         .iter()
         .filter(|(_, member)| member.status == Status::Alive && member.role == Role::Full)
-        .map(|(node, _)| *node);
+        .map(|(node, _)| *node)
+        .filter(|node| !seen.unable_to_store.contains(node));
     let settled = able.clone().filter(|node| !seen.started_now.contains(node));
     choose(SUBJECT, settled).or_else(|| choose(SUBJECT, able))
 }
@@ -42,6 +44,7 @@ pub(super) struct ClusterMember {
     pub(super) status: Status,
     pub(super) status_for: Duration,
     pub(super) is_drained: bool,
+    pub(super) is_full: bool,
 }
 
 impl ClusterMember {
@@ -57,6 +60,7 @@ impl ClusterMember {
             is_alive: self.answers() && report.is_some(),
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
+            is_full: self.is_full,
             architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),
             memory_bytes: report.map_or(0, |report| report.memory_bytes),
             reserved_bytes: 0,
@@ -75,6 +79,7 @@ impl Membership {
                 status: member.status,
                 status_for: member.status_for,
                 is_drained: seen.drained.contains(node),
+                is_full: seen.full.contains(node),
             };
             members.insert(*node, member);
         }

@@ -13,10 +13,13 @@ mod known_task;
 mod logs;
 mod manager;
 mod member_link;
+mod member_trouble;
 mod publish;
+mod restarts;
 mod runner;
 mod runtime_watch;
 mod service_names;
+mod spare_images;
 mod task_spec;
 #[cfg(test)]
 mod testing;

@@ -224,6 +224,7 @@ impl TaskRunner {
                 Ok(()) => {}
                 Err(error) => {
                     tracing::warn!(task = %self.id, error = %explain(&error), "a task could not be stopped");
+                    self.update(|task| task.note_failed_stop(explain(&error)));
                 }
             }
             sleep(STOP_RETRY_DELAY).await;

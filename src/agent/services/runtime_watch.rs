@@ -22,6 +22,13 @@ const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 /// A runtime that takes longer for a listing is said to hang. A busy one takes some seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
+/// Even a busy runtime answers a ping within this time.
+const PING_TIMEOUT: Duration = Duration::from_secs(8);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The [`RuntimeWatch::problem`] of a runtime that is silent, but has not failed.
+pub(super) const HANGS: &str = "it hangs; restart it there";
+
 /// The time between two listings without an event, unless somebody sets a shorter one.
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -46,7 +53,7 @@ pub(super) enum Listing {
 pub(super) struct RuntimeWatch {
     pub(super) runtime: Arc<dyn TaskRuntime>,
     listing: watch::Sender<Arc<Listing>>,
-    /// Whether the listing that is under way has taken more than [`SILENCE_MAX`].
+    /// Whether a ping or a listing has taken too long, and no listing has ended since.
     hangs: watch::Sender<bool>,
     requests: watch::Sender<u64>,
     poll_interval: watch::Sender<Duration>,
@@ -70,8 +77,7 @@ impl RuntimeWatch {
     /// Why the state of its tasks is not known, with the remedy. None if the runtime answers.
     pub(super) fn problem(&self) -> Option<String> {
         if *self.hangs.borrow() {
-            let seconds = SILENCE_MAX.as_secs();
-            return Some(format!("no answer for more than {seconds} s; restart it there"));
+            return Some(HANGS.to_owned());
         }
         match &*self.listing() {
             Listing::Failed { reason, .. } => Some(reason.clone()),
@@ -133,6 +139,24 @@ impl RuntimeWatch {
             }
             // `self` keeps the sender.
             let _ = listings.changed().await;
+        }
+    }
+
+    /// Notices a runtime that hangs while no event asks for a listing.
+    pub(super) async fn ping(self, wake: Arc<Notify>) {
+        loop {
+            sleep(PING_INTERVAL).await;
+            if matches!(*self.listing(), Listing::Pending | Listing::Failed { .. }) {
+                continue;
+            }
+            let answer = timeout(PING_TIMEOUT, self.runtime.ping()).await;
+            if answer.is_err() {
+                self.hangs.send_replace(true);
+                wake.notify_one();
+            }
+            if !matches!(answer, Ok(Ok(()))) {
+                self.refresh();
+            }
         }
     }
 

@@ -56,18 +56,20 @@ pub(super) enum Call {
     Stop,
     Remove,
     List,
+    Ping,
     Logs,
     Network,
 }
 
 impl Call {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Fetch,
         Self::Create,
         Self::Start,
         Self::Stop,
         Self::Remove,
         Self::List,
+        Self::Ping,
         Self::Logs,
         Self::Network,
     ];
@@ -221,6 +223,10 @@ impl TaskRuntime for FakeRuntime {
         Ok(tasks)
     }
 
+    async fn ping(&self) -> Result<(), TaskError> {
+        self.enter(Call::Ping).await
+    }
+
     fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
@@ -320,6 +326,9 @@ pub(super) struct Member {
     pub(super) ignores_orders: AtomicBool,
     /// While it is set, the coordinator gets no report of the member.
     pub(super) withholds_reports: AtomicBool,
+    pub(super) is_full: AtomicBool,
+    /// Whether it can get images; with none, each prefetch hangs.
+    pub(super) gets_images: Mutex<Option<bool>>,
     folder: TempDir,
     agent: Mutex<Option<(AppsHandle, JoinSet<()>)>>,
 }
@@ -348,7 +357,7 @@ pub(super) struct Cluster {
     document: Mutex<Value>,
     /// What coordinators wrote into the journal.
     pub(super) events: Mutex<Vec<(EventKind, String)>>,
-    /// Has a receiver for each prefetch that is under way. They never end.
+    /// Has a receiver for each prefetch that is under way.
     pub(super) prefetches: watch::Sender<()>,
 }
 
@@ -361,6 +370,8 @@ impl Cluster {
             gateway: Arc::default(),
             ignores_orders: AtomicBool::new(false),
             withholds_reports: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
+            gets_images: Mutex::default(),
             folder: tempfile::tempdir().unwrap(),
             agent: Mutex::default(),
         };
@@ -472,6 +483,7 @@ impl MemberLink for Cluster {
                 status: if is_alive { Status::Alive } else { Status::Failed },
                 status_for: Duration::ZERO,
                 is_drained: false,
+                is_full: member.is_full.load(Ordering::Relaxed),
             };
             seen.members.insert(member.id, state);
         }
@@ -528,7 +540,11 @@ impl MemberLink for Cluster {
         Ok(self.member(node).link()?.last_lines(task).await)
     }
 
-    async fn prefetch(&self, _node: NodeId, _image: &str) -> Result<(), AgentError> {
+    async fn prefetch(&self, node: NodeId, _image: &str) -> Result<(), AgentError> {
+        let gets_images = *lock(&self.member(node).gets_images);
+        if let Some(gets_images) = gets_images {
+            return gets_images.then_some(()).ok_or_else(AgentError::stopping);
+        }
         let _under_way = self.prefetches.subscribe();
         std::future::pending().await
     }

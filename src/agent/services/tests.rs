@@ -17,6 +17,8 @@ use crate::services::LogEvent;
 use crate::services::handle::Orders;
 use crate::services::testing::{Call, Cluster, pass};
 
+mod problems;
+
 const NONE: [&str; 0] = [];
 
 /// A container with a published port. `word` tells its revisions apart.
@@ -172,8 +174,8 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
         let reports = member.apps().reports.borrow().clone().unwrap();
         reports[app].services[0].engine_problems.iter().cloned().collect()
     };
-    let hangs = ["Docker on m0: no answer for more than 30 s; restart it there"];
-    member.docker.hang(&Call::ALL);
+    let hangs = ["Docker does not answer on m0: it hangs; restart it there"];
+    member.docker.hang(&[Call::List]);
     member.docker.change_tasks(|_| {});
     pass(25).await;
     assert_eq!(problems("shop"), NONE);
@@ -196,7 +198,7 @@ async fn tasks_of_a_runtime_that_fails_are_not_gone() {
     let member = &cluster.members[0];
     member.docker.set_down(true);
     pass(65).await;
-    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+    assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
     assert!(!member.apps().own.borrow().has_docker);
     cluster.remove("shop");
     pass(65).await;
@@ -473,7 +475,7 @@ async fn next_coordinator_moves_what_has_no_data_and_the_last_one_leaves_no_work
     pass(1).await;
     cluster.deploy("blog", web("two"));
     pass(5).await;
-    assert_eq!(cluster.prefetches.receiver_count(), 1);
+    assert_eq!(cluster.prefetches.receiver_count(), 2);
     cluster.kill_agent(0);
     pass(2).await;
     assert_eq!(second.states(), ["blog.main.1.1 ready"]);

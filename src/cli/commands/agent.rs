@@ -155,7 +155,8 @@ impl Report for Stopped {
 
 impl Report for AgentStatus {
     fn text(&self, text: &mut Text) {
-        text.push(status::agent_text(self, wall_clock(), true));
+        text.push(status::problems_text(&self.own_problems()));
+        text.push(status::agent_text(self, wall_clock()));
     }
 }
 

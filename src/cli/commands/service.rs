@@ -252,7 +252,10 @@ impl Report for Vec<TaskReport> {
                 task.started_at
                     .map(|at| output::format_duration(now.since(at)))
                     .unwrap_or_default(),
-                task.problem.clone(),
+                [task.problem.as_str(), task.note.as_str()]
+                    .join("; ")
+                    .trim_matches([';', ' '])
+                    .to_owned(),
             ]);
         }
         text.push(table.render());

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_api::{
-    AppState, AppStatus, LogRecord, LogsRequest, ReportedState, ServiceKind, ServiceReport,
-    TaskReport,
+    AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
-use raptor_model::Name;
+use raptor_model::{JobState, Name};
 use serde::{Serialize, Serializer};
 
 use crate::cli::connect::agent;
@@ -40,6 +39,8 @@ struct ServiceRow<'a> {
     state: AppState,
     published: &'a [String],
     note: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job: Option<&'a JobReport>,
     tasks: &'a [TaskReport],
 }
 
@@ -59,6 +60,7 @@ impl Serialize for Services {
                     state: app.state,
                     published: &service.published,
                     note: note(app, service),
+                    job: service.job.as_ref(),
                     tasks: &service.tasks,
                 });
             }
@@ -92,29 +94,28 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
             app.services.iter().find(|one| error.starts_with(&format!("{}: ", one.service)));
         blamed.or(app.services.first()).is_some_and(|one| one.service == service.service)
     };
-    let error = app.error.as_ref().filter(is_blamed);
-    let is_new = |note: &&String| {
-        !note.is_empty() && !error.is_some_and(|error| error.contains(note.as_str()))
-    };
-    let own = std::iter::once(&service.note).chain(&service.unpublished).filter(is_new);
-    error
-        .into_iter()
-        .chain(&service.engine_problems)
-        .chain(own)
-        .cloned()
-        .collect::<Vec<_>>()
-        .join("; ")
+    // `raptor status` warns of the failed deploy. It is not the fault of the revision that runs.
+    let is_over = app.state == AppState::RolledBack && service.ready >= service.replicas;
+    let error = app.error.as_ref().filter(is_blamed).filter(|_| !is_over);
+    let lately = service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
+    let own = std::iter::once(&service.note).chain(&service.unpublished).chain(lately);
+    let mut notes: Vec<&str> = Vec::new();
+    for note in error.into_iter().chain(&service.engine_problems).chain(own) {
+        if !note.is_empty() && !notes.iter().any(|known| known.contains(note.as_str())) {
+            notes.push(note);
+        }
+    }
+    notes.join("; ")
 }
 
 /// A job that has succeeded counts as ready, but `1/1` would say that it runs.
 fn readiness(service: &ServiceReport) -> String {
-    let ServiceReport { ready, replicas, tasks, .. } = service;
-    let has_ended = tasks.iter().all(|task| task.state == ReportedState::Ended);
-    if has_ended && *ready > 0 && ready == replicas {
-        "done".to_owned()
-    } else {
-        format!("{ready}/{replicas}")
+    let ServiceReport { ready, replicas, job, .. } = service;
+    if let Some(job) = job {
+        let idle = if job.schedule.is_some() { "scheduled" } else { "not run" };
+        return job.state.map_or(idle, JobState::name).to_owned();
     }
+    format!("{ready}/{replicas}")
 }
 
 fn table(apps: &[AppStatus]) -> String {
@@ -220,20 +221,35 @@ mod tests {
 
     use super::*;
 
+    fn service(ready: u32, job: &serde_json::Value) -> ServiceReport {
+        let service = json!({
+            "service": "web", "ready": ready, "replicas": 1, "kind": "free", "published": [],
+            "note": "", "tasks": [], "job": job,
+        });
+        serde_json::from_value(service).unwrap()
+    }
+
     #[test]
-    fn only_a_job_that_has_succeeded_is_done() {
-        for (state, ready, expected) in
-            [("ended", 1, "done"), ("ended", 0, "0/1"), ("ready", 1, "1/1")]
-        {
-            let task = json!({
-                "id": "shop.job.1.1", "state": state, "is_container": true, "revision": "0123456789ab",
-                "restarts": 0, "problem": "",
+    fn job_shows_its_state_instead_of_a_count() {
+        for (job, expected) in [
+            (json!(null), "1/1"),
+            (json!({"state": "succeeded"}), "succeeded"),
+            (json!({"schedule": "0 3 * * *"}), "scheduled"),
+        ] {
+            assert_eq!(readiness(&service(1, &job)), expected);
+        }
+    }
+
+    #[test]
+    fn healthy_service_is_not_blamed_for_a_deploy_that_was_rolled_back() {
+        for (ready, expected) in [(1, ""), (0, "web: exited 1, 3 times")] {
+            let app = json!({
+                "app": "shop", "revision": "0123456789ab", "desired": "0123456789ab",
+                "state": "rolled_back", "error": "web: exited 1, 3 times", "nodes": [], "log": [],
+                "services": [service(ready, &json!(null))],
             });
-            let service = json!({
-                "service": "job", "ready": ready, "replicas": 1, "kind": "free", "published": [],
-                "note": "", "tasks": [task],
-            });
-            assert_eq!(readiness(&serde_json::from_value(service).unwrap()), expected);
+            let app: AppStatus = serde_json::from_value(app).unwrap();
+            assert_eq!(note(&app, &app.services[0]), expected);
         }
     }
 }

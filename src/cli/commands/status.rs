@@ -4,49 +4,117 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 
 use clap::Args;
-use raptor_api::AgentStatus;
+use raptor_api::problems::unknown;
 use raptor_api::request::{GetFleetPlan, Rejoin};
-use raptor_model::Timestamp;
+use raptor_api::{AgentStatus, Update, WatchRequest};
+use raptor_model::{Problem, ProblemKind, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::connect::reconnect_members::introduce;
-use crate::cli::connect::{Connection, agent};
+use crate::cli::connect::{ClusterWatch, Connection, WatchItem, agent};
+use crate::cli::error::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::notes;
-use crate::cli::operations::status::{ClusterStatus, plan_lines, service_problems};
+use crate::cli::operations::status::{ClusterStatus, plan_lines};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{self, Report, Table, Text, printable};
+use crate::cli::output::{self, Report, Table, Text, print_line, printable};
 
-/// Show the cluster's health and problems
+/// Show the cluster's problems, warnings and health
+///
+/// The exit status is 1 while there is a problem, also if something could not be checked. Warnings, which
+/// threaten nothing now, leave it 0.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor status
+  raptor status --watch
   raptor status --connect root@10.0.0.7 -o json")]
-pub struct StatusArguments {}
+pub struct StatusArguments {
+    /// Print again whenever the problems or warnings change; with -o json, one object a line
+    #[arg(long)]
+    pub watch: bool,
+}
 
 impl Report for ClusterStatus {
     const SORTS_KEYS: bool = true;
 
     fn text(&self, text: &mut Text) {
-        let plan = self.fleet.clone().unwrap_or_default();
-        text.push(agent_text(&self.agent, wall_clock(), plan.is_settled()));
-        for line in plan.to_string().lines() {
+        if self.agent.problems.is_empty() {
+            text.line("no problems");
+        }
+        text.push(problems_text(&self.agent.details));
+        text.line("");
+        text.push(agent_text(&self.agent, wall_clock()));
+        let plan = self.fleet.as_ref().map(ToString::to_string).unwrap_or_default();
+        for line in plan.lines() {
             text.line(printable(line));
         }
     }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.agent.problems.is_empty() { ExitStatus::DONE } else { ExitStatus::FAILED }
+    }
 }
 
-pub async fn status(globals: &GlobalOptions, _: StatusArguments) -> CommandResult<'_> {
+pub async fn status(globals: &GlobalOptions, arguments: StatusArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
+    if arguments.watch {
+        return watch(globals, connection).await;
+    }
     let reading = ClusterStatus::read(&connection.client, connection.status.clone());
     Ok(tokio::join!(reading, notes::show_new(globals, &connection)).0.into())
 }
 
-/// The status for people. `is_settled` is true if the fleet needs no changes.
-pub fn agent_text(status: &AgentStatus, now: Timestamp, is_settled: bool) -> String {
+async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult<'_> {
+    let mut agent = connection.status.clone();
+    let request = WatchRequest { status: true, apps: true, ..WatchRequest::default() };
+    let mut updates = ClusterWatch::new(globals, connection, request);
+    let (mut fleet, mut apps, mut shown) = (None, None, None);
+    loop {
+        let mut lost = None;
+        match updates.next().await {
+            WatchItem::Update(Update::Status(status)) => agent = *status,
+            WatchItem::Update(Update::Plan(plan)) => fleet = Some(plan),
+            WatchItem::Update(Update::Apps(all)) => apps = Some(all),
+            WatchItem::Update(_) => {}
+            WatchItem::Connected(found) => {
+                (agent, fleet, apps) = (found.status.clone(), None, None);
+            }
+            WatchItem::Lost(error) => lost = Some(unknown("the cluster", error.message())),
+        }
+        let status = if let Some(lost) = lost {
+            agent.set_problems(vec![lost]);
+            ClusterStatus { agent: agent.clone(), fleet: None }
+        } else if fleet.is_some() && apps.is_some() {
+            ClusterStatus::new(agent.clone(), fleet.clone(), apps.as_deref())
+        } else {
+            continue;
+        };
+        if shown.as_ref() != Some(&status.agent.details) {
+            if !globals.format.is_json() {
+                output::print(&format!("--- {}\n", wall_clock()))?;
+            }
+            print_line(&status, globals.style())?;
+            shown = Some(status.agent.details);
+        }
+    }
+}
+
+/// Each with its remedy in a second line.
+pub fn problems_text(problems: &[Problem]) -> String {
+    let mut text = String::new();
+    for problem in problems {
+        let word = if problem.is_warning() { "warning" } else { "problem" };
+        let (message, remedy) = (printable(&problem.message), printable(&problem.remedy));
+        let _ = writeln!(text, "{word}: {message}\n   hint: {remedy}");
+    }
+    text
+}
+
+/// The agent and its links, for people.
+pub fn agent_text(status: &AgentStatus, now: Timestamp) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
     let up = output::format_duration(now.since(status.started_at));
     let before =
@@ -76,12 +144,6 @@ pub fn agent_text(status: &AgentStatus, now: Timestamp, is_settled: bool) -> Str
         text.push_str(&links(status));
     }
     text.push('\n');
-    if status.problems.is_empty() && is_settled {
-        text.push_str("no problems\n");
-    }
-    for problem in &status.problems {
-        let _ = writeln!(text, "problem: {}", printable(problem));
-    }
     text
 }
 
@@ -97,7 +159,7 @@ fn links(status: &AgentStatus) -> String {
     table.render()
 }
 
-/// Show which machines the cluster will create or remove, and what it and its services wait for
+/// Show which machines the cluster will create or remove, and the problems of `raptor status`
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor plan
@@ -110,22 +172,33 @@ struct ClusterPlan {
     fleet: FleetPlan,
     /// What services wait for.
     services: Vec<String>,
+    problems: Vec<String>,
+    warnings: Vec<String>,
+    details: Vec<Problem>,
 }
 
 impl Report for ClusterPlan {
     const SORTS_KEYS: bool = true;
 
     fn text(&self, text: &mut Text) {
-        for line in plan_lines(&self.fleet, &self.services) {
+        text.push(problems_text(&self.details));
+        for line in plan_lines(&self.fleet) {
             text.line(printable(&line));
         }
     }
 }
 
 pub async fn plan(globals: &GlobalOptions, _: PlanArguments) -> CommandResult<'_> {
-    let client = agent::open(globals).await?.client;
-    let fleet = client.call(&GetFleetPlan).await?;
-    Ok(ClusterPlan { fleet, services: service_problems(&client.apps().await?) }.into())
+    let connection = agent::open(globals).await?;
+    let status = ClusterStatus::read(&connection.client, connection.status.clone()).await;
+    let fleet = match status.fleet {
+        Some(fleet) => fleet,
+        None => connection.client.call(&GetFleetPlan).await?,
+    };
+    let AgentStatus { problems, warnings, details, .. } = status.agent;
+    let waiting = details.iter().filter(|problem| problem.kind == ProblemKind::Service);
+    let services = waiting.map(|problem| problem.message.clone()).collect();
+    Ok(ClusterPlan { fleet, services, problems, warnings, details }.into())
 }
 
 /// List the members and their status

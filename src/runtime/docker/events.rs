@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
-use raptor_model::NodeId;
+use raptor_model::{NodeId, TaskExit, TaskId};
 use raptor_sys::docker::{DockerError, Engine, encode};
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::docker::status::{Container, NODE_LABEL};
+use crate::docker::status::{Container, NODE_LABEL, OUT_OF_MEMORY, TASK_LABEL};
 
 /// The events that change a task's status. Others come with each health check.
-const EVENTS: [&str; 7] = ["create", "start", "die", "stop", "destroy", "pause", "unpause"];
+const EVENTS: [&str; 8] = ["create", "start", "oom", "die", "stop", "destroy", "pause", "unpause"];
 
 const INSPECTIONS_AT_ONCE: usize = 8;
 
@@ -40,6 +40,29 @@ struct EventState {
     is_followed: bool,
     /// The ids of the containers with events. None if any may have had one.
     changed: Option<BTreeSet<String>>,
+    /// By task. The engine forgets how a container ended when it starts it again.
+    exits: BTreeMap<String, TaskExit>,
+    /// The tasks that have run out of memory since their start.
+    out_of_memory: BTreeSet<String>,
+}
+
+impl EventState {
+    fn note_exit(&mut self, event: &Value) {
+        let attributes = &event["Actor"]["Attributes"];
+        let Some(task) = attributes[TASK_LABEL].as_str() else { return };
+        match event["Action"].as_str() {
+            // They come in either order.
+            Some(action @ ("oom" | "die")) => {
+                self.out_of_memory.extend((action == "oom").then(|| task.to_owned()));
+                let code = attributes["exitCode"].as_str().and_then(|code| code.parse().ok());
+                let reason = self.out_of_memory.contains(task).then(|| OUT_OF_MEMORY.to_owned());
+                self.exits.insert(task.to_owned(), TaskExit { code, reason, at: None });
+            }
+            Some("start") => _ = self.out_of_memory.remove(task),
+            Some("destroy") => _ = (self.out_of_memory.remove(task), self.exits.remove(task)),
+            _ => {}
+        }
+    }
 }
 
 impl Events {
@@ -64,18 +87,23 @@ impl Events {
     }
 
     fn reset(&self, is_followed: bool) {
-        *lock(&self.state) = EventState { is_followed, changed: None };
+        *lock(&self.state) = EventState { is_followed, ..EventState::default() };
         self.changes.send_replace(());
     }
 
     fn note(&self, line: &[u8]) {
         let event: Value = serde_json::from_slice(line).unwrap_or_default();
         let mut state = lock(&self.state);
+        state.note_exit(&event);
         match (&mut state.changed, event["Actor"]["ID"].as_str()) {
             (Some(changed), Some(id)) => drop(changed.insert(id.to_owned())),
             (changed, _) => *changed = None,
         }
         self.changes.send_replace(());
+    }
+
+    pub(super) fn last_exit(&self, task: &TaskId) -> Option<TaskExit> {
+        lock(&self.state).exits.get(&task.to_string()).cloned()
     }
 
     fn take_changed(&self) -> Option<BTreeSet<String>> {
@@ -135,6 +163,27 @@ impl ContainerCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn last_exit_outlives_the_next_start() {
+        let (events, task) = (Events::default(), "shop.web.1.1");
+        let after = |actions: &[&str]| {
+            for action in actions {
+                let actor =
+                    json!({"ID": "01", "Attributes": {"raptor.task": task, "exitCode": "3"}});
+                events.note(json!({"Action": action, "Actor": actor}).to_string().as_bytes());
+            }
+            events.last_exit(&task.parse().unwrap())
+        };
+        for actions in [["oom", "die", "start"], ["die", "oom", "start"]] {
+            assert_eq!(after(&actions).unwrap().reason.as_deref(), Some(OUT_OF_MEMORY));
+        }
+        assert_eq!(
+            after(&["die", "start"]),
+            Some(TaskExit { code: Some(3), reason: None, at: None })
+        );
+        assert_eq!(after(&["destroy"]), None);
+    }
 
     #[test]
     fn cache_is_trusted_only_while_no_event_can_be_missed() {

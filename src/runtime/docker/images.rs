@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use raptor_model::service::{HealthTest, Healthcheck, PullPolicy};
 use raptor_model::{ImageReference, NodeId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine};
-use raptor_sys::error::SystemError;
+use raptor_sys::error::{SystemError, mentions_full_disk};
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -167,7 +167,12 @@ impl DockerImages {
             return Err(unavailable(format!("{why}; no other member that answers has it")));
         }
         let copied = source.copy(&request, members, stage).await;
-        copied.map_err(|error| unavailable(format!("{why}; {error}")))?;
+        copied.map_err(|message| {
+            if mentions_full_disk(&message) {
+                return DockerError::from(SystemError::NoSpace { message });
+            }
+            unavailable(format!("{why}; {message}"))
+        })?;
         self.note_fetched(request.image, Some(source)).await
     }
 
@@ -297,6 +302,12 @@ impl DockerImages {
         }
         let version: Option<Version> = self.engine().await?.get("/version").await?;
         Ok(version.map(|version| version.arch).unwrap_or_default())
+    }
+
+    /// The folder in which the engine keeps images, containers and volumes.
+    pub async fn root(&self) -> Option<PathBuf> {
+        let info: serde_json::Value = self.engine().await.ok()?.get("/info").await.ok()??;
+        info["DockerRootDir"].as_str().map(PathBuf::from)
     }
 
     /// The image `name`, as the client program describes it. The engine may be on another computer.

@@ -23,7 +23,8 @@ use hyper::{Method, StatusCode};
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::Runtime;
 use raptor_model::{
-    AppSpec, ClusterId, LogLine, LogQuery, NodeId, TaskId, TaskPhase, TaskSpec, TaskStatus,
+    AppSpec, ClusterId, LogLine, LogQuery, NodeId, TaskExit, TaskId, TaskPhase, TaskSpec,
+    TaskStatus,
 };
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
 use serde::Deserialize;
@@ -347,6 +348,15 @@ impl TaskRuntime for DockerRuntime {
 
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
         self.list_tasks().await.map_err(TaskError::new(None, "list the containers"))
+    }
+
+    async fn ping(&self) -> Result<(), TaskError> {
+        let ping = async { self.engine().await?.call(Method::GET, "/_ping", None).await };
+        ping.await.map(drop).map_err(TaskError::new(None, "reach the engine"))
+    }
+
+    fn last_exit(&self, id: &TaskId) -> Option<TaskExit> {
+        self.shared.events.last_exit(id)
     }
 
     async fn shared_network(

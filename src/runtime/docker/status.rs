@@ -14,6 +14,8 @@ pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
 /// The [`Readiness`] of a task as JSON, for an agent that starts later.
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 
+pub(super) const OUT_OF_MEMORY: &str = "it ran out of memory";
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
 pub(super) struct Readiness {
@@ -184,7 +186,7 @@ impl Container {
     fn exit(&self) -> TaskExit {
         let State { exit_code, out_of_memory, error, finished_at, .. } = &self.state;
         let reason = if *out_of_memory {
-            Some("it ran out of memory".to_owned())
+            Some(OUT_OF_MEMORY.to_owned())
         } else {
             Some(error.clone()).filter(|error| !error.is_empty())
         };

@@ -14,7 +14,7 @@ use crate::support::wait::wait_until;
 const MENDED: Duration = Duration::from_secs(60);
 
 fn status(sandbox: &Sandbox) -> Value {
-    sandbox.raptor(["status", "-o", "json"]).success().stdout_json()
+    sandbox.raptor(["status", "-o", "json"]).run().stdout_json()
 }
 
 fn archives(folder: &Path) -> Vec<String> {

@@ -43,7 +43,7 @@ fn chat_goes_on_when_its_member_dies_and_both_halves_of_a_split_merge() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
     // The commands without `--connect` use the member that is killed.
-    let first = text(&sandbox.raptor(["status", "--json"]).success().stdout_json()["name"]);
+    let first = text(&sandbox.raptor(["status", "--json"]).run().stdout_json()["name"]);
     let second = if first == "local-1" { "local-2" } else { "local-1" };
     sandbox.raptor(["chat", "from", "before\x1b[2J"]).env("USER", "cy").success().stdout_is("");
     let mut follower = sandbox.raptor_at(second, ["events", "-f", "--json"]).start();

@@ -24,7 +24,7 @@ fn write(sandbox: &Sandbox, member: &str, values: &[(&str, Value)]) {
 
 /// The configuration errors in `status`.
 fn faults(sandbox: &Sandbox) -> Vec<String> {
-    let status = sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
+    let status = sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     let problems = status["problems"].as_array().unwrap().iter().map(text);
     problems.filter(|problem| problem.starts_with("configuration: ")).collect()
 }

@@ -40,7 +40,7 @@ fn run_agent(sandbox: &Sandbox, home: &Path) -> Running {
 
 fn problems(sandbox: &Sandbox, home: &Path) -> String {
     let status = ["--home", home.to_str().unwrap(), "status", "-o", "json"];
-    let status = sandbox.raptor(status).success().stdout_json();
+    let status = sandbox.raptor(status).run().stdout_json();
     status["problems"].to_string()
 }
 

@@ -228,7 +228,7 @@ fn isolated_member_asks_the_driver_before_it_replaces_others() {
     }
     wait_until(MENDED, "local-2 sees nobody, and says why it waits", || {
         let plan = sandbox.raptor_at("local-2", ["plan"]).success().stdout;
-        let status = sandbox.raptor_at("local-2", ["status"]).success().stdout;
+        let status = sandbox.raptor_at("local-2", ["status"]).run().stdout;
         let warns = |text: &str| text.contains("this machine may be the one that is cut off");
         if warns(&plan) && warns(&status) { Ok(()) } else { Err(plan) }
     });
@@ -256,7 +256,7 @@ fn cluster_with_a_ttl_destroys_itself_when_it_expires() {
     let sandbox = Sandbox::new();
     sandbox.raptor(["spawn", "--count", "3", "--ttl", "20s"]).success();
     wait_until(MENDED, "its end is announced", || {
-        let run = sandbox.raptor(["status"]).success();
+        let run = sandbox.raptor(["status"]).run();
         let is_told = run.stdout.contains("local-2 expires at");
         if is_told { Ok(()) } else { Err(run.stdout) }
     });

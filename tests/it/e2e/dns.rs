@@ -72,9 +72,9 @@ fn agent_dns_resolves_the_names_of_current_members() {
         let answer = ask(free, name, aaaa).unwrap();
         assert_eq!(answer.metadata.response_code, code, "{name}");
     }
-    let status = sandbox.raptor_at("local-1", ["status", "-o", "json"]).success().stdout_json();
+    let status = sandbox.raptor_at("local-1", ["status", "-o", "json"]).run().stdout_json();
     assert!(text(&status["names"]).starts_with(&free.to_string()), "{status}");
-    let other = sandbox.raptor_at("local-2", ["status"]).success();
+    let other = sandbox.raptor_at("local-2", ["status"]).run();
     let line = "names     off: not used by machines that share a computer (dns.enabled)\n";
     assert!(other.stdout.contains(line), "{other:?}");
 

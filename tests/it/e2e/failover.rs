@@ -11,6 +11,7 @@ use crate::e2e::services::Shop;
 use crate::e2e::text;
 use crate::support::load::{Load, get};
 use crate::support::sandbox::Sandbox;
+use crate::support::status::wait_until_mended;
 use crate::support::wait::{stays, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -41,6 +42,11 @@ fn power_off(sandbox: &Sandbox, name: &str) {
 /// The members that run a service.
 fn nodes(shop: &Shop, service: &str) -> BTreeSet<String> {
     shop.service(service)["nodes"].as_array().unwrap().iter().map(text).collect()
+}
+
+fn wait_for_answer(shop: &Shop) {
+    let status = || shop.sandbox.raptor(["status", "-o", "json"]);
+    wait_until_mended(FAILOVER_MAX * 2, "an answer", status, || get(shop.port));
 }
 
 fn wait_for_ready(shop: &Shop, service: &str, count: u64, within: Duration) -> Value {
@@ -96,7 +102,7 @@ volumes: {store: {}}
     assert_eq!(nodes(&shop, "store"), BTreeSet::from([home.clone()]), "an app stays together");
     let killed = Instant::now();
     power_off(&shop.sandbox, &home);
-    wait_until(FAILOVER_MAX * 2, "an answer", || get(shop.port));
+    wait_for_answer(&shop);
     eprintln!("it answers again after {:?}", killed.elapsed());
     assert!(killed.elapsed() < FAILOVER_MAX, "{:?}", killed.elapsed());
     let store = wait_until(LIMIT, "the reason", || {
@@ -108,6 +114,7 @@ volumes: {store: {}}
         if is_told { Ok(store) } else { Err(store.to_string()) }
     });
     assert_eq!((&store["ready"], &store["kind"]), (&0.into(), &"pinned".into()));
+    shop.sandbox.raptor(["status"]).run().status(1).stdout_contains("problem: shop/store 0/1: ");
     stays(Duration::from_secs(2), "it starts nowhere else", || {
         let nodes = nodes(&shop, "store");
         if nodes.is_empty() { Ok(()) } else { Err(format!("{nodes:?}")) }
@@ -227,10 +234,10 @@ fn port_that_another_program_has_makes_the_deploy_fail() {
     shop.write_web("one", 1, "");
     let failed = shop.deploy(&["-o", "json"]).run().status(1).stdout_json();
     assert_eq!(failed["error"]["kind"], "port_taken", "{failed}");
-    shop.sandbox.raptor(["status"]).success().stdout_contains("is taken");
+    shop.sandbox.raptor(["status"]).run().status(1).stdout_contains("is taken");
     drop(taken);
     wait_until(LIMIT, "the port", || {
-        let status = shop.sandbox.raptor(["status"]).success().stdout;
+        let status = shop.sandbox.raptor(["status"]).run().stdout;
         if status.contains("is taken") { Err(status) } else { get(shop.port) }
     });
 }
@@ -253,7 +260,14 @@ fn last_of_five_members_serves_and_makes_the_others_again() {
     for member in &lost {
         power_off(&shop.sandbox, &text(&member["name"]));
     }
-    wait_until(FAILOVER_MAX * 2, "an answer", || get(shop.port));
+    wait_for_answer(&shop);
+    let status = || shop.sandbox.raptor(["status", "-o", "json"]);
+    wait_until_mended(LIMIT * 2, "five agents", status, || {
+        match shop.sandbox.processes_with(&["agent run"]).len() {
+            5.. => Ok(()),
+            agents => Err(format!("only {agents} agents run")),
+        }
+    });
     wait_until(LIMIT * 2, "five members with all services", || {
         let run = shop.sandbox.raptor(["members", "-o", "json"]).run();
         let found: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();

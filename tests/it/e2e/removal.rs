@@ -51,7 +51,7 @@ fn any_member_can_be_destroyed_including_the_one_that_answers() {
     let sandbox = Sandbox::new();
     // Some members only know the one that leaves. It tells them about the others first.
     sandbox.raptor(["spawn", "--count", "4"]).success();
-    let status = || sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
+    let status = || sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     for left in [3, 2] {
         let answering = text(&status()["name"]);
         sandbox.raptor(["destroy", &answering, "--yes"]).success();
@@ -78,8 +78,8 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
     sandbox.raptor(["evict", "local-3", "--yes"]).success();
     sandbox.wait_for_alive(2);
     // The machine stays visible until it is destroyed.
-    sandbox.raptor(["status"]).success().stdout_contains(
-        "problem: local-3 was evicted, but its machine still exists (local); `raptor destroy local-3`",
+    sandbox.raptor(["status"]).run().stdout_contains(
+        "warning: local-3 was evicted, but its machine still exists (local)\n   hint: `raptor destroy local-3`",
     );
     let home = sandbox.machine("local-3");
     wait_until(std::time::Duration::from_secs(10), "its agent's end", || {
@@ -106,7 +106,8 @@ fn prune_destroys_failed_members() {
     sandbox.wait_for_status("local-1", "local-2", "failed");
     sandbox
         .raptor_at("local-1", ["status"])
-        .success()
+        .run()
+        .status(1)
         .stdout_contains("problem: local-2 failed: no member can reach it");
     // It must not seem to be starting after the members that saw it fail have restarted.
     for name in ["local-1", "local-3"] {

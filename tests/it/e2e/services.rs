@@ -300,6 +300,7 @@ fn revision_that_fails_is_rolled_back_while_the_old_one_answers() {
     assert_eq!(report.failures, Vec::<String>::new());
     assert!(report.bodies.iter().all(|body| body.starts_with("one ")), "{:?}", report.bodies);
     assert_eq!(shop.tasks("web").len(), 1);
+    shop.sandbox.raptor(["status"]).success().stdout_contains("warning: the last deploy of shop");
 }
 
 #[test]

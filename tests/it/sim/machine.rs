@@ -234,6 +234,8 @@ impl Agent {
             data: BTreeMap::new(),
             drained: BTreeSet::new(),
             started_now: BTreeSet::new(),
+            unable_to_store: BTreeSet::new(),
+            full: BTreeSet::new(),
             me,
             machines: records.machines.clone(),
             tombstones: records.tombstones.clone(),

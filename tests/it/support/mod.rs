@@ -17,5 +17,6 @@ pub mod run;
 pub mod sandbox;
 pub mod service;
 pub mod sshd;
+pub mod status;
 pub mod tasks;
 pub mod wait;

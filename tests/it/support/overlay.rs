@@ -144,7 +144,7 @@ impl Member {
 
     /// The network interface in the output of `raptor status`.
     pub fn interface(&self, sandbox: &Sandbox) -> String {
-        let status = self.raptor(sandbox).args(["status", "-o", "json"]).success().stdout_json();
+        let status = self.raptor(sandbox).args(["status", "-o", "json"]).run().stdout_json();
         status["interface"].as_str().unwrap().to_owned()
     }
 

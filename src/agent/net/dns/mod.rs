@@ -48,6 +48,8 @@ impl Default for DnsSettings {
 pub struct DnsHandle {
     pub zone: Arc<SharedZone>,
     report: Arc<Mutex<DnsReport>>,
+    /// Why the rules that lead queries to the agent are missing.
+    redirect_problem: Arc<Mutex<Option<String>>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -59,7 +61,8 @@ pub struct DnsReport {
 
 impl DnsHandle {
     pub fn report(&self) -> DnsReport {
-        lock(&self.report).clone()
+        let report = lock(&self.report).clone();
+        DnsReport { problem: lock(&self.redirect_problem).clone().or(report.problem), ..report }
     }
 
     fn set_report(&self, summary: String, problem: Option<String>) {
@@ -88,7 +91,7 @@ impl DnsService {
         agent_folder: &Path,
     ) -> (Self, DnsHandle) {
         let zone = Arc::new(SharedZone::new(DnsZone::new(cluster)));
-        let handle = DnsHandle { zone, report: Arc::default() };
+        let handle = DnsHandle { zone, report: Arc::default(), redirect_problem: Arc::default() };
         let recovered = system_resolver::restore(&system_resolver::backup_file(agent_folder));
         let problem = recovered
             .err()
@@ -113,7 +116,7 @@ impl DnsService {
             Vec::new()
         };
         let upstreams = Upstreams::new(upstreams);
-        let (server, redirect) = match serve(settings.listen, &handle.zone, &upstreams).await {
+        let (server, redirect) = match serve(settings.listen, &handle, &upstreams).await {
             Ok(served) => served,
             Err(error) => {
                 let why = format!("cannot answer names at {}: {error}", settings.listen);
@@ -255,9 +258,10 @@ impl ResolverKeeper {
 /// it also returns the task that keeps that rule.
 async fn serve(
     listen: SocketAddr,
-    zone: &Arc<SharedZone>,
+    handle: &DnsHandle,
     upstreams: &Upstreams,
 ) -> io::Result<(DnsServer, Option<AbortHandle>)> {
+    let zone = &handle.zone;
     if let IpAddr::V4(address) = listen.ip()
         && address.is_loopback()
         && listen.port() == DNS_PORT
@@ -266,7 +270,8 @@ async fn serve(
         let mut server = DnsServer::start(own, Arc::clone(zone), upstreams.clone()).await?;
         match dns_redirect::lead(address, server.local.port()) {
             Ok(()) => {
-                let keeper = tokio::spawn(keep_redirect(address, server.local.port()));
+                let keeper =
+                    tokio::spawn(keep_redirect(address, server.local.port(), handle.clone()));
                 server.local = listen;
                 return Ok((server, Some(keeper.abort_handle())));
             }
@@ -277,17 +282,20 @@ async fn serve(
 }
 
 /// A firewall that reloads its rules flushes raptor's, too. Without them the machine resolves no name.
-async fn keep_redirect(address: Ipv4Addr, port: u16) {
+async fn keep_redirect(address: Ipv4Addr, port: u16, handle: DnsHandle) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // A saved ruleset has the port of an earlier agent. A port that is in use is of another cluster's.
         let is_served =
             |found| found == port || UdpSocket::bind((Ipv4Addr::LOCALHOST, found)).is_err();
-        if !dns_redirect::current_port().is_some_and(is_served)
-            && let Err(error) = dns_redirect::lead(address, port)
-        {
-            tracing::warn!(%error, "the rules that lead DNS queries to the agent are gone");
-        }
+        let is_gone = !dns_redirect::current_port().is_some_and(is_served);
+        let error = is_gone.then(|| dns_redirect::lead(address, port)).and_then(Result::err);
+        *lock(&handle.redirect_problem) = error.map(|error| {
+            format!(
+                "no name is resolved, because nftables refuses the rules that lead DNS queries to the \
+                 agent ({error}); restart the agent"
+            )
+        });
     }
 }
 

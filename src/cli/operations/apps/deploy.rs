@@ -340,6 +340,9 @@ pub async fn follow(
     let mut shown = BTreeMap::new();
     let waiting = wait_until(client, interrupt, Duration::MAX, |apps| {
         let status = apps.iter().find(|known| known.app == app);
+        for problem in status.iter().flat_map(|it| &it.problems).filter(|it| !it.is_warning()) {
+            progress.warn(&problem.to_string());
+        }
         // Until the members plan the new revision, they report the old one.
         if let Some(status) = status.filter(|status| status.revision == *attempt.revision()) {
             show(status, &mut shown, progress);

@@ -16,15 +16,25 @@ function Published({ endpoint }) {
   return html`<div>${isLink ? link : endpoint}</div>`;
 }
 
+function Job({ job: { state, at, schedule } }) {
+  return html`
+    <${State} state=${state ?? (schedule ? "scheduled" : "not_run")} />
+    ${at && html`<div class="muted small">last run <${Age} time=${at} /> ago</div>`}
+    ${schedule && html`<div class="muted small">schedule <code>${schedule}</code></div>`}`;
+}
+
 function serviceRow(app, report) {
-  const { service, ready, replicas, published, unpublished, engine_problems, note, tasks } = report;
-  const notes = [note, ...unpublished, ...(engine_problems ?? [])].filter(Boolean);
+  const { service, ready, replicas, published, unpublished, engine_problems, note, job, tasks } = report;
+  const lately = tasks.find((task) => task.severity)?.note;
+  const notes = [note, lately, ...unpublished, ...(engine_problems ?? [])].filter(Boolean);
   const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);
   return html`
     <tr key=${service}>
       <th scope="row">${service}</th>
       <td class="wrap">
-        <span class="ready">${ready} of ${replicas} ${shapes.length <= SHAPES_MAX && shapes}</span>
+        ${job
+          ? html`<${Job} job=${job} />`
+          : html`<span class="ready">${ready} of ${replicas} ${shapes.length <= SHAPES_MAX && shapes}</span>`}
         ${notes.map((text) => html`<div class="muted small">${text}</div>`)}
       </td>
       <td class="wrap">${published.map((endpoint) => html`<${Published} endpoint=${endpoint} />`)}</td>
@@ -59,7 +69,10 @@ function Tasks({ status }) {
   const row = (task) => html`
     <tr key=${task.id}>
       <th scope="row"><code>${task.id}</code></th>
-      <td class="wrap"><${State} state=${task.state} /><div class="muted small">${task.problem}</div></td>
+      <td class="wrap">
+        <${State} state=${task.state} />
+        <div class="muted small">${[task.problem, task.note].filter(Boolean).join("; ")}</div>
+      </td>
       <td><${MemberLink} name=${task.node} /></td>
       <td class="number"><${Age} time=${task.started_at} /></td>
       <td class="number">${task.restarts}</td>

@@ -3,7 +3,7 @@
 import { ActionButton, pause, resume } from "./actions.js";
 import { eventRow } from "./activity.js";
 import { href } from "./address.js";
-import { count, milliseconds } from "./format.js";
+import { count, milliseconds, sentence } from "./format.js";
 import { Ring } from "./map.js";
 import { apps, events, graph, isLive, members, overview, tasks } from "./store.js";
 import { html } from "./vendor/preact.js";
@@ -27,17 +27,17 @@ function Tiles() {
   return html`<div class="tiles">${tiles.map(tile)}</div>`;
 }
 
-function Problems({ problems }) {
+function Problems({ title, tone, problems }) {
   const row = ({ message, remedy, command }) => html`
     <li>
-      <${Shape} tone="bad" />
+      <${Shape} tone=${tone} />
       <div>
         <p class="message">${prose(message)}</p>
-        <p class="muted">${prose(remedy)}</p>
+        <p class="muted">${prose(sentence(remedy))}</p>
         ${command && html`<${Command} words=${command} />`}
       </div>
     </li>`;
-  return html`<${Card} title="What is wrong"><ul class="problems">${problems.map(row)}</ul><//>`;
+  return html`<${Card} title=${title}><ul class="problems">${problems.map(row)}</ul><//>`;
 }
 
 function Healing({ plan, paused }) {
@@ -49,16 +49,17 @@ function Healing({ plan, paused }) {
     <//>`;
 }
 
-function verdictOf(problems, summary) {
+function verdictOf(problems, warnings, summary) {
   if (!isLive.value) return ["idle", "Unknown", "The cluster does not answer. This is its last known state."];
-  if (problems.length === 0) return ["good", "No problems", summary];
-  return ["bad", count(problems.length, "problem"), summary];
+  if (problems.length > 0) return ["bad", count(problems.length, "problem"), summary];
+  if (warnings.length > 0) return ["warning", `No problems, ${count(warnings.length, "warning")}`, summary];
+  return ["good", "No problems", summary];
 }
 
 export function Overview() {
-  const { summary, problems, plan, paused } = overview.value;
+  const { summary, problems, warnings, plan, paused } = overview.value;
   const latest = events.value.slice(-EVENTS_SHOWN).reverse();
-  const [tone, verdict, headline] = verdictOf(problems, summary);
+  const [tone, verdict, headline] = verdictOf(problems, warnings, summary);
   return html`
     <div class="verdict ${tone}">
       <p class="state ${tone}"><${Shape} tone=${tone} />${verdict}</p>
@@ -67,7 +68,8 @@ export function Overview() {
     <${Tiles} />
     <div class="split wide">
       <div class="stack">
-        ${problems.length > 0 && html`<${Problems} problems=${problems} />`}
+        ${problems.length > 0 && html`<${Problems} title="What is wrong" tone="bad" problems=${problems} />`}
+        ${warnings.length > 0 && html`<${Problems} title="Warnings" tone="warning" problems=${warnings} />`}
         <${Healing} plan=${plan} paused=${paused} />
         <${Card} title="Latest activity" aside=${html`<a href=${href("activity")}>All activity</a>`}>
           <ul class="events">${latest.map(eventRow)}</ul>

@@ -8,13 +8,16 @@ import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 const COPIED_MS = 1500;
 
 const TONES = {
-  good: ["alive", "ready"],
-  warning: ["suspect", "degraded", "rolled_back", "unhealthy", "unreachable"],
+  good: ["alive", "ready", "succeeded"],
+  warning: ["suspect", "degraded", "rolled_back", "unhealthy", "unreachable", "unknown"],
   bad: ["failed"],
-  busy: ["booting", "deploying", "rolling_back", "removing", "starting", "draining", "stopping"],
+  busy: [
+    "booting", "deploying", "rolling_back", "removing", "starting", "draining", "stopping",
+    "pending", "running",
+  ],
 };
 
-/** The colour and shape of a state of a member, an app or a task. */
+/** The colour and shape of a state of a member, an app, a task or a job. */
 export function toneOf(state) {
   return Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "idle";
 }

@@ -10,6 +10,7 @@ use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView
 
 /// A member as a place for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct MemberView {
     pub name: Name,
     pub labels: Labels,
@@ -17,6 +18,8 @@ pub struct MemberView {
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
     pub has_docker: bool,
+    /// Whether its disk is full. Its tasks stay, and it gets only those that no other can take.
+    pub is_full: bool,
     /// Its architecture, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
     pub architecture: String,
     /// Its memory; 0 if unknown.
@@ -384,7 +387,7 @@ impl<'a> Placer<'a> {
         let is_destination = self.view.moves.get(service) == Some(&node);
         let load = (member.reserved_bytes, member.tasks);
         (
-            (!is_destination, has_failed, !is_same_place, has_folder && !is_home),
+            (!is_destination, member.is_full, has_failed, !is_same_place, has_folder && !is_home),
             zones,
             self.count(node, service),
             Reverse(neighbours),
@@ -411,6 +414,7 @@ pub(super) mod testing {
             is_alive: true,
             is_drained: false,
             has_docker: true,
+            is_full: false,
             architecture: "amd64".to_owned(),
             memory_bytes: 8_000_000_000,
             reserved_bytes: 0,

@@ -66,6 +66,12 @@ fn member_reports_a_full_disk_and_recovers_when_space_is_freed() {
     let status = full.try_input(&["raptor", "status"], b"");
     let output = String::from_utf8_lossy(&status.stdout).into_owned();
     assert!(output.contains("not on disk"), "{output}");
+    wait_until(CONVERGENCE_LIMIT, "that the other member names the disk", || {
+        let status = other.try_input(&["raptor", "status"], b"");
+        let output = String::from_utf8_lossy(&status.stdout).into_owned();
+        let is_named = output.contains("problem: the disk of full is full");
+        if is_named && status.status.code() == Some(1) { Ok(()) } else { Err(output) }
+    });
     set_on(&other, "server_types.meanwhile.modules", &json!([]));
     full.sh("rm /var/lib/raptor/fill");
     set_on(&full, "server_types.late.modules", &json!([]));
@@ -83,7 +89,7 @@ fn member_reports_a_full_disk_and_recovers_when_space_is_freed() {
     site.sandbox.raptor(["scale", "2"]).success();
     full.sh("pkill -TERM -f 'agent supervise'");
     wait_until(CONVERGENCE_LIMIT, "that it is expected back", || {
-        let output = other.sh("raptor status");
+        let output = other.sh("raptor status || true");
         let is_reported = output.contains("problem: full was shut down or is restarting\n")
             && output
                 .contains("waiting: full was shut down or is rebooting; replacing it in 10 min");

@@ -13,6 +13,7 @@ use crate::e2e::hosts::disaster_recovery::{container, containers, fleet_of, kill
 use crate::e2e::hosts::text;
 use crate::support::docker::{docker, try_docker};
 use crate::support::sandbox::Sandbox;
+use crate::support::status::wait_until_mended;
 use crate::support::wait::{pass, wait_until};
 
 /// Longest time for the members to repair the fleet.
@@ -152,6 +153,11 @@ fn containers_recover_from_injected_faults() {
         let what = format!("RAPTOR_CHAOS_SEED={seed}, round {round}: {fault:?}");
         strike(&cluster, &mut random, fault, &there);
         let started = Instant::now();
+        let status = || sandbox.raptor(["status", "-o", "json"]);
+        wait_until_mended(MENDED, &what, status, || {
+            let (running, _) = containers(&cluster);
+            if running.len() >= count { Ok(()) } else { Err(format!("only {running:?} run")) }
+        });
         there = wait_for_exactly(&sandbox, &cluster, count, &what);
         slowest = slowest.max(started.elapsed());
         eprintln!("{what}: {count} again after {:?}", started.elapsed());

@@ -35,7 +35,7 @@ pub(super) fn made(sandbox: &Sandbox) -> BTreeSet<String> {
 
 /// The cluster's containers, and the member that should be created.
 fn there(sandbox: &Sandbox) -> Seen {
-    let status = sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
+    let status = sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     let filter = format!("label=raptor.cluster={}", text(&status["cluster_id"]));
     let format = "{{.Label \"raptor.name\"}}";
     let listed = docker(&["ps", "--all", "--filter", &filter, "--format", format]);

@@ -84,7 +84,7 @@ pub(super) fn fleet_of(count: usize, further: &[&str]) -> (Sandbox, String) {
     ] {
         sandbox.raptor(["config", "set", path, &value.to_string()]).success();
     }
-    let status = sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
+    let status = sandbox.raptor(["status", "-o", "json"]).run().stdout_json();
     let cluster = text(&status["cluster_id"]);
     (sandbox, cluster)
 }

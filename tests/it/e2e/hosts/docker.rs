@@ -31,7 +31,7 @@ fn containers(cluster: &str) -> Vec<String> {
 }
 
 fn cluster_id(sandbox: &Sandbox) -> String {
-    let run = sandbox.raptor(["status", "-o", "json"]).success();
+    let run = sandbox.raptor(["status", "-o", "json"]).run();
     text(&run.stdout_json()["cluster_id"])
 }
 

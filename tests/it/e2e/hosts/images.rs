@@ -367,4 +367,16 @@ fn image_of_a_registry_with_a_password_is_pinned_and_survives_its_registry() {
     });
     let images = site.sandbox.raptor(["image", "ls", "-o", "json"]).success().stdout_json();
     assert_eq!(images[0]["nodes"], json!(["one", "other"]));
+    check_dead_engine(&site, &one);
+}
+
+/// Kills the engine under the service, and keeps it from coming back.
+fn check_dead_engine(site: &Site, one: &Container) {
+    one.sh("printf '#!/bin/sh\\nexec sleep 1000\\n' >/usr/local/lib/raptor-docker
+            kill -9 $(cat /run/docker.pid)");
+    wait_until(Duration::from_secs(30), "the dead engine in the status", || {
+        let run = site.sandbox.raptor(["status"]).run();
+        let is_named = run.stdout.contains("problem: Docker does not answer on one: ");
+        if is_named && run.code() == 1 { Ok(()) } else { Err(run.stdout) }
+    });
 }

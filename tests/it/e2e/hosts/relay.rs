@@ -87,7 +87,7 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
     hosts[0].nft(NO_UDP);
     let way = format!("{} -i {}", places[0], site.key.secret.display());
     wait_until(CONVERGENCE_LIMIT, "one misses the others", || {
-        let run = site.sandbox.raptor(["--connect", &way, "-o", "json", "status"]).success();
+        let run = site.sandbox.raptor(["--connect", &way, "-o", "json", "status"]).run();
         let members = run.stdout_json()["members"].clone();
         if members["failed"] == 2 { Ok(()) } else { Err(members.to_string()) }
     });

@@ -132,7 +132,7 @@ fn engine_proxy(socket: &Path) -> Arc<RwLock<()>> {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
-fn processes_are_deployed_while_the_engine_hangs() {
+fn processes_are_deployed_while_the_engine_hangs_and_status_names_it() {
     let folder = tempfile::tempdir_in("/tmp").unwrap();
     let socket = folder.path().join("docker.sock");
     let gate = engine_proxy(&socket);
@@ -141,13 +141,23 @@ fn processes_are_deployed_while_the_engine_hangs() {
     app.deploy("one", &[]);
     let containers = app.containers();
 
+    let mut watch = shop.sandbox.raptor(["status", "--watch", "-o", "json"]).start();
+    assert!(watch.lines(1)[0].contains(r#""problems":["#));
+
     let hanging = gate.write().unwrap();
     for word in ["one", "two"] {
         shop.write_web(word, 1, "");
         shop.deploy(&[]).limit(LIMIT).success();
         assert!(get(shop.port).unwrap().starts_with(word));
     }
-    app.wait_for_state("ready");
+    app.wait_for_state("unknown");
+    let problem = "/db 0/1: Docker does not answer on local-1";
+    shop.sandbox.raptor(["status"]).run().status(1).stdout_contains(problem);
+    wait_until(LIMIT, "the change in the watch", || {
+        watch.printed(problem).then_some(()).ok_or("no")
+    });
     drop(hanging);
+    app.wait_for_state("ready");
+    shop.sandbox.raptor(["status"]).success().stdout_contains("no problems");
     assert_eq!(app.containers(), containers);
 }

@@ -112,7 +112,7 @@ fn agent_runs_where_systemd_cannot_sandbox_it() {
     let run = site.slave(&[&site.destination(&host)]).success();
     run.stderr_contains("systemd cannot fully sandbox the agent here (226/NAMESPACE)");
     site.sandbox.wait_for_alive(1);
-    site.sandbox.raptor(["status"]).success().stdout_contains("confined  partly");
+    site.sandbox.raptor(["status"]).run().stdout_contains("confined  partly");
     site.sandbox
         .raptor(["exec", "--", "sh", "-c", "echo $HOME"])
         .success()

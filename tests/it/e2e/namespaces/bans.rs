@@ -132,7 +132,7 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
     deliver(&old, &server);
     wait_until(CONVERGENCE_LIMIT, "the problem of c in the status of a", || {
         let status = a.raptor(&sandbox).arg("status").run().stdout;
-        if status.contains("problem: bans on c: not enforced") { Ok(()) } else { Err(status) }
+        if status.contains("bans on c: not enforced") { Ok(()) } else { Err(status) }
     });
 
     // The mesh's port is open, so the visitor can join. It gets the list, too.
@@ -227,7 +227,7 @@ fn local_machine_leaves_the_firewall_of_its_computer_alone() {
         .success()
         .stdout_contains(VISITOR)
         .stderr_contains(problem);
-    sandbox.raptor(["status"]).run().stdout_contains(problem);
+    sandbox.raptor(["status"]).run().stdout_contains(&format!("warning: {problem}"));
     sandbox.raptor(["net", "ban", "rm", VISITOR]).success();
     wait_until(CONVERGENCE_LIMIT, "a status without the problem", || {
         let status = sandbox.raptor(["status"]).run().stdout;

@@ -11,6 +11,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use crate::support::isolated_network::Arena;
+use crate::support::status::wait_until_mended;
 use crate::support::wait::{pass, stays, wait_until};
 
 /// Longest time for the members to repair the fleet.
@@ -133,6 +134,11 @@ fn fleet_recovers_from_injected_faults() {
         wait_for_motto(&arena, &there, &motto);
         strike(&arena, &mut random, fault, &there);
         let started = Instant::now();
+        let status = || arena.raptor(&["status", "-o", "json"]);
+        wait_until_mended(MENDED, &what, status, || match arena.agents() {
+            agents if agents >= COUNT => Ok(()),
+            agents => Err(format!("only {agents} agents run")),
+        });
         there = wait_for_exactly(&arena, COUNT, &what);
         slowest = slowest.max(started.elapsed());
         eprintln!("{what}: {COUNT} again after {:?}", started.elapsed());

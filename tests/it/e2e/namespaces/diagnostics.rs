@@ -46,7 +46,7 @@ impl Members {
             let join = place.enter(&sandbox, raptor).arg("--home").arg(&home);
             join.args(["join", "-"]).stdin(ticket).success();
             let status = sandbox.raptor(["--home", home.to_str().unwrap(), "status", "-o", "json"]);
-            names.push(text(&status.success().stdout_json()["name"]));
+            names.push(text(&status.run().stdout_json()["name"]));
             homes.push(home);
         }
         let members = Self { sandbox, row, homes, names };

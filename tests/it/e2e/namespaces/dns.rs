@@ -67,7 +67,7 @@ impl Place {
             format!("{{\"mesh\": {{\"interface\": {{\"enabled\": \"on\"}}}}, \"dns\": {dns}}}");
         fs::write(self.home().join("mutable_config.json"), config).unwrap();
         let ask = || self.sandbox.raptor_at("ann", ["status", "-o", "json"]);
-        let before = ask().success().stdout_json()["pid"].clone();
+        let before = ask().run().stdout_json()["pid"].clone();
         self.sandbox.agent("ann", "run").unwrap().signal(Signal::KILL);
         wait_until(CONVERGENCE_LIMIT, "another agent that answers", || {
             let run = ask().run();

@@ -232,7 +232,7 @@ fn stranger_without_a_key_cannot_reach_or_impersonate_members() {
     b.namespace.enter(&sandbox, "nft").args(["-f", "-"]).stdin(FIREWALL).success();
     let wait_for_word = |expects_hint: bool| {
         wait_until(CONVERGENCE_LIMIT, "the right word on the firewall", || {
-            let status = b.raptor(&sandbox).args(["status"]).success().stdout;
+            let status = b.raptor(&sandbox).args(["status"]).run().stdout;
             let has_hint = status.contains("`ufw allow in on raptor0`");
             if has_hint == expects_hint { Ok(()) } else { Err(status) }
         });

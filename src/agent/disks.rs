@@ -1,0 +1,140 @@
+//! Watches the room on the disks with raptor's home and with Docker's data.
+
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::AgentContext;
+use crate::core::problems::Subsystem;
+use crate::handle::Command;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often an engine is looked for, until there is one.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Younger layers may be on their way to or from another machine.
+const TRANSFER_TIME: Duration = Duration::from_secs(10 * 60);
+
+const MIB: u64 = 1 << 20;
+
+/// With fewer, a change of the document cannot be written.
+const FREE_FILES_MIN: u64 = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fill {
+    Roomy,
+    NearlyFull,
+    Full,
+}
+
+impl Fill {
+    /// A tenth suits most disks, but is too late on a tiny one and too early on a huge one. A level is left
+    /// later than it is reached, because each change goes to all members.
+    fn of((free, size): (u64, u64), before: Self) -> Self {
+        let low = (size / 10).clamp(32 * MIB, 20 * 1024 * MIB).min(size / 4);
+        let is_below = |limit: u64, level: Self| {
+            free < if before >= level { limit + limit / 4 } else { limit }
+        };
+        if is_below((low / 16).min(256 * MIB), Self::Full) {
+            Self::Full
+        } else if is_below(low, Self::NearlyFull) {
+            Self::NearlyFull
+        } else {
+            Self::Roomy
+        }
+    }
+}
+
+/// The free bytes and the size of the disk with `path`. None if this user cannot see it.
+pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
+    let path = path.to_owned();
+    let disk = spawn_blocking(move || rustix::fs::statvfs(path.as_path())).await.ok()?.ok()?;
+    // Some file systems do not count their files.
+    let has_no_files_left = disk.f_files > 0 && disk.f_favail < FREE_FILES_MIN;
+    let free = if has_no_files_left { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
+    (disk.f_blocks > 0).then(|| (free, disk.f_blocks.saturating_mul(disk.f_frsize)))
+}
+
+async fn measure(path: Option<&Path>, before: Fill) -> Fill {
+    let Some(path) = path else { return Fill::Roomy };
+    space(path).await.map_or(Fill::Roomy, |space| Fill::of(space, before))
+}
+
+pub(crate) async fn run(agent: AgentContext, home: PathBuf) {
+    let docker_root = OnceLock::<PathBuf>::new();
+    let search = async {
+        sleep(CHECK_INTERVAL).await;
+        loop {
+            if let Some(root) = agent.images().docker_root().await {
+                docker_root.get_or_init(|| root);
+                return;
+            }
+            sleep(SEARCH_INTERVAL).await;
+        }
+    };
+    tokio::join!(search, watch(&agent, &home, &docker_root));
+}
+
+async fn watch(agent: &AgentContext, home: &Path, docker_root: &OnceLock<PathBuf>) {
+    let (mut own, mut docker) = (Fill::Roomy, Fill::Roomy);
+    loop {
+        match measure(Some(home), own).await {
+            Fill::Roomy => {}
+            Fill::NearlyFull => agent.images().free_layers(&[], TRANSFER_TIME),
+            Fill::Full => agent.images().free_layers(&[], CHECK_INTERVAL),
+        }
+        let before = (own, docker);
+        own = measure(Some(home), own).await;
+        docker = measure(docker_root.get().map(PathBuf::as_path), docker).await;
+        if (own, docker) != before {
+            let place = if own >= docker { "raptor's home" } else { "Docker's data" };
+            for (subsystem, is_so) in [
+                (Subsystem::FullDisk, own == Fill::Full),
+                (Subsystem::FullDockerDisk, docker == Fill::Full && own != Fill::Full),
+                (Subsystem::LowDisk, own.max(docker) == Fill::NearlyFull),
+            ] {
+                let problem = is_so.then(|| place.to_owned());
+                // It fails only if the agent stops.
+                let _ =
+                    agent.handle().ask(|reply| Command::Problem(subsystem, problem, reply)).await;
+            }
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_suit_tiny_and_huge_disks() {
+        for (free, size, expected) in [
+            (20, 60, Fill::Roomy),
+            (14, 60, Fill::NearlyFull),
+            (0, 60, Fill::Full),
+            (2_100, 20_000, Fill::Roomy),
+            (1_900, 20_000, Fill::NearlyFull),
+            (100, 20_000, Fill::Full),
+            (50_000, 2_000_000, Fill::Roomy),
+            (1_000, 2_000_000, Fill::NearlyFull),
+            (200, 2_000_000, Fill::Full),
+        ] {
+            assert_eq!(
+                Fill::of((free * MIB, size * MIB), Fill::Roomy),
+                expected,
+                "{free} of {size}"
+            );
+        }
+    }
+
+    #[test]
+    fn disk_at_a_limit_keeps_its_level() {
+        assert_eq!(Fill::of((16 * MIB, 60 * MIB), Fill::NearlyFull), Fill::NearlyFull);
+        assert_eq!(Fill::of((20 * MIB, 60 * MIB), Fill::Full), Fill::Roomy);
+    }
+}

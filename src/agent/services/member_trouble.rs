@@ -1,0 +1,34 @@
+//! Says which member is at fault when its engine or its disk keeps a service from being ready.
+
+use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
+use raptor_model::Name;
+use raptor_planner::services::{ServicePlan, Step};
+use raptor_sys::error::mentions_full_disk;
+
+use crate::services::member_link::Membership;
+
+/// The report of the member `name`, whose tasks do not know where they run.
+pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
+    let mut named = report.clone();
+    for MemberTask { report: task, .. } in &mut named.tasks {
+        let is_waiting = task.is_container && task.state == ReportedState::Starting;
+        if task.state == ReportedState::Unknown || (is_waiting && report.docker_problem.is_some()) {
+            task.problem = format!("Docker does not answer on {name}");
+        } else if mentions_full_disk(&task.problem) {
+            task.problem = format!("the disk of {name} is full: {}", task.problem);
+        }
+    }
+    named
+}
+
+/// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.
+pub(super) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
+    for step in &plan.steps {
+        if let Step::Start { service, node, .. } = step
+            && let Some(member) = seen.members.get(node).filter(|member| member.is_full)
+            && let Some(waiting) = report.services.iter_mut().find(|it| it.service == *service)
+        {
+            waiting.note = format!("the disk of {} is full", member.name);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! What the coordinator reports about engines, disks, images and members.
+
+use std::sync::atomic::Ordering;
+
+use raptor_api::AppReport;
+use raptor_model::ProblemKind;
+
+use crate::services::testing::{Call, Cluster, pass};
+use crate::services::tests::{NONE, db, running, web};
+
+fn report(cluster: &Cluster) -> AppReport {
+    let reports = cluster.members[0].apps().reports.borrow().clone().unwrap();
+    reports["shop"].clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    pass(40).await;
+    member.docker.hang(&Call::ALL);
+    pass(15).await;
+    let shop = report(&cluster);
+    let service = &shop.services[0];
+    assert_eq!((service.ready, service.note.as_str()), (0, "Docker does not answer on m0"));
+    assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
+    assert!(!shop.is_complete && !member.apps().own.borrow().has_docker);
+    member.docker.hang(&[]);
+    pass(1).await;
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_member_gets_no_new_tasks_and_keeps_its_own() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(1).await;
+    let full = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
+    full.is_full.store(true, Ordering::Relaxed);
+    pass(20).await;
+    assert_eq!(full.states(), ["shop.main.1.1 ready"]);
+    cluster.deploy("shop", web("two"));
+    pass(20).await;
+    assert!(cluster.is_deployed("shop"));
+    assert_eq!(full.states(), NONE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spare_image_of_a_service_with_data_is_checked_again_and_missed() {
+    let cluster = Cluster::start(2).await;
+    let allow = |gets_images: bool| {
+        for member in &cluster.members {
+            *member.gets_images.lock().unwrap() = Some(gets_images);
+        }
+    };
+    cluster.deploy("shop", db("one"));
+    for (gets_images, seconds, expected) in [(true, 40, 0), (false, 40, 1), (true, 70, 0)] {
+        allow(gets_images);
+        pass(seconds).await;
+        let problems = report(&cluster).problems;
+        assert_eq!(problems.len(), expected, "{problems:?}");
+        assert!(problems.iter().all(|it| it.kind == ProblemKind::Image && it.is_warning()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_stops_reporting_is_unknown() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(1).await;
+    cluster.members[1].withholds_reports.store(true, Ordering::Relaxed);
+    pass(80).await;
+    let problems = report(&cluster).problems;
+    assert!(
+        problems.iter().any(|it| it.message.contains("tasks on m1 is unknown")),
+        "{problems:?}"
+    );
+}

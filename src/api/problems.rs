@@ -1,0 +1,173 @@
+//! The cluster's list of problems, which `status`, `plan` and the web page show. Pure.
+
+use raptor_model::{JobState, Problem, ProblemKind, Severity};
+use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
+
+use crate::{AgentStatus, AppState, AppStatus, ReportedState, ServiceReport};
+
+/// Problems first, then warnings. `fleet` and `apps` are none if the agent did not tell them in time.
+pub fn cluster_problems(
+    agent: &AgentStatus,
+    fleet: Option<&FleetPlan>,
+    apps: Option<&[AppStatus]>,
+) -> Vec<Problem> {
+    let untold = |what: &str| vec![unknown(what, &format!("{} did not tell in time", agent.name))];
+    let mut problems = agent.own_problems();
+    problems.extend(fleet.map_or_else(|| untold("the machines"), fleet_problems));
+    problems.extend(
+        apps.map_or_else(
+            || untold("the apps"),
+            |apps| apps.iter().flat_map(app_problems).collect(),
+        ),
+    );
+    problems.sort();
+    problems.dedup();
+    problems
+}
+
+/// For what could not be checked.
+pub fn unknown(what: &str, why: &str) -> Problem {
+    let message = format!("the state of {what} is unknown: {why}");
+    Problem::with_command(ProblemKind::Unknown, message, "members", "shows who answers")
+}
+
+fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
+    let problem = |message: String, remedy: Option<(&str, &str)>| {
+        let (command, effect) = remedy.unwrap_or(("plan", "shows what the members do about it"));
+        Problem::with_command(ProblemKind::Fleet, message, command, effect)
+    };
+    let mut problems = Vec::new();
+    for rule in fleet.rules.iter().filter(|rule| !rule.holds()) {
+        let mut waits =
+            fleet.waits.iter().filter(|wait| wait.rule.iter().all(|of| *of == rule.rule));
+        let remedy = waits.find_map(fleet_remedy);
+        problems.push(problem(rule.to_string(), remedy).warning_if(rule.alive >= rule.min));
+    }
+    // A rule that does not hold stands for what it waits for. Without rules, nobody has asked for anything.
+    let are_waits_news = problems.is_empty() && !fleet.rules.is_empty();
+    for wait in &fleet.waits {
+        let is_planned = matches!(wait.why, BlockReason::NotExpiring | BlockReason::Expiring);
+        if wait.why == BlockReason::HasData || (are_waits_news && !is_planned) {
+            problems.push(problem(wait.message.clone(), fleet_remedy(wait)).warning());
+        }
+    }
+    problems
+}
+
+/// A command and its effect; none if the members see to it.
+fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
+    Some(match wait.why {
+        BlockReason::Paused => ("config set fleet.paused false", "resumes healing"),
+        BlockReason::NoDriver | BlockReason::BackOff => {
+            ("plan", "says why; check that a member can use the rule's compute type")
+        }
+        BlockReason::FleetMaximum | BlockReason::RateLimited => {
+            ("rule ls", "shows the rule; lower it, or raise the limit")
+        }
+        BlockReason::TooManyUnhealthy => {
+            ("members", "shows who has failed; start them, or remove them with `raptor prune`")
+        }
+        BlockReason::HasData => ("volume ls", "shows the data; save it, then destroy the machine"),
+        BlockReason::Unmanaged | BlockReason::NeededElsewhere => {
+            ("plan", "names the machine; remove it yourself, or change the rule")
+        }
+        _ => return None,
+    })
+}
+
+fn app_problems(app: &AppStatus) -> Vec<Problem> {
+    let (name, why) = (&app.app, app.error.as_deref().unwrap_or_default());
+    let deploy = |message: String| {
+        let (command, effect) =
+            (format!("logs {name} --previous"), "shows more; then deploy again");
+        Problem::with_command(ProblemKind::Deploy, message, &command, effect)
+    };
+    let mut problems = app.problems.clone();
+    match app.state {
+        AppState::Unreachable => {
+            return vec![unknown("the apps", "the member that plans is silent")];
+        }
+        AppState::Failed => problems.push(deploy(format!("{name} has never been ready: {why}"))),
+        AppState::RollingBack | AppState::RolledBack => {
+            problems.push(deploy(format!("the last deploy of {name} failed: {why}")).warning());
+        }
+        AppState::Deploying | AppState::Ready | AppState::Degraded | AppState::Removing => {}
+    }
+    for service in &app.services {
+        let name = format!("{name}/{}", service.service);
+        let engine = |error: &String| Problem::from_error(ProblemKind::Engine, error, "restart it");
+        problems.extend(service.engine_problems.iter().map(engine));
+        problems.extend(task_problems(&name, service));
+        match &service.job {
+            Some(job) => problems.extend(job_problem(&name, app, service, job.state)),
+            None => problems.extend(readiness_problem(&name, app, service)),
+        }
+        for why in &service.unpublished {
+            let remedy = "stop the program that has the port, or publish another port";
+            problems.push(Problem::new(ProblemKind::Port, format!("{name}: {why}"), remedy));
+        }
+        if service.is_uneven {
+            let message =
+                format!("{name}: one member has several replicas that another could take");
+            let remedy = "they are spread again when the cluster is quiet";
+            problems.push(Problem::new(ProblemKind::Spread, message, remedy).warning());
+        }
+    }
+    problems
+}
+
+fn with_logs(kind: ProblemKind, message: String, name: &str) -> Problem {
+    Problem::with_command(kind, message, &format!("logs {name}"), "usually says why")
+}
+
+/// The worst of its tasks stands for all of them.
+fn task_problems(name: &str, service: &ServiceReport) -> Option<Problem> {
+    let troubled = service.tasks.iter().filter_map(|task| Some((task.severity?, task)));
+    let (severity, task) = troubled.min_by_key(|(severity, _)| *severity)?;
+    let place = task.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let problem = with_logs(ProblemKind::Task, format!("{name}{place}: {}", task.note), name);
+    Some(problem.warning_if(severity == Severity::Warning))
+}
+
+fn readiness_problem(name: &str, app: &AppStatus, service: &ServiceReport) -> Option<Problem> {
+    let ServiceReport { ready, replicas, note, tasks, .. } = service;
+    if ready >= replicas || app.state == AppState::Failed {
+        return None;
+    }
+    // `ready` leaves out the tasks that are being replaced, although they serve.
+    let serving = tasks.iter().filter(|task| task.state == ReportedState::Ready).count();
+    let is_new = app.new_services.contains(&service.service);
+    let is_deploying = app.state == AppState::Deploying;
+    let is_harmless = serving >= *replicas as usize || (is_deploying && (is_new || serving > 0));
+    let why = if note.is_empty() { "its tasks are on their way" } else { note };
+    let message = format!("{name} {ready}/{replicas}: {why}");
+    let problem = if tasks.is_empty() || !service.engine_problems.is_empty() {
+        let command = format!("service inspect {name}");
+        Problem::with_command(ProblemKind::Service, message, &command, "shows what it waits for")
+    } else {
+        with_logs(ProblemKind::Service, message, name)
+    };
+    Some(problem.warning_if(is_harmless))
+}
+
+fn job_problem(
+    name: &str,
+    app: &AppStatus,
+    service: &ServiceReport,
+    state: Option<JobState>,
+) -> Option<Problem> {
+    let is_blamed = matches!(app.state, AppState::RollingBack | AppState::RolledBack)
+        && app.error.as_ref().is_some_and(|why| why.starts_with(&format!("{}: ", service.service)));
+    let what = match state? {
+        JobState::Unknown => "the outcome of its last run is unknown",
+        JobState::Failed if !is_blamed => "its last run has failed",
+        _ => return None,
+    };
+    let remedy = format!(
+        "`raptor service restart {name}` runs it again, `raptor service stop {name}` gives it up"
+    );
+    Some(Problem::new(ProblemKind::Job, format!("{name}: {what}"), remedy))
+}
+
+#[cfg(test)]
+mod tests;

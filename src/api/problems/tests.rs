@@ -1,0 +1,117 @@
+use raptor_model::Genesis;
+use raptor_model::identity::testing::key;
+use serde_json::{Value, json};
+
+use super::*;
+
+const NONE: [&str; 0] = [];
+
+fn agent() -> AgentStatus {
+    let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name: "lab".parse().unwrap() };
+    let status = json!({
+        "node": genesis.founder, "name": "a", "cluster": genesis.name,
+        "cluster_id": genesis.cluster_id(), "genesis": genesis, "build": "0.0.9", "protocol": 1,
+        "pid": 1, "started_at": "2026-11-21T07:30:00Z", "endpoints": [], "document_updates": 1,
+        "links": [], "problems": [],
+    });
+    serde_json::from_value(status).unwrap()
+}
+
+fn task(state: &str) -> Value {
+    json!({
+        "id": "shop.db.1.1", "node": "c", "state": state, "is_container": true,
+        "revision": "0123456789ab", "restarts": 0, "problem": "",
+    })
+}
+
+/// An app whose service `db` is ready, but for `changes`.
+fn app(state: &str, changes: &Value) -> AppStatus {
+    let mut service = json!({
+        "service": "db", "ready": 1, "replicas": 1, "kind": "free", "published": [], "note": "",
+        "tasks": [task("ready")],
+    });
+    service.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    let app = json!({
+        "app": "shop", "revision": "0123456789ab", "desired": "0123456789ab", "state": state,
+        "error": "db: exited 1", "nodes": [], "log": [], "services": [service],
+    });
+    serde_json::from_value(app).unwrap()
+}
+
+fn kinds(problems: &[Problem]) -> Vec<String> {
+    problems.iter().map(|problem| format!("{:?} {:?}", problem.severity, problem.kind)).collect()
+}
+
+fn of_apps(apps: &[AppStatus]) -> Vec<Problem> {
+    cluster_problems(&agent(), Some(&FleetPlan::default()), Some(apps))
+}
+
+#[test]
+fn what_was_not_checked_is_a_problem() {
+    assert_eq!(kinds(&of_apps(&[app("ready", &json!({}))])), NONE);
+    assert_eq!(kinds(&cluster_problems(&agent(), None, None)), ["Problem Unknown"; 2]);
+    assert_eq!(kinds(&of_apps(&[app("unreachable", &json!({}))])), ["Problem Unknown"]);
+    let older = AgentStatus { problems: vec!["b left; start it".to_owned()], ..agent() };
+    let problems = cluster_problems(&older, Some(&FleetPlan::default()), Some(&[]));
+    assert_eq!(problems[0].to_string(), older.problems[0]);
+}
+
+#[test]
+fn silent_engine_is_named_once_and_before_its_services() {
+    let changes = json!({
+        "ready": 0, "note": "Docker does not answer on c", "tasks": [task("unknown")],
+        "engine_problems": ["Docker does not answer on c: it hangs; restart it there"],
+    });
+    let shop = app("degraded", &changes);
+    let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
+    assert_eq!(kinds(&problems), ["Problem Engine", "Problem Service", "Problem Service"]);
+    assert_eq!(problems[0].remedy, "restart it there");
+    assert_eq!(problems[2].message, "shop/db 0/1: Docker does not answer on c");
+}
+
+#[test]
+fn only_what_harms_now_is_a_problem() {
+    let job = |state: &str| json!({"ready": 0, "tasks": [], "job": {"state": state}});
+    let restarted = |severity: &str| {
+        let mut task = task("ready");
+        task["severity"] = json!(severity);
+        json!({"tasks": [task]})
+    };
+    let down = json!({"ready": 0, "tasks": []});
+    for (state, changes, expected) in [
+        ("deploying", json!({"ready": 0}), &["Warning Service"][..]),
+        ("deploying", json!({"replicas": 3}), &["Warning Service"]),
+        ("deploying", down.clone(), &["Problem Service"]),
+        ("degraded", json!({"replicas": 3}), &["Problem Service"]),
+        ("failed", down.clone(), &["Problem Deploy"]),
+        ("rolled_back", json!({}), &["Warning Deploy"]),
+        ("rolled_back", down.clone(), &["Problem Service", "Warning Deploy"]),
+        ("rolled_back", job("failed"), &["Warning Deploy"]),
+        ("rolled_back", job("unknown"), &["Problem Job", "Warning Deploy"]),
+        ("degraded", job("failed"), &["Problem Job"]),
+        ("degraded", job("running"), &[]),
+        ("ready", restarted("problem"), &["Problem Task"]),
+        ("ready", restarted("warning"), &["Warning Task"]),
+        ("ready", json!({"is_uneven": true}), &["Warning Spread"]),
+        ("ready", json!({"unpublished": ["port 80 is taken"]}), &["Problem Port"]),
+    ] {
+        assert_eq!(kinds(&of_apps(&[app(state, &changes)])), expected, "{state} {changes}");
+    }
+    let first = AppStatus { new_services: ["db".to_owned()].into(), ..app("deploying", &down) };
+    assert_eq!(kinds(&of_apps(&[first])), ["Warning Service"]);
+}
+
+#[test]
+fn missing_machine_is_a_problem_and_what_the_fleet_waits_for_a_warning() {
+    let problems = |alive: u32, code: &str| {
+        let rule = json!({"rule": "default", "alive": alive, "coming": 0, "min": 2, "note": ""});
+        let plan =
+            json!({"rules": [rule], "actions": [], "waits": [{"code": code, "message": code}]});
+        fleet_problems(&serde_json::from_value(plan).unwrap())
+    };
+    assert_eq!(kinds(&problems(2, "not_expiring")), NONE);
+    assert_eq!(kinds(&problems(2, "paused")), ["Warning Fleet"]);
+    assert_eq!(kinds(&problems(1, "has_data")), ["Problem Fleet", "Warning Fleet"]);
+    let [paused] = &problems(1, "paused")[..] else { panic!() };
+    assert_eq!(paused.command.as_deref(), Some("config set fleet.paused false"));
+}
