@@ -40,12 +40,11 @@ pub fn due_jobs(
         })
     };
     let is_due = |name: &&String| match job_kind(record, &spec, name) {
-        None => false,
+        None | Some(JobKind::Scheduled) => false,
         Some(_) if is_pre_start(name) => {
             changes_app
                 && good.as_ref().and_then(|it| it.services.get(*name)) != spec.services.get(*name)
         }
-        Some(JobKind::Scheduled) => false,
         Some(_) if only.contains(name) => true,
         Some(_) => {
             let has_never_run = !record.job_runs.contains_key(*name);

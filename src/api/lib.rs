@@ -14,6 +14,7 @@ pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
 pub mod one_off;
+pub mod problems;
 pub mod request;
 pub mod ring;
 pub mod terminal_frame;

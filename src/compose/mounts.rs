@@ -183,7 +183,7 @@ fn tmpfs(text: &str) -> Mount {
         match option.split_once('=') {
             // The kernel also knows `50%`.
             Some(("size", size)) if !size.ends_with('%') => {
-                size_bytes = parse_bytes(size).unwrap_or(0)
+                size_bytes = parse_bytes(size).unwrap_or(0);
             }
             Some(("mode", text)) => mode = u32::from_str_radix(text, 8).unwrap_or(0),
             _ => others.push(option.to_owned()),

@@ -159,6 +159,9 @@ pub struct TaskStatus {
     /// Where the gateway reaches it, by the port that the service names.
     #[serde(default)]
     pub addresses: BTreeMap<u16, SocketAddr>,
+    /// Whether it is known to listen on a port.
+    #[serde(default)]
+    pub is_listening: bool,
     /// How often it was started again after it had ended.
     #[serde(default)]
     pub restarts: u32,

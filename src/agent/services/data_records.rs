@@ -1,5 +1,5 @@
-//! What only the tasks can tell the document about data: the unnamed volumes, which depend on the image, and
-//! the members on which global services have run.
+//! What only the tasks can tell the document: the unnamed volumes, which depend on the image; the members on
+//! which global services have data; and which services listen on a port.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,13 @@ pub(super) fn changed_data(
         let own = member.report.tasks.iter().filter(|task| task.report.id.app() == app);
         tasks.extend(own.map(|task| (*node, task)));
     }
-    [unnamed_changes(app, known, &tasks), global_changes(app, known, &tasks)].concat()
+    let listening =
+        tasks.iter().filter(|(_, task)| task.is_listening && !task.report.id.is_one_off());
+    let mut servers: BTreeSet<&str> = listening.map(|(_, task)| task.report.id.service()).collect();
+    servers.retain(|service| !known.record.servers.contains_key(*service));
+    let servers =
+        servers.iter().map(|service| set(app, &["servers", service], json!(true))).collect();
+    [unnamed_changes(app, known, &tasks), global_changes(app, known, &tasks), servers].concat()
 }
 
 fn unnamed_changes(

@@ -177,14 +177,18 @@ impl TaskRunner {
     /// A stop waits for each of the two calls: the engine would finish a call that was dropped, after the
     /// task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
-        self.create(spec).await?;
-        let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
-        let noted = self.context.guard.note_task(runtime, &record, spec);
-        self.unless_stopped(noted).await?.map_err(StepAbort::Failed)?;
+        self.create_with_data(spec).await?;
         if self.task.borrow().is_stopping {
             return Err(StepAbort::Stopped);
         }
         Ok(self.watch.runtime.start(spec).await?)
+    }
+
+    async fn create_with_data(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
+        self.create(spec).await?;
+        let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
+        let noted = self.context.guard.note_task(runtime, &record, spec);
+        self.unless_stopped(noted).await?.map_err(StepAbort::Failed)
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
@@ -293,6 +297,7 @@ impl TaskRunner {
                 Ok(()) => {}
                 Err(error) => {
                     tracing::warn!(task = %self.id, error = %explain(&error), "a task could not be stopped");
+                    self.update(|task| task.note_failed_stop(explain(&error)));
                 }
             }
             sleep(STOP_RETRY_DELAY).await;

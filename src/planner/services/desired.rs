@@ -163,7 +163,9 @@ fn unnamed_volumes(
         matches!(mount.source, MountSource::Volume { .. }) && mount.volume().is_none()
     };
     let mut slots: BTreeMap<u32, BTreeSet<HostResource>> = BTreeMap::new();
-    for (key, volume) in app.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name) {
+    // A `pre_start` command prepares the volumes of its service's first replica.
+    let owner = name.split(".pre-start-").next().unwrap_or(name);
+    for (key, volume) in app.unnamed_volumes.iter().filter(|(_, volume)| volume.service == owner) {
         let mount = service.mounts.iter().find(|mount| mount.target == volume.target);
         if mount.is_none_or(is_unnamed) {
             slots.entry(volume.slot).or_default().insert(HostResource::Volume(key.clone()));

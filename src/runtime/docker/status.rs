@@ -18,6 +18,8 @@ pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 /// [`TaskStatus::unnamed_volumes`] as JSON.
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
 
+pub(super) const OUT_OF_MEMORY: &str = "it ran out of memory";
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
 pub(super) struct Readiness {
@@ -199,7 +201,7 @@ impl Container {
             return TaskExit { code: None, reason, at: time(finished_at) };
         }
         let reason = if *out_of_memory {
-            Some("it ran out of memory".to_owned())
+            Some(OUT_OF_MEMORY.to_owned())
         } else {
             Some(error.clone()).filter(|error| !error.is_empty())
         };
@@ -228,6 +230,7 @@ impl Container {
             phase,
             health,
             addresses: self.addresses(),
+            is_listening: !self.open_ports.is_empty(),
             restarts: self.restart_count,
             started_at: time(&self.state.started_at),
             unnamed_volumes: unnamed

@@ -57,7 +57,7 @@ impl TaskRunner {
         spec: &TaskSpec,
         updates: &watch::Sender<RunUpdate>,
     ) -> Result<(), StepAbort> {
-        self.watch.runtime.create(spec).await?;
+        self.create_with_data(spec).await?;
         let argv = self.watch.runtime.attach_command(spec).await?;
         updates.send_modify(|update| update.argv = Some(argv));
         let has_begun =

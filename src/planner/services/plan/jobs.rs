@@ -140,13 +140,13 @@ pub(super) fn blocker(view: &AppView, name: &str, target: &ServiceTarget) -> Opt
     }
     let is_outdated =
         |task: &TaskView| task.service == name && task.fingerprint != target.fingerprint;
-    let is_updated = view.tasks.iter().any(|task| is_outdated(task) && task.is_serving());
+    let would_stop = view.tasks.iter().any(|task| is_outdated(task) && task.is_serving());
     let uses_it = |job: &String| {
         let mut targets = view.revisions.values().filter_map(|services| services.get(job));
         targets.any(|job| job.needs.iter().any(|need| need.service == name))
     };
     let mut running = view.tasks.iter().filter(|task| is_active(view, task));
-    let job = running.find(|job| job.service == name || (is_updated && uses_it(&job.service)))?;
+    let job = running.find(|job| job.service == name || (would_stop && uses_it(&job.service)))?;
     Some(format!("waits until the job {} has ended", job.service))
 }
 

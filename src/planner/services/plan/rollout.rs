@@ -192,7 +192,9 @@ impl<'a> Rollout<'a> {
             runs.chain(self.tasks.iter().map(|task| (task.slot, task.node))).collect();
         let mut taken: BTreeSet<u32> = known.iter().map(|(slot, _)| *slot).collect();
         for (node, member) in self.members {
-            if !member.is_open() || !member.may_run(*node, self.target) {
+            // A task outlasts a pause of its engine.
+            let stays = !member.has_docker && self.tasks.iter().any(|task| task.node == *node);
+            if !member.is_open() || !(stays || member.may_run(*node, self.target)) {
                 continue;
             }
             // A member keeps its slot when others come and go.
