@@ -17,7 +17,7 @@ use raptor_model::{
 };
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{FleetView, SeenMember};
-use raptor_planner::services::plan::{MemberView, MemberViews};
+use raptor_planner::services::plan::{MemberView, MemberViews, ProgramState};
 use raptor_planner::services::{AppView, ServiceTarget, Step, TaskState, TaskView, Traffic};
 
 const MACHINES: u32 = 10_000;
@@ -162,6 +162,8 @@ fn running(mut app: AppView, members: &MemberViews) -> AppView {
             restarts: 0,
             holds: BTreeSet::new(),
             problem: String::new(),
+            program: ProgramState::Running,
+            age: Duration::ZERO,
         });
     }
     app

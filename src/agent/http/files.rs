@@ -76,7 +76,7 @@ async fn receive(store: &ArtefactStore, digest: &str, body: Body) -> Result<Resp
         match chunk {
             // On a full disk, half a file must not keep the room.
             Ok(chunk) => {
-                incoming.write(&chunk).inspect_err(|_| incoming.discard()).map_err(refusal)?
+                incoming.write(&chunk).inspect_err(|_| incoming.discard()).map_err(refusal)?;
             }
             Err(error) => {
                 incoming.discard();

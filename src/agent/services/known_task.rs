@@ -508,6 +508,7 @@ mod tests {
 
     fn status(restarts: u32, phase: TaskPhase) -> TaskStatus {
         TaskStatus {
+            is_listening: false,
             id: "shop.web.1.1".parse().unwrap(),
             revision: "".into(),
             fingerprint: "".into(),

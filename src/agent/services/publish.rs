@@ -414,6 +414,7 @@ mod tests {
         let (now, revision, fingerprint) = (Moment::START, "a".into(), "1".into());
         let (phase, health) = (TaskPhase::Running, Health::Healthy);
         let status = TaskStatus {
+            is_listening: false,
             id,
             revision,
             fingerprint,

@@ -255,6 +255,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("listing.json");
         let tasks = [TaskStatus {
+            is_listening: false,
             id: "shop.web.1.1".parse().unwrap(),
             revision: "".into(),
             fingerprint: "".into(),

@@ -164,6 +164,7 @@ impl TaskRuntime for FakeRuntime {
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         let status = TaskStatus {
+            is_listening: false,
             id: spec.id.clone(),
             revision: spec.revision.clone(),
             fingerprint: spec.fingerprint.clone(),

@@ -208,6 +208,7 @@ impl TaskFolder {
         let TaskSpec { id, revision, fingerprint, unnamed_volumes, .. } = self.spec()?;
         let ProcessState { phase, health, restarts, started_at, addresses, .. } = self.state();
         Ok(TaskStatus {
+            is_listening: false,
             id,
             revision,
             fingerprint,

@@ -4,8 +4,10 @@ mod connections;
 mod dependencies;
 mod deploys_at_once;
 mod hopeless_deploys;
+mod jobs;
 mod logs;
 mod other_member;
+mod readiness;
 mod stopping;
 mod volumes;
 

@@ -141,12 +141,13 @@ pub(super) fn blocker(view: &AppView, name: &str, target: &ServiceTarget) -> Opt
     let is_outdated =
         |task: &TaskView| task.service == name && task.fingerprint != target.fingerprint;
     let would_stop = view.tasks.iter().any(|task| is_outdated(task) && task.is_serving());
-    let uses_it = |job: &String| {
+    let needs_service = |job: &String| {
         let mut targets = view.revisions.values().filter_map(|services| services.get(job));
         targets.any(|job| job.needs.iter().any(|need| need.service == name))
     };
     let mut running = view.tasks.iter().filter(|task| is_active(view, task));
-    let job = running.find(|job| job.service == name || (would_stop && uses_it(&job.service)))?;
+    let job =
+        running.find(|job| job.service == name || (would_stop && needs_service(&job.service)))?;
     Some(format!("waits until the job {} has ended", job.service))
 }
 
@@ -172,8 +173,8 @@ pub(super) fn plan<'a>(
     plan: &mut ServicePlan,
 ) -> (bool, bool) {
     let (view, name) = (job.view, job.name);
-    let places = job.places();
-    plan.replicas.insert(name.to_owned(), u32::try_from(places.len()).unwrap_or(u32::MAX));
+    let wanted = job.places();
+    plan.replicas.insert(name.to_owned(), u32::try_from(wanted.len()).unwrap_or(u32::MAX));
     let trigger = trigger(view, name);
     let is_due = |slot: u32| {
         let run = view.job_runs.get(&(name.to_owned(), slot));
@@ -192,7 +193,7 @@ pub(super) fn plan<'a>(
         run.state.is_active() && run.trigger != trigger && !is_lost
     });
     let (mut is_done, mut has_failed) = (true, false);
-    for place in places {
+    for place in wanted {
         let run = view.job_runs.get(&(name.to_owned(), place.slot));
         if is_due(place.slot) {
             is_done = false;

@@ -274,6 +274,9 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     let nobody = prefetch(last, "no/such:image").unwrap_err();
     assert!(nobody.contains("no other member that answers has it"), "{nobody}");
 
+    let compose = ORDERED.replace("IMAGE", &newest.pinned);
+    last.input(&["raptor", "deploy", "--app", "ordered", "-"], compose.as_bytes());
+
     // The secret is there after a reboot, also without a network. A server ends with status 0 when its
     // machine shuts down.
     last.sh("docker stop $(docker ps --quiet --filter label=raptor.service=web)");
@@ -283,7 +286,33 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
     allow_containers(last);
     last.sh("/usr/local/lib/raptor/boot >/dev/null 2>&1 &");
     wait_until(WORK_LIMIT, "the secret after the reboot", || app.secret_on(last));
+    wait_until(WORK_LIMIT, "the same container, after its database", || {
+        let read =
+            ["raptor", "service", "exec", "ordered/web", "--", "cat", "/starts", "/jobs/runs"];
+        let found = String::from_utf8_lossy(&last.try_input(&read, b"").stdout).into_owned();
+        if found == "reached\nreached\nrun\n" { Ok(()) } else { Err(found) }
+    });
 }
+
+/// At each start, `web` notes outside of any volume whether its slow database answers.
+const ORDERED: &str = r#"services:
+  db:
+    image: IMAGE
+    restart: always
+    expose: [9000]
+    command: [perl, -MIO::Socket::INET, -e,
+      'sleep 3; $$SIG{PIPE} = IGNORE; my $$s = IO::Socket::INET->new(Listen => 9, LocalPort => 9000);
+       print { $$s->accept } 1 while 1']
+  seed: {image: IMAGE, volumes: ['jobs:/jobs'], command: [sh, -c, 'echo run >>/jobs/runs']}
+  web:
+    image: IMAGE
+    restart: always
+    volumes: ['jobs:/jobs']
+    depends_on: {db: {condition: service_healthy}}
+    command: [bash, -c,
+      'if read -rn1 -t2 </dev/tcp/db/9000; then echo reached; else echo alone; fi >>/starts; exec sleep 1000']
+volumes: {jobs: }
+"#;
 
 /// Two services whose file names no port. Each runs on a machine of its own.
 fn check_names(site: &Site) {

@@ -1,0 +1,112 @@
+//! Jobs run once, whatever happens to their tasks, their members and the next deploy.
+
+use std::fs;
+use std::time::Duration;
+
+use crate::e2e::services::{LIMIT, Shop};
+use crate::e2e::text;
+use crate::support::wait::{stays, wait_until};
+
+/// A process that notes its run in the file `runs`, and then follows `script`.
+fn process(shop: &Shop, name: &str, script: &str, more: &str) -> String {
+    let folder = shop.sandbox.path().display();
+    format!(
+        "  {name}:
+    provider:
+      type: process
+      options: {{command: 'sh -c \"cd {folder}; echo {name} >>runs; {script}\"'}}
+    environment: [RAPTOR_TEST_SANDBOX, 'V=${{V}}']
+    stop_grace_period: 1s
+{more}"
+    )
+}
+
+fn runs(shop: &Shop, name: &str) -> usize {
+    let text = fs::read_to_string(shop.sandbox.path().join("runs")).unwrap_or_default();
+    text.lines().filter(|line| *line == name).count()
+}
+
+fn wait_for_runs(shop: &Shop, name: &str, count: usize, limit: Duration) {
+    wait_until(limit, &format!("run {count} of {name}"), || {
+        let found = runs(shop, name);
+        if found == count { Ok(()) } else { Err(found) }
+    });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn job_runs_once_for_each_change_and_never_for_a_drain_or_a_rollback() {
+    let shop = Shop::new(2);
+    let migrate = "while [ -e hold ]; do sleep 0.1; done; [ ! -e broken ]";
+    let needs = "    depends_on: {migrate: {condition: service_completed_successfully}}\n";
+    let services = [
+        process(&shop, "migrate", migrate, ""),
+        process(&shop, "seed", "true", ""),
+        process(&shop, "web", "exec sleep 1000", needs),
+    ];
+    shop.write("compose.yaml", &format!("services:\n{}", services.concat()));
+    let deploy = |version: u32| shop.deploy(&["--set", &format!("V={version}")]);
+    let counts = || (runs(&shop, "migrate"), runs(&shop, "seed"));
+    let (sandbox, flag) = (&shop.sandbox, |name: &str| shop.sandbox.path().join(name));
+    deploy(1).success();
+    deploy(1).success().stdout_contains("already deployed");
+    deploy(2).success();
+    assert_eq!(counts(), (2, 2));
+
+    let member = text(&shop.service("migrate")["tasks"][0]["node"]);
+    sandbox.raptor(["drain", &member]).success();
+    sandbox.raptor(["service", "rollback", "shop"]).success();
+    assert_eq!(counts(), (2, 2));
+
+    fs::write(flag("broken"), "").unwrap();
+    deploy(3)
+        .run()
+        .status(1)
+        .stderr_contains("migrate: exited 1")
+        .stderr_contains("may have been changed");
+    assert_eq!(runs(&shop, "migrate"), 3, "a job that fails is not tried again");
+    fs::remove_file(flag("broken")).unwrap();
+
+    // A later deploy waits for a job that hangs, until a person ends it.
+    fs::write(flag("hold"), "").unwrap();
+    deploy(4).arg("--detach").success();
+    wait_for_runs(&shop, "migrate", 4, LIMIT);
+    let mut later = deploy(5).start();
+    later.wait_for_stderr("waits until its last run has ended");
+    assert_eq!(runs(&shop, "migrate"), 4);
+    fs::remove_file(flag("hold")).unwrap();
+    later.finish(LIMIT).success();
+    fs::write(flag("hold"), "").unwrap();
+    let hanging = deploy(6).start();
+    wait_for_runs(&shop, "migrate", 6, LIMIT);
+    sandbox.raptor(["service", "stop", "shop/migrate"]).success();
+    hanging.finish(LIMIT).status(1).stderr_contains("somebody has stopped it");
+
+    fs::remove_file(flag("hold")).unwrap();
+    sandbox.raptor(["service", "restart", "shop/migrate"]).success();
+    assert_eq!(runs(&shop, "migrate"), 7);
+    assert_eq!(shop.service("migrate")["job"]["state"], "succeeded");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn schedule_runs_a_job_once_in_its_minute_on_one_member() {
+    let shop = Shop::new(2);
+    let service = |name: &str, cron: &str| {
+        let schedule = format!("    x-raptor: {{schedule: '{cron}', timezone: Asia/Kolkata}}\n");
+        process(&shop, name, "true", &schedule)
+    };
+    let services = [service("often", "* * * * *"), service("never", "0 0 31 2 *")];
+    shop.write("compose.yaml", &format!("services:\n{}", services.concat()));
+    shop.deploy(&["--set", "V=1"]).success();
+    wait_until(LIMIT, "its first run", || {
+        let job = shop.service("often")["job"].clone();
+        if job["state"] == "succeeded" { Ok(()) } else { Err(job) }
+    });
+    // The next minute may begin meanwhile.
+    stays(Duration::from_secs(3), "one run in a minute", || {
+        let found = (runs(&shop, "often"), runs(&shop, "never"));
+        if matches!(found, (1 | 2, 0)) { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+    shop.sandbox.raptor(["status"]).success();
+}

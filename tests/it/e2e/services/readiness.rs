@@ -1,0 +1,50 @@
+//! What still works while a revision does not become ready, and what the failed deploy says.
+
+use std::fs;
+
+use crate::e2e::services::{LIMIT, Shop};
+use crate::support::load::{Load, free_port, get};
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn old_ports_work_until_a_renamed_service_is_accepted() {
+    let shop = Shop::new(2);
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    let file = fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml")).unwrap();
+    let renamed = file.replace("  web:", "  site:").replace("WORD: one", "WORD: two");
+    let broken = renamed.replace("server.pl $$PORT", "-e sleep $$PORT");
+    let load = Load::start(shop.port, 4);
+    for text in [broken.clone(), broken.replace(&shop.port.to_string(), &free_port().to_string())] {
+        shop.write("compose.yaml", &text);
+        shop.deploy(&[]).run().status(1).stderr_contains("runs as before");
+    }
+    shop.write("compose.yaml", &renamed);
+    shop.deploy(&[]).success();
+    assert!(get(shop.port).unwrap().starts_with("two "));
+    let report = load.stop();
+    assert_eq!(report.failures, Vec::<String>::new(), "of {} requests", report.requests);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn first_exit_of_a_service_with_data_rolls_back_and_names_the_outage() {
+    let shop = Shop::new(1);
+    shop.write_web("one", 1, "    volumes: ['data:data']\nvolumes: {data: }\n");
+    shop.deploy(&[]).success();
+    let starts = shop.sandbox.path().join("starts");
+    let script = format!(
+        "open my $f, '>>', '{}'; print $f 'x'; close $f; sleep 2; exit 1;",
+        starts.display()
+    );
+    shop.write("server.pl", &script);
+    shop.deploy(&[])
+        .limit(LIMIT)
+        .run()
+        .status(1)
+        .stderr_contains("web was down for ")
+        .stderr_contains("data may have been changed")
+        .stderr_contains("--previous");
+    assert!(fs::read(starts).unwrap().len() <= 2, "it has waited for more exits");
+    assert!(get(shop.port).unwrap().starts_with("one "));
+}
