@@ -17,6 +17,10 @@ test *arguments:
 hypervisors:
     ./runtests.sh --hypervisors
 
+# the cases of tests/compose under the Docker Compose in $COMPOSE: `record` its answers, or `verify` them
+compose mode="verify" *cases:
+    tests/compose/check.sh {{mode}} "${COMPOSE:-docker-compose}" {{cases}}
+
 # format and lints
 lint:
     .ci/lint

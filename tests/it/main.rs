@@ -13,6 +13,7 @@
 )]
 
 mod cloud;
+mod compose;
 mod dependencies;
 mod e2e;
 mod firewall_guard;

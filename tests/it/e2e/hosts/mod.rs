@@ -6,6 +6,7 @@ mod artefact;
 mod bans;
 mod chaos;
 mod cloud;
+mod compose;
 mod consul;
 mod container_tasks;
 pub(crate) mod crash_recovery;

@@ -1,0 +1,4 @@
+services:
+  app:
+    extends: {file: base.yaml, service: idle}
+    build: ./not-there

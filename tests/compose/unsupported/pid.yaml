@@ -1,0 +1,4 @@
+services:
+  side:
+    extends: {file: base.yaml, service: idle}
+    pid: service:app
