@@ -338,8 +338,8 @@ async fn restore(
     let content = age::open(&sealed, &[key]).map_err(|error| failed(&error))?;
     let volume = restore_target(&volumes, &uses, &arguments)?;
     // Its tasks wait for it, and cannot start before it is whole.
-    let users = if volume.is_missing { Vec::new() } else { uses.clone() };
-    check_unused(&client.apps().await?, &users)?;
+    let blocking = if volume.is_missing { Vec::new() } else { uses.clone() };
+    check_unused(&client.apps().await?, &blocking)?;
     Ok(Outcome::change(VolumePlan { plan: "restore volume", volume: arguments.name }, async move {
         let (client, member) = (&connection.client, member(&connection, &volume));
         let question = if volume.path.is_empty() {
@@ -448,16 +448,16 @@ async fn record_member(
     let (members, document) =
         (connection.client.members().await?, connection.client.document().await?);
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-    let (mut note, mut changes) = (String::new(), Vec::new());
+    let (mut summary, mut changes) = (String::new(), Vec::new());
     for volume in uses.iter().filter(|it| it.node != Some(new.id) && !it.placed_by.is_empty()) {
         let AppVolume { app, name, .. } = volume;
         changes
             .extend(volume.placed_by.iter().map(|key| set(app, &["volumes", key], json!(new.id))));
         changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
-        note = format!("the volume {name} is on {node}");
+        summary = format!("the volume {name} is on {node}");
     }
     if !changes.is_empty() {
-        let request = WriteRequest { note, changes };
+        let request = WriteRequest { note: summary, changes };
         connection.client.write(&request).await?;
         globals.note(&request.note);
     }
