@@ -352,7 +352,7 @@ async fn restore(
             format!("replace the content of the volume {what} on {}", member.node)
         };
         confirm(globals, &question).await?;
-        let is_unused = async { check_unused(&client.apps().await?, &users) };
+        let is_unused = async { check_unused(&client.apps().await?, &blocking) };
         member.replace((volume.name.as_str(), volume.driver), &content, is_unused).await?;
         record_member(globals, &connection, &member.node, &uses).await?;
         let VolumeReport { name, driver, node, .. } = volume;
