@@ -5,16 +5,20 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
 use crate::core::problems::Subsystem;
 use crate::handle::Command;
+use crate::services::file_work::FileWork;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often an engine is looked for, until there is one.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often a disk is checked that the agent's sandbox hides, as below `/home`. Each check costs a process.
+const HIDDEN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Younger layers may be on their way to or from another machine.
 const TRANSFER_TIME: Duration = Duration::from_secs(10 * 60);
@@ -52,15 +56,18 @@ impl Fill {
 /// The free bytes and the size of the disk with `path`. None if this user cannot see it.
 pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
     let path = path.to_owned();
-    let disk = spawn_blocking(move || rustix::fs::statvfs(path.as_path())).await.ok()?.ok()?;
+    spawn_blocking(move || read_space(&path)).await.ok()?
+}
+
+pub(crate) fn read_space(path: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path).ok()?;
     // Some file systems do not count their files.
     let has_no_files_left = disk.f_files > 0 && disk.f_favail < FREE_FILES_MIN;
     let free = if has_no_files_left { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
     (disk.f_blocks > 0).then(|| (free, disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-async fn measure(path: Option<&Path>, before: Fill) -> Fill {
-    let Some(path) = path else { return Fill::Roomy };
+async fn measure(path: &Path, before: Fill) -> Fill {
     space(path).await.map_or(Fill::Roomy, |space| Fill::of(space, before))
 }
 
@@ -81,15 +88,23 @@ pub(crate) async fn run(agent: AgentContext, home: PathBuf) {
 
 async fn watch(agent: &AgentContext, home: &Path, docker_root: &OnceLock<PathBuf>) {
     let (mut own, mut docker) = (Fill::Roomy, Fill::Roomy);
+    let (mut hidden, mut next_look) = (None, Instant::now());
     loop {
-        match measure(Some(home), own).await {
+        match measure(home, own).await {
             Fill::Roomy => {}
             Fill::NearlyFull => agent.images().free_layers(&[], TRANSFER_TIME),
             Fill::Full => agent.images().free_layers(&[], CHECK_INTERVAL),
         }
         let before = (own, docker);
-        own = measure(Some(home), own).await;
-        docker = measure(docker_root.get().map(PathBuf::as_path), docker).await;
+        own = measure(home, own).await;
+        if let Some(root) = docker_root.get() {
+            let seen = space(root).await;
+            if seen.is_none() && Instant::now() >= next_look {
+                next_look = Instant::now() + HIDDEN_INTERVAL;
+                hidden = FileWork::Space(root.clone()).run().await.unwrap_or(hidden);
+            }
+            docker = seen.or(hidden).map_or(Fill::Roomy, |space| Fill::of(space, docker));
+        }
         if (own, docker) != before {
             let place = if own >= docker { "raptor's home" } else { "Docker's data" };
             for (subsystem, is_so) in [

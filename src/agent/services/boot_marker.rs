@@ -14,22 +14,43 @@ use raptor_model::service::{RestartCondition, Runtime};
 use raptor_runtime::BOOT_MARKER;
 use rustix::process::geteuid;
 
+use crate::exec::is_systemd_unit;
+use crate::services::file_work::FileWork;
+
 /// The option of `docker create` that makes a container wait at a boot. None if it needs not wait, or if
 /// the file cannot be made.
-pub(super) fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
+pub(super) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
     let waits = (is_job || !service.depends_on.is_empty())
         && service.runtime != Runtime::Process
         && service.restart.condition != RestartCondition::Never;
-    let source = waits.then(create)??;
+    if !waits {
+        return None;
+    }
+    let source = ensure().await?;
     Some(format!("--mount=type=bind,source={},target={BOOT_MARKER},readonly", source.display()))
+}
+
+/// In its sandbox the agent sees `/run`, but cannot write there.
+pub(super) async fn ensure() -> Option<PathBuf> {
+    if !is_systemd_unit() || path_in(Path::new("/run")).exists() {
+        return create();
+    }
+    FileWork::CreateBootMarker.run().await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "a container may not wait for its dependencies at a boot");
+        None
+    })
+}
+
+fn path_in(folder: &Path) -> PathBuf {
+    folder.join(format!("raptor-boot-{}", geteuid().as_raw()))
 }
 
 /// All members of a user share the file. `/run` comes first, because other users cannot write there.
 pub(super) fn create() -> Option<PathBuf> {
     let user = geteuid().as_raw();
     let in_memory = ["/run", "/dev/shm"].into_iter().map(Path::new).filter(|it| is_tmpfs(it));
-    in_memory.map(|folder| folder.join(format!("raptor-boot-{user}"))).find(|path| {
+    in_memory.map(path_in).find(|path| {
         // It is there already for all tasks but the first.
         let _ = OpenOptions::new().write(true).create_new(true).open(path);
         fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == user)

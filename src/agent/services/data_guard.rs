@@ -3,6 +3,7 @@
 //! The member notes each volume and written path once it has existed for an app. A note is an empty file
 //! called `HASH.APP.CREATED`: it appears in one step, and counts for no later app of the same name.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,6 +19,7 @@ use raptor_planner::services::volumes::{name_unnamed_volumes, project_volume, re
 use raptor_runtime::TaskRuntime;
 use raptor_sys::files::{FileError, create_folder, open_or_create, sync_folder};
 
+use crate::services::file_work::FileWork;
 use crate::services::runtime_watch::explain;
 
 /// As Docker creates a missing path.
@@ -70,9 +72,10 @@ impl DataGuard {
                 ));
             }
         }
+        let mut absent = missing_paths(spec).await?;
         for mount in &spec.service.mounts {
             if let MountSource::HostPath { path } = &mount.source
-                && !exists(Path::new(path)).await
+                && absent.remove(path)
             {
                 self.create_path(record, spec, mount, path).await?;
             }
@@ -97,20 +100,7 @@ impl DataGuard {
         if !is_new || mount.options.iter().any(|option| option == "nocreate") {
             return Err(format!("{path} does not exist on its member: mount or create it there"));
         }
-        let folder = PathBuf::from(path);
-        blocking(move || {
-            let missing: Vec<&Path> =
-                folder.ancestors().take_while(|path| !path.exists()).collect();
-            fs::create_dir_all(&folder).map_err(FileError::new("create", &folder))?;
-            for path in missing {
-                let opened = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
-                opened.map_err(FileError::new("create", path))?;
-                // The note must not survive a power failure that the folder does not.
-                sync_folder(path.parent().unwrap_or(path))?;
-            }
-            Ok(())
-        })
-        .await?;
+        FileWork::CreatePath(path.into()).run::<()>().await?;
         self.note(path, spec.id.app(), record).await
     }
 
@@ -205,12 +195,44 @@ fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
     spec.service.mounts.iter().filter_map(volume).collect()
 }
 
-/// What the agent may not look at counts as there: the engine may have more rights.
+/// What the agent sees is there. Its sandbox may hide the rest.
+async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
+    let mut unseen = BTreeSet::new();
+    for mount in &spec.service.mounts {
+        if let MountSource::HostPath { path } = &mount.source
+            && tokio::fs::metadata(path).await.is_err()
+        {
+            unseen.insert(path.clone());
+        }
+    }
+    if unseen.is_empty() { Ok(unseen) } else { FileWork::FindMissing(unseen).run().await }
+}
+
+/// What this user may not look at counts as there: the engine may have more rights.
+pub(super) fn missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
+    paths.retain(|path| {
+        fs::metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    });
+    paths
+}
+
+pub(super) fn create_as_docker(folder: &Path) -> Result<(), FileError> {
+    let new: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();
+    fs::create_dir_all(folder).map_err(FileError::new("create", folder))?;
+    for path in new {
+        let opened = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
+        opened.map_err(FileError::new("create", path))?;
+        // The note must not survive a power failure that the folder does not.
+        sync_folder(path.parent().unwrap_or(path))?;
+    }
+    Ok(())
+}
+
 async fn exists(path: &Path) -> bool {
     !tokio::fs::metadata(path).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-pub(super) async fn blocking<T: Send + 'static>(
+async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
 ) -> Result<T, String> {
     let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;

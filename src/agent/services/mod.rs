@@ -9,6 +9,7 @@ mod boot_marker;
 mod coordinator;
 pub(crate) mod data_guard;
 mod data_records;
+pub(crate) mod file_work;
 mod foreign_containers;
 mod gateway;
 mod handle;
@@ -63,6 +64,7 @@ use crate::services::service_names::ServiceNames;
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
+pub use file_work::serve_file_work;
 pub(crate) use gateway::start_gateway;
 pub use handle::AppsHandle;
 pub use logs::{LogEvent, MergedLogs};

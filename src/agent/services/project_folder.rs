@@ -17,15 +17,17 @@ use raptor_model::manifest::{
     COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_plain, is_within,
     location, project_paths, subtree,
 };
-use raptor_model::service::MountSource;
+use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppSpec, TaskSpec};
 use raptor_runtime::NamedLocks;
+use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use crate::services::file_work::FileWork;
 use crate::services::handle::AppsHandle;
 use crate::services::project_merge::{Changes, Merge, changes, set_attributes};
 
@@ -41,6 +43,7 @@ const STATE_FILE: &str = "applied.json";
 
 #[derive(Clone)]
 pub(super) struct ProjectFolders {
+    home: PathBuf,
     store: ArtefactStore,
     /// Has `APP/DIGEST/content`.
     copies: PathBuf,
@@ -48,7 +51,7 @@ pub(super) struct ProjectFolders {
     locks: Arc<NamedLocks>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct TaskFiles {
     /// By the target of their mount.
     pub(super) sources: BTreeMap<String, PathBuf>,
@@ -68,6 +71,7 @@ struct Applied {
 impl ProjectFolders {
     pub(super) fn new(home: &Home) -> Self {
         Self {
+            home: home.root().to_owned(),
             store: ArtefactStore::of_projects(home),
             copies: home.services_folder().join("files"),
             volumes: home.volumes_folder(),
@@ -139,15 +143,33 @@ impl ProjectFolders {
         self.locks.lock(app).await
     }
 
-    /// Puts the files of a task in place. Blocks, and needs [`Self::lock`]. The error is for people.
-    pub(super) fn apply(
+    /// Puts the files of a task in place. Needs [`Self::lock`]. The error is for people.
+    pub(super) async fn put_in_place(
         &self,
         spec: &TaskSpec,
+        manifest: Manifest,
+        record: AppRecord,
+    ) -> Result<TaskFiles, String> {
+        let (app, mounts) = (spec.id.app().to_owned(), spec.service.mounts.clone());
+        let writes = project_paths(&spec.service).any(|mount| mount.is_written)
+            || mounts
+                .iter()
+                .filter_map(|mount| copy_name(&mount.source))
+                .any(|name| !self.copies.join(&app).join(name).exists());
+        let (home, record) = (self.home.clone(), Box::new(record));
+        FileWork::Apply { home, app, mounts, manifest, record }.run_with_rights(writes).await
+    }
+
+    /// Blocks. Each folder is locked, because the process of an earlier agent may not have ended yet.
+    pub(super) fn apply(
+        &self,
+        app: &str,
+        mounts: &[Mount],
         manifest: &Manifest,
         record: &AppRecord,
     ) -> Result<TaskFiles, String> {
-        let (app, mut files) = (spec.id.app(), TaskFiles::default());
-        for mount in &spec.service.mounts {
+        let mut files = TaskFiles::default();
+        for mount in mounts {
             let source =
                 if let MountSource::Project { path, digest, is_written: true } = &mount.source {
                     let mount =
@@ -177,6 +199,7 @@ impl ProjectFolders {
         }
         let folder = self.copies.join(app);
         let (new, place) = (folder.join(".new"), folder.join(name));
+        let _alone = wait_for_folder(&folder).map_err(io::Error::other)?;
         if place.exists() {
             return Ok(place.join(COPY_ROOT));
         }
@@ -213,7 +236,7 @@ impl ProjectFolders {
         if !is_plain(&top) {
             return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
         }
-        create_folder(&root).map_err(io::Error::other)?;
+        let _alone = wait_for_folder(&root).map_err(io::Error::other)?;
         let merge = Merge::new(&root, manifest, &self.store);
         let mut applied = Applied::read(&root)?;
         let is_interrupted = !applied.pending.is_empty();
@@ -263,9 +286,10 @@ impl ProjectFolders {
                     });
                     let Some(kept) = kept else { continue };
                     let folder = entry.path();
-                    if let Ok(Err(error)) =
-                        spawn_blocking(move || remove_copies(&folder, &kept)).await
-                    {
+                    let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
+                    let has_unused = found.any(|copy| !is_kept(&copy, &kept));
+                    let work = FileWork::RemoveCopies { folder, kept };
+                    if let Err(error) = work.run_with_rights::<()>(has_unused).await {
                         tracing::warn!(%app, %error, "unused copies of an app's files stay");
                     }
                     drop(guard);
@@ -367,12 +391,17 @@ fn needed_copies(apps: &AppsHandle) -> Option<BTreeMap<String, Option<BTreeSet<S
     (own.version > 0).then_some(needed)
 }
 
-fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
+fn is_kept(copy: &fs::DirEntry, kept: &BTreeSet<String>) -> bool {
+    copy.file_name().to_str().is_some_and(|name| kept.contains(name))
+}
+
+pub(super) fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
+    let _alone = wait_for_folder(folder).map_err(io::Error::other)?;
     let old = folder.join(".old");
     // An agent that died may have left one.
     let _ = fs::remove_dir_all(&old);
     for entry in fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()? {
-        if !entry.file_name().to_str().is_some_and(|name| kept.contains(name)) {
+        if !is_kept(&entry, kept) {
             // Half a copy must not have the name of a whole one.
             fs::rename(entry.path(), &old)?;
             fs::remove_dir_all(&old)?;

@@ -28,7 +28,7 @@ use crate::services::logs::PreviousLogs;
 use crate::services::project_folder::TaskFiles;
 use crate::services::runtime_watch::{RuntimeWatch, explain};
 use crate::services::takeover::Takeovers;
-use crate::services::task_spec::TaskPreparer;
+use crate::services::task_spec::{TaskPreparer, protect_secrets};
 
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -93,7 +93,7 @@ impl TaskRunner {
             // The runtime has nothing of it, and may be missing. So a stop does not ask it.
             Err(StepAbort::Failed(reason)) => drop(self.show_failure(reason).await),
         }
-        self.context.preparer.forget(&self.id);
+        self.context.preparer.forget(&self.id).await;
     }
 
     /// Stands in for a task that was ordered before the runtime had listed its tasks even once. The
@@ -113,7 +113,7 @@ impl TaskRunner {
         if self.unless_stopped(self.supervise(&[])).await.is_err() {
             self.remove().await;
         }
-        self.context.preparer.forget(&self.id);
+        self.context.preparer.forget(&self.id).await;
     }
 
     /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
@@ -128,6 +128,7 @@ impl TaskRunner {
         let joined = tokio::task::spawn_blocking(move || preparer.prepare(&task, &app)).await;
         let outcome = joined.unwrap_or_else(|error| Err(error.to_string()));
         let mut spec = outcome.map_err(StepAbort::Failed)?;
+        protect_secrets(&spec).await.map_err(StepAbort::Failed)?;
         // A job runs again only if its file asks for that after a failure.
         if self.task.borrow().is_job
             && spec.service.restart.condition != RestartCondition::OnFailure
@@ -150,13 +151,10 @@ impl TaskRunner {
         if spec.service.mounts.is_empty() {
             return Ok(());
         }
-        let projects = self.context.preparer.projects.clone();
+        let projects = &self.context.preparer.projects;
         self.update(|task| "puts its files in place".clone_into(&mut task.stage));
         let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
-        let (task, record) = (spec.clone(), self.record());
-        let applied =
-            tokio::task::spawn_blocking(move || projects.apply(&task, &manifest, &record));
-        let files = applied.await.unwrap_or_else(|error| Err(error.to_string()));
+        let files = projects.put_in_place(spec, manifest, self.record()).await;
         let TaskFiles { sources, notices } = files.map_err(StepAbort::Failed)?;
         spec.carried = sources;
         self.update(|task| (task.stage, task.notices) = (String::new(), notices));
@@ -193,7 +191,7 @@ impl TaskRunner {
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         let is_job = self.task.borrow().is_job;
-        if let Some(option) = boot_marker::option(spec, is_job) {
+        if let Some(option) = boot_marker::option(spec, is_job).await {
             let mut marked = spec.clone();
             marked.service.engine_options.push(option);
             match self.watch.runtime.create(&marked).await {
@@ -209,7 +207,7 @@ impl TaskRunner {
     async fn resume(&self) {
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
-            boot_marker::create();
+            boot_marker::ensure().await;
             let resumed = self.watch.runtime.resume(&self.id).await;
             self.watch.status(&self.id).await;
             let error = resumed.err().map(|error| explain(&error));

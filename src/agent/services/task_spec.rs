@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use raptor_api::error::chain;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
-use raptor_sys::files::create_folder;
+use raptor_runtime::process::TaskFolder;
+use raptor_sys::files::{FileError, create_folder};
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
+use crate::services::file_work::FileWork;
 use crate::services::known_task::KnownTask;
 use crate::services::project_folder::ProjectFolders;
 
@@ -48,10 +50,16 @@ impl TaskPreparer {
         })
     }
 
-    pub(super) fn forget(&self, id: &TaskId) {
+    pub(super) async fn forget(&self, id: &TaskId) {
         for folder in [self.secrets_folder(id), self.logins_folder(id)] {
             // Most tasks have none.
             let _ = fs::remove_dir_all(folder);
+        }
+        let remains = TaskFolder::of(&self.folder.join("tasks"), id).remains();
+        if remains.exists()
+            && let Err(error) = FileWork::RemoveFolder(remains).run::<bool>().await
+        {
+            tracing::warn!(task = %id, %error, "files of a removed task stay");
         }
     }
 
@@ -85,7 +93,6 @@ impl TaskPreparer {
         }
         let folder = self.secrets_folder(id);
         self.new_folder(&folder)?;
-        let (user, group) = user_of(service);
         for (name, mount) in service.secret_files() {
             let mut content = self.secret(&mount.secret)?.into_bytes();
             if mount.is_base64 {
@@ -94,19 +101,7 @@ impl TaskPreparer {
                     decoded.map_err(|_| format!("secret {}: it is not Base64", mount.secret))?;
             }
             let path = folder.join(&name);
-            let written = is_plain(Path::new(&name))
-                .and_then(|()| fs::write(&path, content))
-                .and_then(|()| {
-                    let mode = match chown(&path, mount.uid.or(user), mount.gid.or(group)) {
-                        Ok(()) => mount.mode,
-                        // Only root can give files away. The folder keeps the machine's other users out.
-                        Err(_) if matches!(service.runtime, Runtime::Docker { .. }) => {
-                            mount.mode | 0o444
-                        }
-                        Err(_) => mount.mode | 0o400,
-                    };
-                    fs::set_permissions(&path, Permissions::from_mode(mode))
-                });
+            let written = is_plain(Path::new(&name)).and_then(|()| fs::write(&path, content));
             written.map_err(|error| format!("secret {}: {error}", mount.secret))?;
         }
         Ok(Some(folder))
@@ -140,6 +135,40 @@ impl TaskPreparer {
         }
         Ok(())
     }
+}
+
+/// Gives the secrets of a prepared task their owners and modes. The error is for people.
+pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), String> {
+    let Some(folder) = spec.secrets.clone() else { return Ok(()) };
+    let (user, group) = user_of(&spec.service);
+    let needs_rights = spec.service.secrets.iter().any(|mount| {
+        let owners = [mount.uid.or(user), mount.gid.or(group)];
+        mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
+    });
+    let service = Box::new(spec.service.clone());
+    FileWork::GiveSecrets { folder, service }.run_with_rights(needs_rights).await
+}
+
+pub(super) fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {
+    let (user, group) = user_of(service);
+    for (name, mount) in service.secret_files() {
+        let path = folder.join(name);
+        let found = fs::metadata(&path).map_err(FileError::new("read", &path))?;
+        // The sandbox refuses even a call that changes nothing.
+        let uid = mount.uid.or(user).filter(|uid| *uid != found.uid());
+        let gid = mount.gid.or(group).filter(|gid| *gid != found.gid());
+        let mode = if uid.or(gid).is_none() || chown(&path, uid, gid).is_ok() {
+            mount.mode
+        } else if matches!(service.runtime, Runtime::Docker { .. }) {
+            // Only root can give files away. The folder keeps the machine's other users out.
+            mount.mode | 0o444
+        } else {
+            mount.mode | 0o400
+        };
+        let changed = fs::set_permissions(&path, Permissions::from_mode(mode));
+        changed.map_err(FileError::new("set the mode of", &path))?;
+    }
+    Ok(())
 }
 
 /// The numbers in `--user=UID:GID`, if the service says so.

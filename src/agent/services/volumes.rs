@@ -22,7 +22,8 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use crate::services::DOCKER;
-use crate::services::data_guard::{DataGuard, blocking};
+use crate::services::data_guard::DataGuard;
+use crate::services::file_work::FileWork;
 
 const NAME_LENGTH_MAX: usize = 128;
 
@@ -107,13 +108,7 @@ impl OwnVolumes {
                 ..VolumeReport::named("", VolumeDriver::Docker)
             });
         }
-        let measure = |report: VolumeReport| VolumeReport {
-            size_bytes: size(Path::new(&report.path)),
-            ..report
-        };
-        let measured =
-            tokio::task::spawn_blocking(move || reports.into_iter().map(measure).collect());
-        measured.await.unwrap_or_default()
+        measured(reports).await
     }
 
     /// Leaves a volume that exists as it is.
@@ -157,14 +152,13 @@ impl OwnVolumes {
             return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
         }
         match driver {
-            VolumeDriver::Folder => match tokio::fs::remove_dir_all(self.folder.join(name)).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    Err(AgentError::NotFound(format!("there is no volume {name}")))
+            VolumeDriver::Folder => {
+                match FileWork::RemoveFolder(self.folder.join(name)).run().await {
+                    Ok(true) => Ok(()),
+                    Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
+                    Err(why) => Err(AgentError::Unavailable(why)),
                 }
-                removed => {
-                    removed.map_err(|error| AgentError::Unavailable(format!("{name}: {error}")))
-                }
-            },
+            }
             VolumeDriver::Docker => docker(&["volume", "rm", "--", name]).await.map(drop),
         }?;
         for note in self.guard.notes(&self.guard.key(driver, name)) {
@@ -197,8 +191,11 @@ impl OwnVolumes {
         }
         let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
         let is_swapped = match folders {
-            (Some(Content::Folder(one)), Some(Content::Folder(other))) => {
-                blocking(move || exchange(&one, &other)).await.map_err(AgentError::Unavailable)?
+            (Some(Content::Folder(old)), Some(Content::Folder(new))) => {
+                FileWork::Exchange { old, new }
+                    .run::<bool>()
+                    .await
+                    .map_err(AgentError::Unavailable)?
             }
             (_, None) => return Err(AgentError::NotFound(format!("there is no volume {with}"))),
             _ => false,
@@ -240,9 +237,31 @@ enum Content {
     Elsewhere,
 }
 
+async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
+    let folders: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
+    let has_folders = folders.iter().any(|folder| !folder.is_empty());
+    match FileWork::Sizes(folders).run_with_rights::<Vec<Option<u64>>>(has_folders).await {
+        Ok(sizes) => {
+            for (report, size) in reports.iter_mut().zip(sizes) {
+                report.size_bytes = size;
+            }
+        }
+        Err(error) => tracing::warn!(%error, "the sizes of the volumes are unknown"),
+    }
+    reports
+}
+
+/// False if there is none.
+pub(super) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
+    }
+}
+
 /// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
 /// their file system cannot do that.
-fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
+pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     let Ok(folder) = File::open(new) else { return Ok(false) };
     syncfs(&folder).map_err(|errno| FileError::new("write", new)(errno.into()))?;
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
@@ -263,7 +282,7 @@ async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerE
 }
 
 /// The bytes of all files in a folder. None if they cannot be read, or are too many to count.
-fn size(folder: &Path) -> Option<u64> {
+pub(super) fn size(folder: &Path) -> Option<u64> {
     let mut size = 0;
     for (count, entry) in walkdir::WalkDir::new(folder).into_iter().enumerate() {
         let metadata = entry.ok()?.metadata().ok()?;

@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
 use raptor_agent::bans::{self, logins};
 use raptor_agent::net::interface;
+use raptor_agent::services::serve_file_work;
 use raptor_api::request::{GetMetrics, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
 use raptor_machines::compute::{SupervisorRecord, local};
@@ -27,7 +28,7 @@ use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{AlwaysJson, Report, Text};
+use crate::cli::output::{AlwaysJson, Report, Text, print};
 use crate::cli::{agent_process, clone3_fallback};
 
 /// Longest JSON that `init` and `adopt` read, in bytes.
@@ -390,6 +391,8 @@ pub enum TaskCommand {
     Supervise(SuperviseArguments),
     /// Run a program with the environment of the task in this folder
     Exec(ExecArguments),
+    /// Work on files for an agent whose sandbox forbids that; reads and prints JSON
+    Files,
 }
 
 #[derive(Debug, Args)]
@@ -420,6 +423,11 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
             let error = process::exec(folder, argv);
             Err(CliError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))
+        }
+        TaskCommand::Files => {
+            let answer = clone3_fallback::enable().and_then(|()| serve_file_work());
+            print(&answer.map_err(|error| CliError::caused(ErrorKind::User, &error))?)?;
+            Ok(ExitStatus::DONE)
         }
     }
 }

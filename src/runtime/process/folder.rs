@@ -109,7 +109,7 @@ impl TaskFolder {
         Self { path: path.into() }
     }
 
-    pub(super) fn of(tasks: &Path, id: &TaskId) -> Self {
+    pub fn of(tasks: &Path, id: &TaskId) -> Self {
         Self::new(tasks.join(id.to_string()))
     }
 
@@ -154,8 +154,10 @@ impl TaskFolder {
             let entry = entry?;
             let name = entry.file_name();
             let name = name.to_string_lossy();
-            if name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVED_PREFIX) {
-                fs::remove_dir_all(entry.path())?;
+            if (name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVED_PREFIX))
+                && let Err(error) = fs::remove_dir_all(entry.path())
+            {
+                tracing::warn!(%error, folder = %entry.path().display(), "files of a removed task stay");
             }
         }
         Ok(())
@@ -239,15 +241,23 @@ impl TaskFolder {
         fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok()??.pid
     }
 
-    pub(super) fn remove(&self) -> Result<(), FileError> {
+    /// Where the files of a removed task stay that a sandboxed agent may not delete, as those of other users.
+    pub fn remains(&self) -> PathBuf {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        let removed = self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"));
+        self.path.with_file_name(format!("{REMOVED_PREFIX}{name}"))
+    }
+
+    pub(super) fn remove(&self) -> Result<(), FileError> {
+        let removed = self.remains();
         let _ = fs::remove_dir_all(&removed);
         match fs::rename(&self.path, &removed) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed.map_err(FileError::new("remove", &self.path))?,
         }
-        fs::remove_dir_all(&removed).map_err(FileError::new("remove", &removed))
+        match fs::remove_dir_all(&removed) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            deleted => deleted.map_err(FileError::new("remove", &removed)),
+        }
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> io::Result<T> {

@@ -1,7 +1,6 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use raptor_model::manifest::{Content, Piece, subtree_digest};
-use raptor_model::service::Mount;
 use raptor_model::{ServiceSpec, StoredSpec};
 use tempfile::TempDir;
 

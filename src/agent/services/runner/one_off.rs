@@ -48,7 +48,7 @@ impl TaskRunner {
             () = work => {}
             () = client => {}
         }
-        self.context.preparer.forget(&self.id);
+        self.context.preparer.forget(&self.id).await;
     }
 
     /// Creates the task, and returns when it must be removed.

@@ -1,5 +1,7 @@
 //! The agent as a unit of a real systemd. The agent is sandboxed, but users' programs are not.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::time::Duration;
 
 use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, names, wait_for_agreement};
@@ -62,6 +64,64 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
     site.sandbox.raptor(["exec", "--", "echo", literal]).success().stdout_contains(literal);
     let journal = host.sh("journalctl --no-pager --quiet");
     assert!(!journal.contains("no-such-secret") && !journal.contains("raptor-probe"), "{journal}");
+
+    files_of_services_are_not_limited_by_the_sandbox(&site, &host);
+}
+
+/// Its program leaves files of another user in its volume and in its working folder.
+const SHOP: &str = "services:
+  web:
+    provider:
+      type: process
+      options:
+        command: [sh, -c, 'install -d -o 77 -m 700 own/a own db/a && echo x >db/a/b; exec sleep 1000']
+    healthcheck: {test: [CMD, test, -f, db/a/b], interval: 200ms, retries: 50}
+    volumes: ['./data:data', './site:site:ro', 'db:db', '/home/ann/photos:photos', '/home/ann/new:new']
+    secrets: [{source: key, uid: '70', gid: '71', mode: 0440}]
+volumes: {db: {}}
+secrets: {key: {file: key}}
+";
+
+fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Container) {
+    let folder = site.sandbox.path().join("shop");
+    let write = |name: &str, text: &str| {
+        let path = folder.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, text).unwrap();
+        // Who cannot give it away is not root either.
+        let _ = chown(&path, Some(1234), None);
+        fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
+    };
+    for (name, text) in [("compose.yaml", SHOP), ("key", "k"), ("data/a", "1"), ("site/a", "1")] {
+        write(name, text);
+    }
+    let owner = folder.join("key").metadata().unwrap().uid();
+    host.sh("mkdir -p /home/ann/photos && echo cat >/home/ann/photos/a && chown -R 77 /home/ann");
+    let deploy = || site.sandbox.raptor(["deploy"]).arg(folder.join("compose.yaml")).success();
+    let in_task = |script: &str| {
+        host.sh(&format!("cd /var/lib/raptor/services/tasks/shop.web.*/work && {script}"))
+    };
+    deploy();
+    assert_eq!(
+        in_task("stat -L -c %u:%a data/a site/a new ../../../secrets/*/* && cat photos/a"),
+        format!("{owner}:640\n{owner}:640\n0:755\n70:440\ncat\n")
+    );
+
+    in_task("chown -R 77 data/ && chmod 700 data/");
+    write("data/a", "2");
+    deploy();
+    assert_eq!(in_task("stat -c %u data/a && cat data/a"), "77\n2");
+
+    let volumes = site.sandbox.raptor(["-o", "json", "volume", "ls"]).success().stdout_json();
+    let measured = volumes.as_array().unwrap().iter().filter(|it| it["size_bytes"].is_u64());
+    assert_eq!(measured.count(), 2, "{volumes}");
+    site.sandbox.raptor(["service", "rm", "shop", "--volumes", "--yes"]).success();
+    site.sandbox.raptor(["volume", "rm", "shop.project", "--yes"]).success();
+    wait_until(Duration::from_secs(20), "all files of the app are gone", || {
+        let left = host
+            .sh("cd /var/lib/raptor && find volumes services/files services/tasks -name '*shop*'");
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    });
 }
 
 #[test]

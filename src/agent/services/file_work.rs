@@ -1,0 +1,155 @@
+//! Work on files that the agent's sandbox forbids: giving them away, touching those of other users, and
+//! reaching beyond the agent's home. A sandboxed agent has it done by `raptor agent task files`, in a unit of
+//! its own.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_model::manifest::Manifest;
+use raptor_model::service::Mount;
+use raptor_model::{AppRecord, ServiceSpec};
+use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+
+use crate::disks;
+use crate::exec::{is_systemd_unit, process};
+use crate::services::project_folder::{ProjectFolders, remove_copies};
+use crate::services::{boot_marker, data_guard, task_spec, volumes};
+
+/// Time limits for work that grows with the data, and for the rest.
+const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+const ANSWER_LENGTH_MAX: usize = 16 << 20;
+
+/// [`Self::perform`] shows the answer to each. Errors are for people.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum FileWork {
+    Apply {
+        home: PathBuf,
+        app: String,
+        mounts: Vec<Mount>,
+        manifest: Manifest,
+        record: Box<AppRecord>,
+    },
+    RemoveCopies {
+        folder: PathBuf,
+        kept: BTreeSet<String>,
+    },
+    GiveSecrets {
+        folder: PathBuf,
+        service: Box<ServiceSpec>,
+    },
+    FindMissing(BTreeSet<String>),
+    CreatePath(PathBuf),
+    CreateBootMarker,
+    RemoveFolder(PathBuf),
+    Exchange {
+        old: PathBuf,
+        new: PathBuf,
+    },
+    Sizes(Vec<String>),
+    Space(PathBuf),
+}
+
+impl FileWork {
+    /// Like a thread, the work goes on when this future is dropped, and ends with the agent.
+    pub(crate) async fn run<T: DeserializeOwned>(self) -> Result<T, String> {
+        self.run_with_rights(true).await
+    }
+
+    /// Saves the process if the caller knows that the sandbox allows all of it.
+    pub(super) async fn run_with_rights<T: DeserializeOwned>(
+        self,
+        needs_rights: bool,
+    ) -> Result<T, String> {
+        let running = if needs_rights && is_systemd_unit() {
+            tokio::spawn(self.run_outside())
+        } else {
+            spawn_blocking(move || self.perform())
+        };
+        let value = running.await.map_err(|error| error.to_string())??;
+        serde_json::from_value(value).map_err(|error| error.to_string())
+    }
+
+    async fn run_outside(self) -> Result<Value, String> {
+        let failed =
+            |why: String| format!("cannot work on files outside the agent's sandbox: {why}");
+        let limit = match self {
+            Self::Apply { .. }
+            | Self::RemoveCopies { .. }
+            | Self::RemoveFolder(_)
+            | Self::Exchange { .. } => LONG_TIMEOUT,
+            _ => SHORT_TIMEOUT,
+        };
+        // A manifest can be large.
+        let prepared = spawn_blocking(move || -> io::Result<_> {
+            let input = process::readable(&serde_json::to_vec(&self)?)?;
+            Ok((installed_program(Path::new(OWN_PROGRAM))?.display().to_string(), input))
+        });
+        let prepared = prepared.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let (program, input) = prepared.map_err(|error| failed(error.to_string()))?;
+        let argv = [program.as_str(), "agent", "task", "files"].map(str::to_owned);
+        let ran = process::output(&argv, input, limit, ANSWER_LENGTH_MAX).await;
+        let (status, text) = ran.map_err(failed)?;
+        // systemd may add warnings.
+        let found: Option<Result<Value, String>> =
+            text.lines().find_map(|line| serde_json::from_str(line).ok());
+        found.unwrap_or_else(|| Err(failed(format!("status {status}: {}", text.trim()))))
+    }
+
+    fn perform(self) -> Result<Value, String> {
+        match self {
+            Self::Apply { home, app, mounts, manifest, record } => {
+                let projects = ProjectFolders::new(&Home::new(home));
+                answer(projects.apply(&app, &mounts, &manifest, &record)?)
+            }
+            Self::RemoveCopies { folder, kept } => outcome(remove_copies(&folder, &kept)),
+            Self::GiveSecrets { folder, service } => {
+                outcome(task_spec::give_secrets(&folder, &service))
+            }
+            Self::FindMissing(paths) => answer(data_guard::missing(paths)),
+            Self::CreatePath(path) => outcome(data_guard::create_as_docker(&path)),
+            Self::CreateBootMarker => answer(boot_marker::create()),
+            Self::RemoveFolder(folder) => outcome(volumes::remove_folder(&folder)),
+            Self::Exchange { old, new } => outcome(volumes::exchange(&old, &new)),
+            Self::Sizes(folders) => {
+                answer(folders.iter().map(|it| volumes::size(Path::new(it))).collect::<Vec<_>>())
+            }
+            Self::Space(path) => answer(disks::read_space(&path)),
+        }
+    }
+}
+
+fn answer(value: impl Serialize) -> Result<Value, String> {
+    serde_json::to_value(value).map_err(|error| error.to_string())
+}
+
+fn outcome(done: Result<impl Serialize, impl std::error::Error>) -> Result<Value, String> {
+    answer(done.map_err(|error| chain(&error))?)
+}
+
+/// Does the work that standard input names, and returns the line for standard output.
+pub fn serve_file_work() -> io::Result<String> {
+    std::thread::Builder::new().spawn(end_with_agent)?;
+    let work: FileWork = serde_json::from_reader(io::stdin().lock())?;
+    Ok(serde_json::to_string(&work.perform())? + "\n")
+}
+
+/// The next agent does not know of this process, which would change data under its tasks. All work here
+/// survives being cut off.
+fn end_with_agent() {
+    let output = io::stdout();
+    // Without flags, this waits until the pipe has no reader.
+    while poll(&mut [PollFd::new(&output, PollFlags::empty())], None) == Err(Errno::INTR) {}
+    std::process::exit(1);
+}
