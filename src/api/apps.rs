@@ -176,6 +176,9 @@ pub struct JobReport {
     pub at: Option<Timestamp>,
     /// Its five fields of cron, if the clock starts it.
     pub schedule: Option<String>,
+    /// True if it could not begin at its last scheduled time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_missed: bool,
 }
 
 /// Whether a service could run on another member.

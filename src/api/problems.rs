@@ -3,7 +3,7 @@
 use raptor_model::{JobState, Problem, ProblemKind, Severity};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 
-use crate::{AgentStatus, AppState, AppStatus, ReportedState, ServiceReport};
+use crate::{AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport};
 
 /// Problems first, then warnings. `fleet` and `apps` are none if the agent did not tell them in time.
 pub fn cluster_problems(
@@ -99,7 +99,7 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
         problems.extend(service.engine_problems.iter().map(engine));
         problems.extend(task_problems(&name, service));
         match &service.job {
-            Some(job) => problems.extend(job_problem(&name, app, service, job.state)),
+            Some(job) => problems.extend(job_problem(&name, app, service, job)),
             None => problems.extend(readiness_problem(&name, app, service)),
         }
         for why in &service.unpublished {
@@ -154,13 +154,22 @@ fn job_problem(
     name: &str,
     app: &AppStatus,
     service: &ServiceReport,
-    state: Option<JobState>,
+    job: &JobReport,
 ) -> Option<Problem> {
     let is_blamed = matches!(app.state, AppState::RollingBack | AppState::RolledBack)
         && app.error.as_ref().is_some_and(|why| why.starts_with(&format!("{}: ", service.service)));
-    let what = match state? {
-        JobState::Unknown => "the outcome of its last run is unknown",
-        JobState::Failed if !is_blamed => "its last run has failed",
+    let what = match job.state {
+        Some(JobState::Unknown) => "the outcome of its last run is unknown",
+        Some(JobState::Failed) if !is_blamed => "its last run has failed",
+        Some(JobState::Running) if job.is_missed => {
+            let message =
+                format!("{name}: a scheduled run was skipped, because the last one goes on");
+            let command = format!("service stop {name}");
+            return Some(
+                Problem::with_command(ProblemKind::Job, message, &command, "ends it").warning(),
+            );
+        }
+        _ if job.is_missed => "it could not begin at its last scheduled time",
         _ => return None,
     };
     let remedy = format!(

@@ -21,7 +21,8 @@ use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState}
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
     pub(crate) key: RouteKey,
-    pub(crate) upstream: Upstream,
+    /// It passes to the route that takes this one's place, with the connections that wait in it.
+    pub(crate) upstream: Arc<Upstream>,
     pub(crate) totals: Totals,
 }
 
@@ -294,7 +295,7 @@ mod tests {
             let host = Some((*host).to_owned()).filter(|host| !host.is_empty());
             let service = format!("{}{path}", host.as_deref().unwrap_or_default());
             let key = RouteKey { host, path: (*path).to_owned(), cluster: "x".into(), service };
-            Arc::new(ActiveRoute { key, upstream: Upstream::default(), totals: Totals::default() })
+            Arc::new(ActiveRoute { key, upstream: Arc::default(), totals: Totals::default() })
         };
         let routes = Routes::new(Protocol::Http, Clients::Anybody);
         routes.set(Protocol::Http, places.iter().map(route).collect());

@@ -26,7 +26,7 @@ use crate::control::Predecessor;
 use crate::hashing::hash;
 use crate::listener::{Connections, Listening, bind, name_port_owners};
 use crate::picker::{ActiveHashing, ActiveReplica};
-use crate::route::{ActiveRoute, Routes, Totals, Upstream};
+use crate::route::{ActiveRoute, Routes, Totals};
 use crate::table::{self, Merged, MergedSocket, PortKey, SocketKey};
 use crate::target::Target;
 use crate::tls::{self, TlsParts, WebPorts};
@@ -339,7 +339,9 @@ impl State {
             let route = |(key, backends): (&table::RouteKey, &_)| {
                 let kept = before.iter().find(|route| route.key == *key).cloned();
                 let route = kept.unwrap_or_else(|| {
-                    let (upstream, totals) = (Upstream::default(), Totals::default());
+                    let renamed = before.iter().find(|route| route.key.is_same_entrance(key));
+                    let upstream = renamed.map(|route| Arc::clone(&route.upstream));
+                    let (upstream, totals) = (upstream.unwrap_or_default(), Totals::default());
                     Arc::new(ActiveRoute { key: key.clone(), upstream, totals })
                 });
                 let hashing = socket.hashings.get(key);

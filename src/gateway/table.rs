@@ -107,6 +107,14 @@ impl RouteKey {
         self.host == other.host && self.path == other.path
     }
 
+    /// True if one takes the place of the other when an app renames a service.
+    pub(crate) fn is_same_entrance(&self, other: &Self) -> bool {
+        let app = |key: &Self| key.service.split_once('/').map(|(app, _)| app.to_owned());
+        self.is_same_place(other)
+            && self.cluster == other.cluster
+            && app(self).is_some_and(|own| Some(own) == app(other))
+    }
+
     fn is_same_service(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.service == other.service
     }
@@ -169,8 +177,20 @@ pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &Merged) -> M
     };
     let claims: Vec<Claim<'_>> =
         parts.iter().flat_map(|(owner, part)| claims(owner, part)).collect();
+    let keys = claims.iter().filter_map(|claim| {
+        Some((claim.owner, claim.socket.clone(), claim.route.as_ref()?.0.clone()))
+    });
+    let keys: BTreeSet<_> = keys.collect();
     let (held, new): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| claim.is_held(before));
-    for claim in held.into_iter().chain(new) {
+    for mut claim in held.into_iter().chain(new) {
+        // Members learn of a new revision one after the other, and disagree on the name meanwhile.
+        if let (Some((key, _)), Some(socket)) =
+            (&mut claim.route, merged.sockets.get(&claim.socket))
+            && let Some(other) = socket.routes.keys().find(|other| key.is_same_entrance(other))
+            && !keys.contains(&(claim.owner, claim.socket.clone(), other.clone()))
+        {
+            key.clone_from(other);
+        }
         claim.add_to(&mut merged, &is_here);
     }
     merged

@@ -31,9 +31,10 @@ pub struct AppRecord {
     /// The TCP ports that the tasks of each service have open. Files need not name them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, BTreeSet<u16>>,
-    /// The services of which a task has listened on a port. They are servers, however they end.
+    /// By service, the hash of a command with which it has listened on a port that the file does not name.
+    /// With that command it is a server, however it ends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub servers: BTreeMap<String, bool>,
+    pub servers: BTreeMap<String, String>,
     /// The services that have tasks which run, and none that is ready.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unready: BTreeMap<String, bool>,

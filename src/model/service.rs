@@ -268,9 +268,9 @@ impl ServiceSpec {
         self.mounts.iter().any(Mount::is_local_data)
     }
 
-    /// Whether the file itself says how or when a task must show that it is ready.
+    /// Whether the file itself says how a task must show that it is ready.
     pub fn has_healthcheck(&self) -> bool {
-        self.healthcheck != Healthcheck::default() && self.healthcheck.test != HealthTest::Disabled
+        !matches!(self.healthcheck.test, HealthTest::Default | HealthTest::Disabled)
     }
 
     /// Whether a task listens on a port of the machine itself, so that two cannot run on one machine.

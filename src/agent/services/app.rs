@@ -10,7 +10,8 @@ use raptor_api::{
 };
 use raptor_model::service::Runtime;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Fingerprint, JobState, Name, NodeId, Revision, ServiceSpec,
+    AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Revision,
+    ServiceSpec,
 };
 use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
@@ -117,6 +118,7 @@ impl KnownApp {
             moves: self.record.moves.clone(),
             is_member_missing,
             is_quiet: false,
+            awaits_engine: false,
             takeover: self.record.pending_takeover().map(|takeover| takeover.node),
             stopped: self.record.stopped.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
             job_triggers: jobs::triggers(&self.record, wall_clock()),
@@ -156,7 +158,13 @@ impl KnownApp {
         members: &KnownReports,
     ) -> AppReport {
         let spec = self.specs.get(&plan.revision);
-        let services = spec.into_iter().flat_map(|spec| &spec.services);
+        let mut services: BTreeMap<_, _> = spec.into_iter().flat_map(|it| &it.services).collect();
+        // A job goes on after a rollback or a deploy that removes it, and a person may have to stop it.
+        let is_active = |runs: &BTreeMap<_, JobRun>| runs.values().any(|run| run.state.is_active());
+        let unknown = ServiceSpec::default();
+        for (job, _) in self.record.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
+            services.entry(job).or_insert(&unknown);
+        }
         let report = |(service, spec): (&String, &ServiceSpec)| {
             self.service_report(name, service, spec, plan, members)
         };
@@ -167,7 +175,7 @@ impl KnownApp {
                 && tasks_of(name, members)
                     .all(|(.., it)| it.report.state != ReportedState::Unknown),
             is_settled: plan.is_settled,
-            services: services.map(report).collect(),
+            services: services.into_iter().map(report).collect(),
             log: Vec::new(),
             problems: Vec::new(),
         }
@@ -182,7 +190,8 @@ impl KnownApp {
         members: &KnownReports,
     ) -> ServiceReport {
         let fingerprint = self.fingerprint(&plan.revision, service);
-        let has_ports = !spec.ports.is_empty() || !spec.expose.is_empty();
+        let target = self.targets.get(&plan.revision).and_then(|services| services.get(service));
+        let has_ports = target.is_some_and(|target| target.has_ports);
         let is_ready = |task: &MemberTask| match task.condition {
             TaskState::Ready { .. } => true,
             TaskState::Ended { exit_code } => exit_code == 0 && !has_ports,
@@ -204,9 +213,8 @@ impl KnownApp {
             }
         }
         let replicas = plan.replicas.get(service).copied().unwrap_or_default();
-        let target = self.targets.get(&plan.revision).and_then(|services| services.get(service));
-        let job = self.is_job(&plan.revision, service);
-        let job = job.then(|| jobs::report(&self.record, service, spec, members));
+        let job = target.is_none_or(|target| target.job.is_some());
+        let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members));
         if let Some(job) = &job {
             let is_due = plan.waiting.iter().any(|waiting| waiting.service == service);
             let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));

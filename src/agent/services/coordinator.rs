@@ -224,20 +224,16 @@ impl Coordinator {
         for (node, member) in &seen.members {
             members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
         }
+        let hangs = |known: &KnownReport| known.report.docker_problem.as_deref() == Some(HANGS);
+        let awaits_engine =
+            term.awaits_report(now, SLOW_REPORT_TIMEOUT) || reports.values().any(hangs);
         let mut views = BTreeMap::new();
         for (name, app) in &term.known {
             let view = app.view(name, &reports, is_member_missing(app, seen));
-            views
-                .insert(name.clone(), AppView { is_quiet: term.is_quiet(now, name, seen), ..view });
+            let is_quiet = term.is_quiet(now, name, seen);
+            views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
         }
         let mut plans = plan_all(&views, &members);
-        let hangs = |known: &KnownReport| known.report.docker_problem.as_deref() == Some(HANGS);
-        if term.awaits_report(now, SLOW_REPORT_TIMEOUT) || reports.values().any(hangs) {
-            for plan in plans.values_mut() {
-                // Without a task, the attempt fails because no member can run a service.
-                plan.steps.retain(|step| !matches!(step, Step::Fail { task: None, .. }));
-            }
-        }
         let mut decisions = Decisions::default();
         let mut wait = IDLE_INTERVAL;
         for (name, plan) in &mut plans {

@@ -2,16 +2,21 @@
 //! which global services have data; and which services listen on a port.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use raptor_api::deploy::{app_path, set};
 use raptor_api::{DocumentChange, MemberTask};
 use raptor_model::service::Replicas;
 use raptor_model::{NodeId, UnnamedVolume};
 use raptor_planner::services::TaskState;
+use raptor_planner::services::desired::command_hash;
 use raptor_planner::services::volumes::data_keys;
 use serde_json::json;
 
 use crate::services::app::{KnownApp, KnownReports};
+
+/// A task that listens at this age is a server. A job may start one for a moment, to fill a database.
+const SERVER_AGE: Duration = Duration::from_secs(10);
 
 pub(super) fn changed_data(
     app: &str,
@@ -23,13 +28,27 @@ pub(super) fn changed_data(
         let own = member.report.tasks.iter().filter(|task| task.report.id.app() == app);
         tasks.extend(own.map(|task| (*node, task)));
     }
-    let listening =
-        tasks.iter().filter(|(_, task)| task.is_listening && !task.report.id.is_one_off());
-    let mut servers: BTreeSet<&str> = listening.map(|(_, task)| task.report.id.service()).collect();
-    servers.retain(|service| !known.record.servers.contains_key(*service));
-    let servers =
-        servers.iter().map(|service| set(app, &["servers", service], json!(true))).collect();
-    [unnamed_changes(app, known, &tasks), global_changes(app, known, &tasks), servers].concat()
+    let changes = [unnamed_changes, global_changes, server_changes];
+    changes.into_iter().flat_map(|changes| changes(app, known, &tasks)).collect()
+}
+
+fn server_changes(
+    app: &str,
+    known: &KnownApp,
+    tasks: &[(NodeId, &MemberTask)],
+) -> Vec<DocumentChange> {
+    // One revision only: the tasks of two would take turns in the record.
+    let revision = known.record.last_good.as_ref().unwrap_or(known.record.desired.revision());
+    let Some(spec) = known.specs.get(revision) else { return Vec::new() };
+    let mut servers = BTreeMap::new();
+    for (_, task) in tasks.iter().filter(|(_, task)| task.is_listening) {
+        let name = task.report.id.service();
+        if task.age >= SERVER_AGE && task.fingerprint == known.fingerprint(revision, name) {
+            servers.extend(spec.services.get(name).and_then(command_hash).map(|hash| (name, hash)));
+        }
+    }
+    servers.retain(|name, hash| known.record.servers.get(*name) != Some(hash));
+    servers.iter().map(|(name, hash)| set(app, &["servers", name], json!(hash))).collect()
 }
 
 fn unnamed_changes(

@@ -9,6 +9,7 @@ use raptor_model::{AppRecord, JobState, JobTrigger, ServiceSpec, Timestamp};
 use raptor_planner::services::desired::command_hash;
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
 use crate::services::app::{KnownApp, KnownReports};
@@ -67,8 +68,8 @@ pub(super) fn changes(
 /// The last run of a job. Of several replicas, the one that needs most attention speaks for all.
 pub(super) fn report(
     record: &AppRecord,
-    service: &str,
-    spec: &ServiceSpec,
+    (service, spec): (&str, &ServiceSpec),
+    plan: &ServicePlan,
     members: &KnownReports,
 ) -> JobReport {
     let runs = record.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
@@ -78,7 +79,15 @@ pub(super) fn report(
     });
     let last =
         states.max_by_key(|(at, state)| (*at, state.is_active(), *state != JobState::Succeeded));
+    let is_missed = record.job_triggers.get(service).is_some_and(|trigger| {
+        trigger.is_scheduled
+            && trigger.revision == plan.revision
+            && wall_clock().since(trigger.at) >= SCHEDULE_WINDOW
+            && last.is_none_or(|(at, _)| at != Some(trigger.at))
+            && !record.stopped.contains_key(service)
+    });
     JobReport {
+        is_missed,
         state: last.map(|(_, state)| state),
         at: last.and_then(|(at, _)| at),
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),

@@ -61,6 +61,8 @@ pub(super) struct KnownTask {
     pub(super) drain_table: Option<u64>,
     pub(super) is_stopping: bool,
     pub(super) must_resume: bool,
+    /// Whether it has worked since it was last started. One that has not is replaced instead of resumed.
+    pub(super) may_resume: bool,
 
     // How far its runner is.
     pub(super) is_starting: bool,
@@ -109,6 +111,7 @@ impl KnownTask {
             drain_table: None,
             is_stopping: false,
             must_resume: false,
+            may_resume: false,
             is_starting: true,
             stage: String::new(),
             start_error: None,
@@ -133,6 +136,7 @@ impl KnownTask {
         let mut task = Self::new(now, status.id.clone(), runtime, revision, fingerprint);
         task.is_starting = status.phase == TaskPhase::Starting;
         task.hosts = Some(BTreeMap::new());
+        task.may_resume = true;
         task.observe(now, status);
         task
     }
@@ -187,6 +191,7 @@ impl KnownTask {
         }
         self.is_ready = is_ready;
         self.was_ready |= is_ready;
+        self.may_resume |= is_ready && now.since(self.since) >= RECOVERY_TIME;
         // What an earlier agent saw is forgotten.
         if is_ready && (restarts.is_none() || now.since(self.since) >= RECOVERY_TIME) {
             self.restarts_when_ready = status.restarts;
@@ -278,7 +283,7 @@ impl KnownTask {
         if let Some(TaskPhase::Exited { exit }) = phase {
             return if self.has_ended_for_good(exit) {
                 TaskState::Ended { exit_code: exit.code.unwrap_or(EXIT_UNKNOWN) }
-            } else if self.runtime == RuntimeKind::Docker && self.start_error.is_none() {
+            } else if self.runtime == RuntimeKind::Docker && self.may_resume {
                 // The same container goes on, with the files that it has outside of volumes.
                 TaskState::Held
             } else {
@@ -308,7 +313,8 @@ impl KnownTask {
             && self.service().is_some_and(|it| it.restart.condition != RestartCondition::Never);
         match self.comes_back {
             RestartCondition::Never => {
-                exit.code.is_some() || !has_attempts || self.runtime == RuntimeKind::Process
+                let is_shutdown = exit.code.is_none_or(|code| code == 0 && exit.reason.is_some());
+                !is_shutdown || !has_attempts || self.runtime == RuntimeKind::Process
             }
             RestartCondition::Unset | RestartCondition::OnFailure => {
                 exit.code == Some(0) && exit.reason.is_none()
@@ -381,14 +387,11 @@ impl KnownTask {
         let test =
             self.service().map(|service| service.healthcheck.test.clone()).unwrap_or_default();
         match test {
-            HealthTest::Default | HealthTest::Disabled if ports.is_empty() => {
-                "is not ready yet".to_owned()
-            }
             // The image may have a check.
-            HealthTest::Default if self.runtime == RuntimeKind::Docker => {
+            HealthTest::Default if !ports.is_empty() && self.runtime == RuntimeKind::Docker => {
                 format!("its health check or port {ports} does not answer")
             }
-            HealthTest::Default | HealthTest::Disabled => {
+            HealthTest::Default | HealthTest::Disabled if !ports.is_empty() => {
                 format!("port {ports} does not accept connections")
             }
             _ if self.unready_for < FIRST_CHECK_TIME => "starts".to_owned(),
@@ -607,8 +610,8 @@ mod tests {
         task.observe(now, status(0, TaskPhase::Exited { exit }));
         assert_eq!(task.state(now), TaskState::Ended { exit_code: 128 });
         task.comes_back = RestartCondition::OnFailure;
-        assert_eq!(task.state(now), TaskState::Held);
-        task.start_error = Some("no such file".to_owned());
         assert!(matches!(task.state(now), TaskState::Unready { has_failed: true, .. }));
+        task.may_resume = true;
+        assert_eq!(task.state(now), TaskState::Held);
     }
 }

@@ -211,7 +211,9 @@ impl TaskRunner {
             let resumed = self.watch.runtime.resume(&self.id).await;
             self.watch.status(&self.id).await;
             let error = resumed.err().map(|error| explain(&error));
-            self.update(|task| (task.must_resume, task.start_error) = (false, error));
+            self.update(|task| {
+                (task.must_resume, task.may_resume, task.start_error) = (false, false, error);
+            });
         }
     }
 

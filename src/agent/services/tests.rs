@@ -8,7 +8,8 @@ use raptor_api::{LogsRequest, TaskAction};
 use raptor_model::gateway::BackendAddress;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{
-    HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort, Replicas, Runtime,
+    HealthTest, HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort,
+    Replicas, Runtime,
 };
 use raptor_model::{EventKind, HashKey, ServiceSpec};
 use tokio::sync::oneshot;
@@ -266,7 +267,9 @@ async fn update_fails_in_time_although_the_engine_has_died() {
     cluster.deploy("shop", db("one"));
     pass(1).await;
     let owner = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
-    cluster.deploy("shop", db("deaf"));
+    let mut checked = db("deaf");
+    checked.healthcheck.test = HealthTest::Shell("false".to_owned());
+    cluster.deploy("shop", checked);
     pass(10).await;
     owner.docker.set_down(true);
     pass(100).await;

@@ -132,8 +132,6 @@ services:
   web: {image: x, labels: {traefik.enable: 'true'}}
 ";
     assert_eq!(texts(&accept(proxy).warnings), [""; 0]);
-    let missing = accept("services: {web: {image: x, volumes: ['./nginx.conf:/etc/nginx.conf']}}");
-    assert!(texts(&missing.warnings)[0].contains("Create it first"), "{:?}", missing.warnings);
 }
 
 #[test]

@@ -69,7 +69,7 @@ pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> 
         return Some(JobKind::Scheduled);
     }
     let has_ended = app.job_commands.get(name)?.contains(&command_hash(service)?);
-    has_ended.then_some(JobKind::Observed)
+    (has_ended && !has_listened(app, name, service)).then_some(JobKind::Observed)
 }
 
 /// Identifies what a service does across its images. None for one that has ports or is always restarted,
@@ -77,6 +77,10 @@ pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> 
 pub fn command_hash(service: &ServiceSpec) -> Option<String> {
     let is_server = has_ports(service) || service.restart.condition == RestartCondition::Always;
     (!is_server).then(|| digest(&json!([service.entrypoint, service.command])))
+}
+
+fn has_listened(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
+    app.servers.get(name).is_some_and(|hash| command_hash(service).as_ref() == Some(hash))
 }
 
 fn has_ports(service: &ServiceSpec) -> bool {
@@ -125,7 +129,7 @@ pub fn targets(
             replicas: replicas(app, name, service),
             is_global: service.replicas == Replicas::Global,
             needs_docker: matches!(service.runtime, Runtime::Docker { .. }),
-            has_ports: has_ports(service),
+            has_ports: has_ports(service) || has_listened(app, name, service),
             placement: service.placement.clone(),
             reserved_memory_bytes: service.reserved_memory_bytes,
             fingerprint: fingerprint(app, spec, name, secret_version),
@@ -146,7 +150,7 @@ pub fn targets(
             is_moved: app.moved.contains_key(name),
             job: job_kind(app, spec, name),
             // A server whose ports the file does not name also ends with status 0 when somebody stops it.
-            command_hash: command_hash(service).filter(|_| !app.servers.contains_key(name)),
+            command_hash: command_hash(service).filter(|_| !has_listened(app, name, service)),
         };
         (name.clone(), target)
     };

@@ -4,12 +4,13 @@
 //! asks.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use raptor_api::deploy::{self, DeployResult, app_path};
 use raptor_api::jobs::trigger;
 use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
-use raptor_model::{AppRecord, Attempt, Deploy, EventKind, Progress, Revision, Timestamp};
+use raptor_model::{
+    AppRecord, Attempt, Deploy, EventKind, JobState, Progress, Revision, Timestamp,
+};
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -35,6 +36,7 @@ pub struct ServiceWrite {
     event: AuditEvent,
     /// The run of a job that it asks for.
     trigger: Option<Timestamp>,
+    dropped_job: Option<ServiceReport>,
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
 
@@ -60,6 +62,11 @@ impl ServiceWrite {
             request,
             event: AuditEvent::new(EventKind::Deploy, &app.app, &format!("{past} {name}{rest}")),
             trigger: None,
+            dropped_job: service
+                .job
+                .is_some()
+                .then(|| service.clone())
+                .filter(|it| it.replicas == 0),
             is_done: Box::new(is_done),
         }
     }
@@ -76,19 +83,34 @@ impl ServiceWrite {
     ) -> Result<ServiceChanged, CliError> {
         let name = format!("{}/{}", self.app, self.service);
         self.write(client).await?;
-        let mut note = String::new();
-        let timeout = if self.trigger.is_some() { Duration::MAX } else { CHANGE_TIMEOUT };
-        let waiting = wait_until(client, interrupt, timeout, |apps| {
-            let app = apps.iter().find(|app| app.app == self.app);
-            let now =
-                app.and_then(|app| app.services.iter().find(|now| now.service == self.service));
-            let Some(now) = now else {
-                return Some(Err(CliError::user(format!("{name} was removed meanwhile"))));
-            };
-            note.clone_from(&now.note);
-            (self.is_done)(now).then(|| Ok(now.clone()))
-        });
-        match waiting.await? {
+        let mut last: Option<ServiceReport> = None;
+        let waited = loop {
+            let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
+                let app = apps.iter().find(|app| app.app == self.app);
+                let now =
+                    app.and_then(|app| app.services.iter().find(|now| now.service == self.service));
+                let Some(now) = now else {
+                    // A job that the app has dropped is listed only while it runs.
+                    let ended = self.dropped_job.clone().filter(|_| app.is_some());
+                    return Some(
+                        ended
+                            .ok_or_else(|| CliError::user(format!("{name} was removed meanwhile"))),
+                    );
+                };
+                last = Some(now.clone());
+                (self.is_done)(now).then(|| Ok(now.clone()))
+            });
+            let waited = waiting.await?;
+            // A job may run for hours.
+            let job = last.as_ref().and_then(|service| service.job.as_ref());
+            let runs = job
+                .is_some_and(|job| job.at == self.trigger && job.state == Some(JobState::Running));
+            if !(runs && matches!(waited, Waited::TimedOut)) {
+                break waited;
+            }
+        };
+        let note = last.map(|service| service.note).unwrap_or_default();
+        match waited {
             Waited::Done(service) => {
                 let service = service?;
                 match self.trigger.and_then(|at| jobs::outcome(&service, at)) {
@@ -116,6 +138,11 @@ fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
             jobs::outcome(now, at).is_some()
         });
     write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
+    // The person has decided not to wait for a member that may still run it.
+    if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
+        let path = app_path(&app.app, &["job_runs", &service.service]);
+        write.request.changes.push(DocumentChange::Unset { path });
+    }
     ServiceWrite { trigger: Some(at), ..write }
 }
 

@@ -44,11 +44,7 @@ pub(super) fn find(
     {
         let found = match target.job {
             Some(JobKind::Scheduled) => None,
-            Some(_) => jobs::failure(view, members, name).or_else(|| {
-                let task =
-                    view.current_tasks(name).find(|task| task.restarts >= FIRST_RESTARTS_MAX)?;
-                Some((format!("{}, {} times", task.problem, task.restarts), Some(task)))
-            }),
+            Some(_) => jobs::failure(view, members, name),
             // What the last good revision runs, too, shows nothing about this one.
             None if !view.is_changed(name) => None,
             None => view
@@ -61,7 +57,7 @@ pub(super) fn find(
             return Some(fail(name, why, task));
         }
     }
-    if is_held_back {
+    if is_held_back || view.awaits_engine {
         return None;
     }
     // A global service runs wherever it can, perhaps nowhere.

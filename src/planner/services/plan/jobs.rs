@@ -3,6 +3,8 @@
 //!
 //! The earlier tasks of a slot are gone before that, so a task in the slot on that member is the run's.
 
+use std::time::Duration;
+
 use raptor_model::service::FailureAction;
 use raptor_model::{JobRun, JobState, Timestamp};
 
@@ -13,6 +15,9 @@ use crate::services::plan::view::{
     TaskState, TaskView,
 };
 use crate::services::plan::{ServicePlan, Step, Waiting};
+
+/// How long a job with `restart: on-failure` may keep failing, as while its database starts.
+const RETRY_TIME: Duration = Duration::from_secs(60);
 
 /// The trigger of a job, if it belongs to the revision that must run.
 fn trigger(view: &AppView, service: &str) -> Option<Timestamp> {
@@ -76,6 +81,16 @@ fn next_state(
     if !run.state.is_active() {
         return run.state;
     }
+    if let (Some(task), Some(target)) = (task, target)
+        && target.job.is_none()
+        && task.fingerprint == target.fingerprint
+    {
+        // It has turned out to be a server, and goes on as one.
+        return JobState::Stopped;
+    }
+    if task.is_some_and(|task| task.is_failing() && task.restarts > 0 && task.age >= RETRY_TIME) {
+        return JobState::Failed;
+    }
     let Some(member) = members.get(&run.node) else { return JobState::Unknown };
     let is_seen =
         member.is_alive && (member.has_docker || target.is_some_and(|it| !it.needs_docker));
@@ -120,7 +135,8 @@ pub(super) fn discover(view: &AppView, plan: &mut ServicePlan) {
         plan.job_commands.insert(name.clone(), hash.clone());
         for task in tasks {
             let run = JobRun {
-                trigger: trigger(view, name),
+                // Also that of the last good revision, or a rollback would find it unanswered.
+                trigger: view.job_triggers.get(name).map(|trigger| trigger.at),
                 node: task.node,
                 state: JobState::Succeeded,
             };

@@ -30,6 +30,8 @@ pub struct AppView {
     /// True if members were lost a moment ago. What does not become ready may miss them, so that no attempt
     /// is called failed.
     pub is_member_missing: bool,
+    /// True if a member has not said yet whether it could run containers.
+    pub awaits_engine: bool,
     /// True if neither the members nor the app's tasks have changed for a while.
     pub is_quiet: bool,
     /// The member whose Compose app it replaces, until its first revision is ready.

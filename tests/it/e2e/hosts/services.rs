@@ -310,7 +310,7 @@ services:
 
     // The address belongs to the app's network alone.
     let hosts = docker(&["inspect", "--format", "{{json .HostConfig.ExtraHosts}}", before.trim()]);
-    let (_, address) = hosts.trim().trim_matches(['[', ']', '"']).split_once(':').unwrap();
+    let (_, address) = hosts.split('"').nth(1).unwrap().split_once(':').unwrap();
     let knock = |network: &[&str]| {
         let label = format!("{LABEL}={}", run_name());
         let run = ["run", "--rm", "--label", &label];

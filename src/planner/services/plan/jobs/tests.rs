@@ -1,5 +1,4 @@
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -74,7 +73,8 @@ impl World {
                     let is_running =
                         |it: &TaskView| it.id == task && it.service == "job" && it.is_alive();
                     let run = self.view.job_runs.values().next().map(|run| run.state);
-                    let is_given_up = matches!(run, Some(JobState::Stopped)) || self.has_lost_job();
+                    let is_given_up = matches!(run, Some(JobState::Stopped | JobState::Failed))
+                        || self.has_lost_job();
                     assert!(
                         is_given_up || !self.tasks.iter().any(is_running),
                         "a job is interrupted"
@@ -159,6 +159,18 @@ fn failed_job_rolls_back_without_running_the_old_one() {
 }
 
 #[test]
+fn job_that_keeps_failing_is_ended_with_its_deploy() {
+    let mut world = World::accepted();
+    world.deploy();
+    world.settle();
+    let job = world.job().unwrap();
+    (job.restarts, job.age) = (9, RETRY_TIME);
+    world.settle();
+    assert!(world.job().is_none());
+    assert_eq!((world.state(), world.failures.len()), (JobState::Failed, 1));
+}
+
+#[test]
 fn later_deploy_and_drain_wait_for_a_running_job() {
     let mut world = World::new();
     world.settle();
@@ -210,10 +222,14 @@ fn stopping_a_job_that_hangs_fails_its_deploy() {
 fn service_that_ends_well_is_recorded_as_a_job() {
     let once = ServiceTarget { command_hash: Some("seed".to_owned()), ..target(1, "1") };
     let ended = task(1, "1", TaskState::Ended { exit_code: 0 });
-    let view = crate::services::plan::tests::update(target(0, "0"), once, vec![ended]);
+    let mut view = crate::services::plan::tests::update(target(0, "0"), once, vec![ended]);
+    let at = Timestamp::from_millis(7);
+    let of_good = JobTrigger { at, revision: "a".into(), is_scheduled: false };
+    view.job_triggers.insert("web".to_owned(), of_good);
     let plan = crate::services::plan(&view, &members(1));
     assert_eq!(plan.job_commands["web"], "seed");
-    assert_eq!(plan.job_runs[&("web".to_owned(), 1)].state, JobState::Succeeded);
+    let run = plan.job_runs[&("web".to_owned(), 1)];
+    assert_eq!((run.state, run.trigger), (JobState::Succeeded, Some(at)));
 }
 
 /// [`World::start`] and [`World::round`] have the checks.
