@@ -9,6 +9,7 @@ use raptor_model::{
     Severity, TaskId, Timestamp, UnnamedVolume,
 };
 use raptor_planner::services::plan::ProgramState;
+use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_planner::services::{TaskState, Traffic};
 use serde::{Deserialize, Serialize};
@@ -105,6 +106,11 @@ pub struct PlanRequest {
     /// The jobs that the deploy would run.
     #[serde(default)]
     pub jobs: BTreeSet<String>,
+    /// What the deploy would record about the app's data.
+    #[serde(default)]
+    pub data: DataPlan,
+    /// The member that the deploy would record as the app's.
+    pub node: Option<NodeId>,
 }
 
 /// `POST /v1/apps/{app}/command`: how to run a program in a task.

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+pub(super) use raptor_model::manifest::join;
+
 use crate::dotenv::{self, Variables};
 use crate::fields::{Notes, Source};
 use crate::interpolate::{TemplateError, interpolate};
@@ -579,22 +581,6 @@ fn usual_files(start: &str, files: &dyn ProjectFiles) -> Vec<String> {
         }
         folder = parent(folder);
     }
-}
-
-/// Joins a path to a folder, and removes `.` and `..`. The result is absolute if the folder is.
-pub(super) fn join(folder: &str, path: &str) -> String {
-    let whole = if path.starts_with('/') { path.to_owned() } else { format!("{folder}/{path}") };
-    let mut parts = Vec::new();
-    for part in whole.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => {
-                parts.pop();
-            }
-            part => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
 }
 
 pub(super) fn parent(path: &str) -> &str {

@@ -103,6 +103,22 @@ pub fn is_plain(path: &str) -> bool {
     path.split('/').all(|name| !["", ".", ".."].contains(&name))
 }
 
+/// Joins a path to a folder, and removes `.` and `..`. The result is absolute.
+pub fn join(folder: &str, path: &str) -> String {
+    let whole = if path.starts_with('/') { path.to_owned() } else { format!("{folder}/{path}") };
+    let mut parts = Vec::new();
+    for part in whole.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => {
+                parts.pop();
+            }
+            part => parts.push(part),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
 pub fn is_within(path: &str, top: &str) -> bool {
     path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -13,7 +13,9 @@ use sha2::{Digest, Sha256};
 
 use crate::app::Revision;
 use crate::hash_key::HashKey;
+use crate::identity::NodeId;
 use crate::json::Json;
+use crate::label::Labels;
 use crate::schedule::Schedule;
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
@@ -178,6 +180,25 @@ pub struct Placement {
     /// The architectures for which its image exists, as Docker names them; empty: any. A deploy finds them.
     #[serde(skip_serializing_if = "is_default")]
     pub architectures: BTreeSet<String>,
+}
+
+impl Placement {
+    /// An empty `architecture` is unknown, and is taken to fit.
+    pub fn allows(&self, node: NodeId, name: &str, labels: &Labels, architecture: &str) -> bool {
+        let is_met = |constraint: &Constraint| {
+            let value = match &constraint.subject {
+                ConstraintSubject::Name => name.to_owned(),
+                ConstraintSubject::Id => node.to_string(),
+                ConstraintSubject::Architecture if architecture.is_empty() => return true,
+                ConstraintSubject::Architecture => architecture.to_owned(),
+                ConstraintSubject::OperatingSystem => "linux".to_owned(),
+                ConstraintSubject::Label(key) => labels.get(key).cloned().unwrap_or_default(),
+            };
+            (value == constraint.value) != constraint.negated
+        };
+        (self.members.is_empty() || self.members.contains(name))
+            && self.constraints.iter().all(is_met)
+    }
 }
 
 /// A condition such as `node.labels.zone == home`.

@@ -20,6 +20,7 @@ use raptor_model::{
     AppRecord, AppRecords, Attempt, EventKind, FieldPath, HookEvent, Moment, NodeId, Problem,
     Revision, Status,
 };
+use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
 use raptor_store::document::APPS;
@@ -733,7 +734,7 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
         changes.push(unset(&["deploys", attempt]));
     }
     let has_service = |name: &&String| {
-        let service = name.split(".pre-start-").next().unwrap_or(name);
+        let service = owning_service(name);
         kept.iter().filter_map(|it| record.spec(it)).any(|spec| spec.services.contains_key(service))
     };
     for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {

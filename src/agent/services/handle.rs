@@ -116,6 +116,8 @@ impl AppsHandle {
         record.desired = Attempt::new(&request.revision, 1);
         record.failed.remove(&record.desired);
         record.revisions.insert(request.revision.clone(), request.json.as_str().into());
+        record.node = request.node.or(record.node);
+        request.data.add_to(&mut record);
         for job in &request.jobs {
             let revision = request.revision.clone();
             record.job_triggers.insert(

@@ -46,6 +46,7 @@ use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskError};
 use raptor_sys::clock::wall_clock;
+use raptor_sys::docker::DockerClient;
 use raptor_sys::files::OWN_PROGRAM;
 use tokio::sync::mpsc;
 
@@ -137,7 +138,8 @@ impl AppController {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
         let link = Arc::new(self.context.clone());
-        let takeovers = Takeovers::new(*me, *cluster, home.services_folder(), apps.clone(), link);
+        let (notes, engine) = (home.services_folder(), DockerClient::new(DOCKER));
+        let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), link, engine);
         let projects = ProjectFolders::new(home);
         let parts = ManagerParts {
             takeovers: Arc::clone(&takeovers),

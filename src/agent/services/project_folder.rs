@@ -19,6 +19,7 @@ use raptor_model::manifest::{
 };
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppSpec, TaskSpec};
+use raptor_planner::services::volumes::project_volume;
 use raptor_runtime::NamedLocks;
 use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
@@ -232,19 +233,29 @@ impl ProjectFolders {
         record: &AppRecord,
         notices: &mut Vec<String>,
     ) -> io::Result<PathBuf> {
-        let (root, top) = (self.volumes.join(format!("{app}.project")), location(mount.path));
+        let (root, top) = (self.volumes.join(project_volume(app)), location(mount.path));
         if !is_plain(&top) {
             return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
         }
         let _alone = wait_for_folder(&root).map_err(io::Error::other)?;
         let merge = Merge::new(&root, manifest, &self.store);
         let mut applied = Applied::read(&root)?;
+        let is_lost = |place: &PathBuf| {
+            place.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        let mounted = applied.digests.keys().filter(|place| is_within(&top, place));
+        if let Some(lost) = mounted.map(|place| root.join(place)).find(is_lost) {
+            return Err(io::Error::other(format!(
+                "{} is missing on its member: `raptor volume restore {} FILE` brings a backup back; to \
+                 begin empty, create it there with `mkdir -p` or `touch`",
+                lost.display(),
+                project_volume(app)
+            )));
+        }
         let is_interrupted = !applied.pending.is_empty();
         merge.recover(std::mem::take(&mut applied.pending), &mut applied.entries)?;
         let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, record);
-        let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
-        let mut is_changed =
-            is_interrupted || has_forgotten || digest.as_deref() != Some(mount.digest);
+        let mut is_changed = is_interrupted || has_forgotten;
         if let Some((above, _)) = top.rsplit_once('/') {
             merge.make_path(above)?;
         }
@@ -264,7 +275,9 @@ impl ProjectFolders {
             is_changed = true;
         }
         merge.make_path(&top)?;
-        if is_changed {
+        // Not before the path exists: it would count as lost.
+        let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
+        if is_changed || digest.as_deref() != Some(mount.digest) {
             applied.write(&root)?;
         }
         Ok(root.join(top))

@@ -8,10 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::AgentError;
 use raptor_api::request::SurveyMember;
+use raptor_model::manifest::location;
 use raptor_model::{ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
     ComposeProject, DataKind, EngineState, Found, Inventory, MemberInventory, Survey,
 };
+use raptor_planner::services::volumes::project_volume;
 use raptor_sys::docker::{DockerClient, DockerError, Engine, encode};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::file_id;
@@ -70,7 +72,14 @@ async fn ask(
             Err(_) => {}
         }
     }
-    MemberInventory { node: member.id, name: member.name, labels: member.labels, inventory }
+    let is_alive = inventory.is_some() || matches!(member.status, Status::Alive);
+    MemberInventory {
+        node: member.id,
+        name: member.name,
+        labels: member.labels,
+        is_alive,
+        inventory,
+    }
 }
 
 pub(crate) async fn answer(
@@ -123,9 +132,7 @@ async fn find_paths(
             DataKind::DockerVolume => continue,
             DataKind::HostPath => PathBuf::from(key),
             DataKind::FolderVolume => volumes.join(key),
-            DataKind::ProjectPath => {
-                volumes.join(format!("{}.project", survey.app)).join(stored(key))
-            }
+            DataKind::ProjectPath => volumes.join(project_volume(&survey.app)).join(location(key)),
         };
         paths.insert(key.clone(), path.display().to_string());
     }
@@ -136,14 +143,6 @@ async fn find_paths(
         _ => Some((key, Found::Data)),
     };
     Ok(paths.into_iter().filter_map(found).collect())
-}
-
-/// Where a path of the project folder is in the app's volume: `./a` in `files`, `../a` in `parent1`.
-fn stored(path: &str) -> String {
-    let depth = path.split('/').take_while(|part| *part == "..").count();
-    let rest: Vec<&str> = path.split('/').skip(depth.max(1)).collect();
-    let top = if depth == 0 { "files".to_owned() } else { format!("parent{depth}") };
-    format!("{top}/{}", rest.join("/")).trim_end_matches('/').to_owned()
 }
 
 /// The line that `script` prints for each path.

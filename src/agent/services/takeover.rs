@@ -19,6 +19,7 @@ use raptor_model::{AppRecord, AppSpec, ClusterId, NodeId, Takeover};
 use raptor_planner::services::survey::written_data;
 use raptor_runtime::STOP_GRACE;
 use raptor_sys::docker::{DockerClient, DockerError};
+use raptor_sys::error::SystemError;
 use raptor_sys::files::{create_folder, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -27,9 +28,9 @@ use tokio::time::timeout;
 
 use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, Command};
+use crate::services::AppsHandle;
 use crate::services::foreign_containers::{self, ForeignContainer};
 use crate::services::member_link::MemberLink;
-use crate::services::{AppsHandle, DOCKER};
 
 const NOTES_FILE: &str = "takeovers.json";
 const NOTES_SIZE_MAX: u64 = 4 * 1024 * 1024;
@@ -90,9 +91,9 @@ impl Takeovers {
         folder: PathBuf,
         apps: AppsHandle,
         link: Arc<dyn MemberLink>,
+        docker: DockerClient,
     ) -> Arc<Self> {
-        let (docker, lock) = (DockerClient::new(DOCKER), Mutex::default());
-        Arc::new(Self { me, cluster, folder, apps, link, docker, lock })
+        Arc::new(Self { me, cluster, folder, apps, link, docker, lock: Mutex::default() })
     }
 
     /// The app's record, if it has taken a project on this member over.
@@ -120,32 +121,26 @@ impl Takeovers {
     /// Returns when no container of Compose writes the data of `service`. It must not be dropped: the engine
     /// would finish a stop after the container has been brought back.
     pub(super) async fn make_room(&self, app: &AppSpec, service: &str) -> Result<(), String> {
-        if self.record(&app.name).is_none() {
-            return Ok(());
-        }
-        let _lock = self.lock.lock().await;
-        let known = self.record(&app.name).filter(|(record, _)| !record.is_takeover_failed());
-        let Some((record, takeover)) = known else {
-            return Err("the takeover from Compose has ended".to_owned());
-        };
-        if record.last_good.is_none() {
-            let stopped = self.stop_project(app, &takeover).await;
-            stopped.map_err(|why| format!("cannot stop Compose's containers: {why}"))?;
-        }
-        let data = written_data(app, &record, service);
-        if data.is_empty() {
-            return Ok(());
-        }
-        for ForeignContainer { container, project, .. } in self.list().await? {
-            let shared = data.iter().find(|key| container.writes(key));
-            if let Some(key) = shared.filter(|_| project == takeover.project) {
-                let name = &container.name;
-                return Err(format!(
-                    "Compose's container {name} writes {key}; `docker stop {name}` ends it"
-                ));
+        // Also without a takeover: the deploy may not have seen this member, or Compose was started later.
+        let mut project = app.name.clone();
+        if self.record(&app.name).is_some() {
+            let _lock = self.lock.lock().await;
+            let known = self.record(&app.name).filter(|(record, _)| !record.is_takeover_failed());
+            let Some((record, takeover)) = known else {
+                return Err("the takeover from Compose has ended".to_owned());
+            };
+            if record.last_good.is_none() {
+                let stopped = self.stop_project(app, &takeover).await;
+                stopped.map_err(|why| format!("cannot stop Compose's containers: {why}"))?;
             }
+            project = takeover.project;
+        } else if app.services.get(service).is_some_and(|it| it.runtime == Runtime::Process) {
+            return Ok(());
         }
-        Ok(())
+        let records = self.apps.records.borrow().clone().unwrap_or_default();
+        let data = records.get(&app.name).map(|record| written_data(app, record, service));
+        let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
+        check_writers(&self.list().await?, &project, &data)
     }
 
     /// Repeating it changes nothing, and finishes what a crash has interrupted.
@@ -221,7 +216,10 @@ impl Takeovers {
     }
 
     async fn list(&self) -> Result<Vec<ForeignContainer>, String> {
-        let engine = self.docker.engine().await.map_err(|error| chain(&error))?;
+        let engine = match self.docker.engine().await {
+            Err(DockerError::System(SystemError::ProgramMissing { .. })) => return Ok(Vec::new()),
+            found => found.map_err(|error| chain(&error))?,
+        };
         foreign_containers::list(engine, self.cluster).await.map_err(|error| chain(&error))
     }
 
@@ -338,6 +336,18 @@ impl Takeovers {
     }
 }
 
+fn check_writers(found: &[ForeignContainer], project: &str, data: &[String]) -> Result<(), String> {
+    for ForeignContainer { container, .. } in found.iter().filter(|it| it.project == project) {
+        if let Some(key) = data.iter().find(|key| container.writes(key)) {
+            let name = &container.name;
+            return Err(format!(
+                "Compose's container {name} writes {key}; `docker stop {name}` ends it"
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn depths(app: &AppSpec) -> BTreeMap<String, usize> {
     let mut depths: BTreeMap<String, usize> = BTreeMap::new();
     for _ in 0..app.services.len() {
@@ -354,6 +364,7 @@ fn depths(app: &AppSpec) -> BTreeMap<String, usize> {
 mod tests {
     use raptor_model::ServiceSpec;
     use raptor_model::service::Dependency;
+    use raptor_planner::services::survey::{Container, ContainerMount};
 
     use super::*;
 
@@ -367,6 +378,22 @@ mod tests {
                 .insert(name.to_owned(), ServiceSpec { depends_on, ..ServiceSpec::default() });
         }
         assert_eq!(depths(&app).into_values().collect::<Vec<_>>(), [2, 1, 0]);
+    }
+
+    #[test]
+    fn only_a_writer_of_the_same_project_stops_a_start() {
+        let (source, target) = ("shop_db".to_owned(), "/db".to_owned());
+        let mounts = vec![ContainerMount { source, target, is_written: true }];
+        let found = [ForeignContainer {
+            container: Container { is_running: true, mounts, ..Container::default() },
+            project: "shop".to_owned(),
+            folder: String::new(),
+            file: String::new(),
+            is_service: true,
+        }];
+        let check = |project: &str, key: &str| check_writers(&found, project, &[key.to_owned()]);
+        assert!(check("shop", "shop_db").unwrap_err().contains("writes shop_db"));
+        assert_eq!([check("blog", "shop_db"), check("shop", "shop_logs")], [Ok(()), Ok(())]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use raptor_model::{
     ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
-use raptor_sys::docker::DockerError;
+use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::sync::lock;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -402,7 +402,14 @@ impl Cluster {
             docker: Arc::new(member.docker.clone()),
         };
         let parts = ManagerParts {
-            takeovers: Takeovers::new(me, cluster(), folder.to_owned(), apps.clone(), self.clone()),
+            takeovers: Takeovers::new(
+                me,
+                cluster(),
+                folder.to_owned(),
+                apps.clone(),
+                self.clone(),
+                DockerClient::new("/no/docker"),
+            ),
             me,
             socket: folder.join("agent.sock"),
             apps: apps.clone(),

@@ -269,6 +269,14 @@ fn used_on<'v>(volumes: &'v [VolumeReport], name: &str) -> Option<&'v Name> {
     first.node.as_ref().filter(|_| used.all(|other| other.node == first.node))
 }
 
+/// The members whose copy stays in use when another gets one. Where apps use several copies, as those of a
+/// project folder, each has data of its own, and only lost ones are replaced. A single copy moves.
+fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
+    let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
+    let has_several = used.clone().count() > 1;
+    used.filter(|it| has_several && it.error.is_none()).filter_map(|it| it.node.clone()).collect()
+}
+
 /// The member of a volume, to run programs there.
 fn member<'c>(connection: &'c Connection, volume: &VolumeReport) -> VolumeMember<'c> {
     let node = volume.node.clone().unwrap_or_else(|| connection.status.name.clone());
@@ -337,6 +345,10 @@ async fn restore(
     })?;
     let content = age::open(&sealed, &[key]).map_err(|error| failed(&error))?;
     let volume = restore_target(&volumes, &uses, &arguments)?;
+    let staying = staying(&volumes, &volume.name);
+    let gives_up = volumes
+        .iter()
+        .any(|it| it.name == volume.name && it.node != volume.node && it.error.is_some());
     // Its tasks wait for it, and cannot start before it is whole.
     let blocking = if volume.is_missing { Vec::new() } else { uses.clone() };
     check_unused(&client.apps().await?, &blocking)?;
@@ -349,12 +361,13 @@ async fn restore(
             )
         } else {
             let what = describe(std::slice::from_ref(&volume));
-            format!("replace the content of the volume {what} on {}", member.node)
+            let more = if gives_up { ", and give up its copies that are out of reach" } else { "" };
+            format!("replace the content of the volume {what} on {}{more}", member.node)
         };
         confirm(globals, &question).await?;
         let is_unused = async { check_unused(&client.apps().await?, &blocking) };
         member.replace((volume.name.as_str(), volume.driver), &content, is_unused).await?;
-        record_member(globals, &connection, &member.node, &uses).await?;
+        record_member(globals, &connection, &member.node, &uses, &staying).await?;
         let VolumeReport { name, driver, node, .. } = volume;
         Ok(VolumeChanged { change: VolumeChange::Restored(name), driver, node }.into())
     }))
@@ -408,6 +421,9 @@ async fn create(
     let node = node.or_else(|| copies.iter().find(|copy| copy.is_missing)?.node.clone());
     let node = node.unwrap_or_else(|| connection.status.name.clone());
     let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
+    let staying = staying(&copies, &name);
+    copies
+        .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|it| !staying.contains(it)));
     let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
     let question = match copies
         .iter()
@@ -420,7 +436,7 @@ async fn create(
             .with_hint("`raptor volume backup` and `raptor volume restore --node NAME` move it"));
         }
         Some(VolumeReport { error: Some(error), .. }) => {
-            let copy = if copies.iter().any(is_here) { "the unused copy" } else { "an empty one" };
+            let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty one" };
             Some(format!(
                 "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
             ))
@@ -433,7 +449,7 @@ async fn create(
         }
         let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
         connection.client.call(&CreateVolume(request)).await?;
-        record_member(globals, &connection, &node, &uses).await?;
+        record_member(globals, &connection, &node, &uses, &staying).await?;
         Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) }.into())
     }))
 }
@@ -444,12 +460,17 @@ async fn record_member(
     connection: &Connection,
     node: &Name,
     uses: &[AppVolume],
+    staying: &[Name],
 ) -> Result<(), CliError> {
     let (members, document) =
         (connection.client.members().await?, connection.client.document().await?);
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
     let (mut summary, mut changes) = (String::new(), Vec::new());
-    for volume in uses.iter().filter(|it| it.node != Some(new.id) && !it.placed_by.is_empty()) {
+    let stays = |volume: &AppVolume| {
+        let owner = members.iter().find(|member| Some(member.id) == volume.node);
+        owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
+    };
+    for volume in uses.iter().filter(|it| !stays(it) && !it.placed_by.is_empty()) {
         let AppVolume { app, name, .. } = volume;
         changes
             .extend(volume.placed_by.iter().map(|key| set(app, &["volumes", key], json!(new.id))));
@@ -501,4 +522,22 @@ async fn open_target(
     let access = backup::access(globals, &config, credentials);
     store::open(&arguments.target, access)
         .map_err(|error| CliError::caused(ErrorKind::User, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_several_used_copies_only_the_lost_ones_are_replaced() {
+        let copy = |node: &str, error: Option<&str>| VolumeReport {
+            node: Some(node.parse().unwrap()),
+            apps: vec!["shop".to_owned()],
+            error: error.map(str::to_owned),
+            ..VolumeReport::named("shop.project", VolumeDriver::Folder)
+        };
+        let copies = [copy("m1", Some("it is missing")), copy("m2", None)];
+        assert_eq!(staying(&copies, "shop.project"), ["m2".parse::<Name>().unwrap()]);
+        assert!(staying(&copies[1..], "shop.project").is_empty());
+    }
 }

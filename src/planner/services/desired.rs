@@ -57,6 +57,11 @@ pub fn is_pre_start(service: &str) -> bool {
     service.contains(".pre-start-")
 }
 
+/// The service of the file for which this one runs: itself, unless [`is_pre_start`].
+pub fn owning_service(service: &str) -> &str {
+    service.split_once(".pre-start-").map_or(service, |(owner, _)| owner)
+}
+
 /// None for a server. `spec` has passed [`with_jobs`].
 pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
     let service = spec.services.get(name)?;
@@ -132,7 +137,7 @@ pub fn targets(
             parallelism: service.update.parallelism,
             is_stop_first,
             holds: holds(spec, name, service),
-            binds: binds(spec, name, service),
+            binds: binds(app, spec, name, service),
             beside: service.network_of.clone(),
             needs: needs(spec, service),
             ready_timeout: ready_timeout(&service.healthcheck),
@@ -164,7 +169,7 @@ fn unnamed_volumes(
     };
     let mut slots: BTreeMap<u32, BTreeSet<HostResource>> = BTreeMap::new();
     // A `pre_start` command prepares the volumes of its service's first replica.
-    let owner = name.split(".pre-start-").next().unwrap_or(name);
+    let owner = owning_service(name);
     for (key, volume) in app.unnamed_volumes.iter().filter(|(_, volume)| volume.service == owner) {
         let mount = service.mounts.iter().find(|mount| mount.target == volume.target);
         if mount.is_none_or(is_unnamed) {
@@ -261,51 +266,51 @@ fn content(
     json!([task, volumes, networks, secrets, app.restarts.get(name)])
 }
 
-/// What binds a service to one member. Data that it only reads does so, too.
-fn binds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
-    let read = service.mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::Volume { name, .. } if !name.is_empty() => {
-            Some(HostResource::Volume(volume_name(spec, name)))
+/// What binds a service to one member. A path that it only reads binds it to the written ones that it
+/// overlaps. It is no key itself: a recorded path counts as written.
+fn binds(
+    app: &AppRecord,
+    spec: &AppSpec,
+    name: &str,
+    service: &ServiceSpec,
+) -> BTreeSet<HostResource> {
+    let mut binds = holds(spec, name, service);
+    binds.retain(|resource| !matches!(resource, HostResource::Port(_)));
+    for mount in service.mounts.iter().filter(|mount| !mount.is_local_data()) {
+        match mounted_data(spec, mount) {
+            Some(HostResource::Folder(path)) => {
+                let now = spec.services.values().flat_map(|other| written_keys(spec, other));
+                // Who has an absolute path that nobody writes, each deploy asks anew.
+                let earlier = app.volumes.keys().filter(|key| key.starts_with('.')).cloned();
+                let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
+                binds.extend(written.map(HostResource::Folder));
+            }
+            volume => binds.extend(volume),
         }
-        MountSource::Project { path, is_written: true, .. } => {
-            Some(HostResource::Folder(path.clone()))
-        }
-        MountSource::HostPath { path } if is_written(spec, path) => {
-            Some(HostResource::Folder(path.clone()))
-        }
-        _ => None,
-    });
-    let written = holds(spec, name, service);
-    written
-        .into_iter()
-        .filter(|resource| !matches!(resource, HostResource::Port(_)))
-        .chain(read)
-        .collect()
+    }
+    binds
 }
 
-/// True if a service of the app writes at this absolute path, above or below it.
-fn is_written(spec: &AppSpec, path: &str) -> bool {
-    let mut mounts = spec.services.values().flat_map(|service| &service.mounts);
-    mounts.any(|mount| match &mount.source {
-        MountSource::HostPath { path: other } => {
-            mount.is_local_data() && paths_overlap(other, path)
+/// The named volume, or the path on a member, to which a mount leads.
+pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource> {
+    match &mount.source {
+        MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
+            Some(HostResource::Folder(path.clone()))
         }
-        _ => false,
-    })
+        _ => mount.volume().map(|key| HostResource::Volume(volume_name(spec, key))),
+    }
+}
+
+/// The keys of the named volumes and the paths that a service writes.
+pub(super) fn written_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
+    let mounts = service.mounts.iter().filter(|mount| mount.is_local_data());
+    mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
 
 /// The data that a task writes, and the ports on which it listens itself.
 fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
     let data = service.mounts.iter().filter(|mount| mount.is_local_data());
-    let data = data.filter_map(|Mount { source, .. }| match source {
-        MountSource::Volume { name, .. } if !name.is_empty() => {
-            Some(HostResource::Volume(volume_name(spec, name)))
-        }
-        MountSource::HostPath { path } | MountSource::Project { path, .. } => {
-            Some(HostResource::Folder(path.clone()))
-        }
-        _ => None,
-    });
+    let data = data.filter_map(|mount| mounted_data(spec, mount));
     let ports = service.ports.iter().map(|port| port.target).chain(service.expose.iter().copied());
     let ports = ports.filter(|_| service.owns_host_port()).map(HostResource::Port);
     let exclusive = service.exclusive.then(|| HostResource::Exclusive(name.to_owned()));

@@ -7,16 +7,14 @@ mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::service::{
-    ConstraintSubject, Mount, MountSource, Replicas, Runtime, paths_overlap,
-};
+use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, Name, NodeId, ServiceSpec, Takeover,
     UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::services::desired::volume_name;
+use crate::services::desired::{mounted_data, written_keys};
 
 pub use takeover::{find_takeover, use_in_place};
 
@@ -37,7 +35,7 @@ pub struct Survey {
     pub file_digest: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataKind {
     DockerVolume,
@@ -52,6 +50,7 @@ pub struct MemberInventory {
     pub node: NodeId,
     pub name: Name,
     pub labels: Labels,
+    pub is_alive: bool,
     /// None if it does not answer.
     pub inventory: Option<Inventory>,
 }
@@ -172,20 +171,7 @@ impl MemberInventory {
 
     /// Its processor is not known here, and is taken to fit.
     fn may_run(&self, service: &ServiceSpec) -> bool {
-        let placement = &service.placement;
-        let is_allowed = placement.constraints.iter().all(|constraint| {
-            let value = match &constraint.subject {
-                ConstraintSubject::Name => self.name.to_string(),
-                ConstraintSubject::Id => self.node.to_string(),
-                ConstraintSubject::Label(key) => self.labels.get(key).cloned().unwrap_or_default(),
-                ConstraintSubject::Architecture | ConstraintSubject::OperatingSystem => {
-                    return true;
-                }
-            };
-            (value == constraint.value) != constraint.negated
-        });
-        is_allowed
-            && (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
+        service.placement.allows(self.node, self.name.as_str(), &self.labels, "")
             && (self.engine() != EngineState::NotInstalled || !is_container(service))
     }
 }
@@ -212,7 +198,8 @@ impl Situation<'_> {
 }
 
 /// The entries for the app's record, and what the person must know.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DataPlan {
     pub volumes: BTreeMap<String, NodeId>,
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
@@ -227,6 +214,19 @@ pub struct DataPlan {
     pub refusals: Vec<String>,
 }
 
+impl DataPlan {
+    /// Makes `record` what it is after the deploy has written its entries.
+    pub fn add_to(&self, record: &mut AppRecord) {
+        record.volumes.extend(self.volumes.clone());
+        record
+            .unnamed_volumes
+            .retain(|_, old| self.unnamed_volumes.values().all(|new| *new != *old));
+        record.unnamed_volumes.extend(self.unnamed_volumes.clone());
+        record.host_paths.extend(self.host_paths.clone());
+        record.takeover = self.takeover.clone().or(record.takeover.take());
+    }
+}
+
 pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
     let (claims, mut plan) = (claims(situation.spec, situation.record), DataPlan::default());
     let taken =
@@ -234,7 +234,12 @@ pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
     if situation.record.last_good.is_none() {
         takeover::check_namesakes(situation, taken, &claims, &mut plan);
     }
-    for (key, claim) in &claims {
+    // The first decides the member for those that are mounted with it.
+    let mut claims: Vec<(&String, &Claim<'_>)> = claims.iter().collect();
+    claims.sort_by_key(|(key, claim)| {
+        (situation.members.iter().all(|member| member.found(key) != Some(Found::Data)), claim.kind)
+    });
+    for (key, claim) in claims {
         places::plan(situation, (key.as_str(), claim), taken, &mut plan);
     }
     plan
@@ -243,10 +248,8 @@ pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
 /// The volumes and absolute paths that the tasks of a service write.
 pub fn written_data(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
-    let mounts = own.mounts.iter().filter(|mount| mount.is_local_data());
-    let named = mounts.filter_map(|mount| data_of(spec, own, mount)).map(|(key, _)| key);
     let unnamed = record.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
-    named.chain(unnamed.map(|(name, _)| name.clone())).collect()
+    written_keys(spec, own).into_iter().chain(unnamed.map(|(name, _)| name.clone())).collect()
 }
 
 /// A volume or path that services mount.
@@ -290,7 +293,7 @@ fn mounted(spec: &AppSpec) -> Claims<'_> {
                 must_exist: false,
                 is_new: true,
             });
-            let is_written = kind == DataKind::ProjectPath || mount.is_local_data();
+            let is_written = mount.is_local_data();
             claim.services.push(service);
             if service.replicas != Replicas::Global && (is_written || kind != DataKind::HostPath) {
                 claim.pinned.push(service);
@@ -303,18 +306,14 @@ fn mounted(spec: &AppSpec) -> Claims<'_> {
 }
 
 fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(String, DataKind)> {
-    match &mount.source {
-        MountSource::Volume { name, .. } if !name.is_empty() => {
-            let kind =
-                if is_container(service) { DataKind::DockerVolume } else { DataKind::FolderVolume };
-            Some((volume_name(spec, name), kind))
-        }
-        MountSource::HostPath { path } => Some((path.clone(), DataKind::HostPath)),
-        MountSource::Project { path, .. } if !mount.read_only => {
-            Some((path.clone(), DataKind::ProjectPath))
-        }
-        _ => None,
-    }
+    let kind = match mount.source {
+        MountSource::HostPath { .. } => DataKind::HostPath,
+        MountSource::Project { .. } if mount.read_only => return None,
+        MountSource::Project { .. } => DataKind::ProjectPath,
+        _ if is_container(service) => DataKind::DockerVolume,
+        _ => DataKind::FolderVolume,
+    };
+    Some((mounted_data(spec, mount)?.key(), kind))
 }
 
 fn is_container(service: &ServiceSpec) -> bool {

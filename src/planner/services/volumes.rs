@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use data_encoding::HEXLOWER;
+use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, ServiceSpec, TaskSpec, UnnamedVolume,
@@ -10,7 +11,7 @@ use raptor_model::{
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::services::desired::volume_name;
+use crate::services::desired::{mounted_data, owning_service, volume_name};
 
 /// The readable part of an unnamed volume's name is cut here.
 const READABLE_LENGTH_MAX: usize = 80;
@@ -49,13 +50,8 @@ pub fn data_name(app: &str, key: &str) -> String {
 
 /// The keys of the named volumes of a service, and of the paths that it writes.
 pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
-    let key = |mount: &Mount| match &mount.source {
-        MountSource::HostPath { path } | MountSource::Project { path, .. } => {
-            mount.is_local_data().then(|| path.clone())
-        }
-        _ => mount.volume().map(|key| volume_name(spec, key)),
-    };
-    service.mounts.iter().filter_map(key).collect()
+    let mounts = service.mounts.iter().filter(|it| it.is_local_data() || it.volume().is_some());
+    mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
 
 /// The volumes of all apps, in the revisions that run or must run: one entry for each member that has one.
@@ -86,9 +82,7 @@ pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
 fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) -> Vec<AppVolume> {
     let Some(service) = spec.services.get(name) else { return Vec::new() };
     let is_written = |key: &&String| {
-        service.mounts.iter().any(|mount| {
-            matches!(&mount.source, MountSource::Project { path, .. } if paths_overlap(path, key))
-        })
+        project_paths(service).any(|mount| mount.is_written && paths_overlap(mount.path, key))
     };
     let written = record.volumes.keys().chain(record.global_volumes.keys()).filter(is_written);
     let unnamed = record.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
@@ -172,7 +166,7 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, of_image: &
         }
     }
     // A `pre_start` command works on the volumes of its service.
-    let service = spec.id.service().split(".pre-start-").next().unwrap_or_default();
+    let service = owning_service(spec.id.service());
     let owner = record.spec(&spec.revision).and_then(|app| app.services.get(service));
     let is_global = owner.unwrap_or(&spec.service).replicas == Replicas::Global;
     let (app, slot) = (spec.id.app(), if is_global { 0 } else { spec.id.slot() });

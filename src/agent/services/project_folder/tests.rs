@@ -209,3 +209,26 @@ fn folder_that_was_made_for_a_missing_file_gives_way_to_it() {
     member.start("shop", "./data/app.conf", &manifest).unwrap();
     assert_eq!(member.read("app.conf"), "1");
 }
+
+#[test]
+fn lost_path_stops_the_start_until_a_person_creates_it() {
+    let mut member = Member::new();
+    member.deploy(&[("a", "1")]);
+    fs::remove_dir_all(member.path("")).unwrap();
+    for path in ["./data", "./data/sub"] {
+        let error = member.start("shop", path, &Manifest::default()).unwrap_err().to_string();
+        assert!(error.contains("files/data is missing") && !member.path("").exists(), "{error}");
+    }
+    fs::create_dir(member.path("")).unwrap();
+    member.deploy(&[("a", "1")]);
+}
+
+#[test]
+fn path_whose_first_merge_has_failed_is_not_lost() {
+    let mut member = Member::new();
+    let mut manifest = member.manifest("files/data", &[("", "/"), ("a", "1")]);
+    manifest.pieces.clear();
+    assert!(member.start("shop", "./data", &manifest).is_err());
+    member.deploy(&[("a", "1")]);
+    assert_eq!(member.read("a"), "1");
+}

@@ -13,7 +13,7 @@ use raptor_api::{
 };
 use raptor_compose::{ProjectFiles, Reading};
 use raptor_model::{
-    AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, Progress, Revision, SecretRecord,
+    AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, SecretRecord,
     Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
@@ -44,6 +44,7 @@ pub struct Deployment {
     record: Option<AppRecord>,
     spec: AppSpec,
     attempt: Attempt,
+    node: NodeId,
     writes: Vec<DocumentChange>,
     pub files: ProjectFolder,
     images: Vec<LocalImage>,
@@ -158,6 +159,7 @@ impl Deployment {
             record,
             spec,
             attempt,
+            node,
             writes,
             files,
             images,
@@ -197,6 +199,8 @@ impl Deployment {
             revision: self.spec.revision(),
             json: self.spec.to_canonical_json(),
             jobs: self.jobs.0.clone(),
+            data: self.data.clone(),
+            node: Some(self.node),
         };
         let steps = self.connection.client.call(&plan).await?;
         Ok(DeployPlan { steps, ..self.summary() })

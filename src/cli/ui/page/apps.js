@@ -72,6 +72,7 @@ function Tasks({ status }) {
       <td class="wrap">
         <${State} state=${task.state} />
         <div class="muted small">${[task.problem, task.note].filter(Boolean).join("; ")}</div>
+        ${task.notices?.map((text) => html`<div class="muted small">${text}</div>`)}
       </td>
       <td><${MemberLink} name=${task.node} /></td>
       <td class="number"><${Age} time=${task.started_at} /></td>

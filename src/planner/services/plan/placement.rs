@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::service::{Constraint, ConstraintSubject};
 use raptor_model::{Labels, Name, NodeId};
 
 use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView, Traffic};
@@ -33,18 +32,6 @@ pub struct MemberView {
 pub type MemberViews = BTreeMap<NodeId, MemberView>;
 
 impl MemberView {
-    fn satisfies(&self, node: NodeId, constraint: &Constraint) -> bool {
-        let value = match &constraint.subject {
-            ConstraintSubject::Name => self.name.to_string(),
-            ConstraintSubject::Id => node.to_string(),
-            ConstraintSubject::Architecture if self.architecture.is_empty() => return true,
-            ConstraintSubject::Architecture => self.architecture.clone(),
-            ConstraintSubject::OperatingSystem => "linux".to_owned(),
-            ConstraintSubject::Label(key) => self.labels.get(key).cloned().unwrap_or_default(),
-        };
-        (value == constraint.value) != constraint.negated
-    }
-
     /// Whether the file allows tasks of the service here, and its runtime is there.
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
         (self.has_docker || !target.needs_docker)
@@ -54,9 +41,7 @@ impl MemberView {
     }
 
     pub(super) fn is_allowed(&self, node: NodeId, target: &ServiceTarget) -> bool {
-        let placement = &target.placement;
-        (placement.members.is_empty() || placement.members.contains(self.name.as_str()))
-            && placement.constraints.iter().all(|constraint| self.satisfies(node, constraint))
+        target.placement.allows(node, self.name.as_str(), &self.labels, &self.architecture)
     }
 
     /// Whether the image exists for its architecture. A 64-bit one also runs the programs of its 32-bit form.

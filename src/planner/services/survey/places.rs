@@ -1,11 +1,13 @@
 //! Decides for one volume or path where it is, who lacks it, and whether it may be created.
 
-use raptor_model::NodeId;
-use raptor_model::service::Replicas;
+use raptor_model::service::{Replicas, paths_overlap};
+use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
 
+use crate::services::desired::{targets, written_keys};
+use crate::services::plan::HostResource;
 use crate::services::survey::{
     Claim, ComposeProject, DataKind, DataPlan, EngineState, Found, MemberInventory, Situation,
-    names, one_per_computer,
+    is_container, names, one_per_computer,
 };
 
 struct Place<'a> {
@@ -14,6 +16,8 @@ struct Place<'a> {
     claim: &'a Claim<'a>,
     /// The member that a takeover or the record has chosen.
     fixed: Option<NodeId>,
+    /// Without that, the member of the other data of its services.
+    bound: Option<NodeId>,
     /// The members on which it may be used, and those of them whose answer is missing.
     possible: Vec<&'a MemberInventory>,
     silent: Vec<&'a MemberInventory>,
@@ -28,14 +32,14 @@ pub(super) fn plan(
     taken: Option<&ComposeProject>,
     plan: &mut DataPlan,
 ) {
-    let place = Place::new(situation, key, claim);
+    let place = Place::new(situation, key, claim, plan);
     if claim.is_new && !claim.pinned.is_empty() {
         place.pin(plan);
     }
     if claim.kind == DataKind::HostPath {
         place.record_path(plan);
     }
-    if claim.is_new && !situation.record.volumes.contains_key(key) {
+    if claim.is_new && !is_settled(situation.record, key) {
         place.check_answers(plan);
     }
     // `external` says that others use the volume, too.
@@ -45,14 +49,55 @@ pub(super) fn plan(
     }
 }
 
+/// Whether the recorded member of `key` counts. That of an absolute path does not if only failed deploys have
+/// written it: the members say again where it is.
+fn is_settled(record: &AppRecord, key: &str) -> bool {
+    let writes = |spec: &AppSpec| {
+        spec.services.values().flat_map(|it| written_keys(spec, it)).any(|other| other == key)
+    };
+    let has_failed = |revision: &Revision| {
+        record.failed.keys().any(|attempt| attempt.revision() == revision)
+            && record.last_good.iter().chain(&record.previous_good).all(|good| good != revision)
+    };
+    let mut writers =
+        record.revisions.keys().filter(|it| record.spec(it).is_some_and(writes)).peekable();
+    let is_only_tried = key.starts_with('/') && writers.peek().is_some() && writers.all(has_failed);
+    record.volumes.contains_key(key) && !is_only_tried
+}
+
+/// The member of the data that binds the same services as `key`.
+fn bound_member(situation: &Situation<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
+    let (record, mut related) = (situation.record, Vec::<String>::new());
+    for target in targets(record, situation.spec, &|_| String::new()).into_values() {
+        let data = target.binds.iter().chain(target.slot_binds.values().flatten());
+        let keys: Vec<String> = data.map(HostResource::key).collect();
+        if !target.is_global && keys.iter().any(|other| paths_overlap(other, key)) {
+            related.extend(keys);
+        }
+    }
+    let settled = record.volumes.iter().filter(|(other, _)| is_settled(record, other));
+    let mut known = settled.chain(&plan.volumes);
+    known
+        .find(|(other, _)| related.iter().any(|it| paths_overlap(it, other)))
+        .map(|(_, node)| *node)
+}
+
 impl<'a> Place<'a> {
-    fn new(situation: &'a Situation<'a>, key: &'a str, claim: &'a Claim<'a>) -> Self {
+    fn new(
+        situation: &'a Situation<'a>,
+        key: &'a str,
+        claim: &'a Claim<'a>,
+        plan: &DataPlan,
+    ) -> Self {
         let is_pinned = !claim.pinned.is_empty();
         let is_taken = situation.in_place.contains(key)
             || (is_pinned && situation.pending_takeover().is_some());
         let taken = situation.takeover.filter(|_| is_taken).map(|takeover| takeover.node);
-        let fixed = taken.or(situation.record.volumes.get(key).copied().filter(|_| is_pinned));
-        let is_possible = |member: &&MemberInventory| match fixed {
+        let recorded = situation.record.volumes.get(key).copied();
+        let fixed = taken.or(recorded.filter(|_| is_pinned && is_settled(situation.record, key)));
+        let is_open = claim.is_new && is_pinned && fixed.is_none();
+        let bound = if is_open { bound_member(situation, key, plan) } else { None };
+        let is_possible = |member: &&MemberInventory| match fixed.or(bound) {
             Some(node) => member.node == node,
             None if is_pinned => claim.pinned.iter().all(|service| member.may_run(service)),
             None => claim.services.iter().any(|service| member.may_run(service)),
@@ -65,17 +110,23 @@ impl<'a> Place<'a> {
         };
         let silent = possible.iter().copied().filter(is_silent).collect();
         let best = possible.iter().filter_map(|member| member.found(key)).max();
-        Self { situation, key, claim, fixed, possible, silent, best }
+        Self { situation, key, claim, fixed, bound, possible, silent, best }
     }
 
     fn pin(&self, plan: &mut DataPlan) {
         let Self { situation, key, claim, best, .. } = *self;
-        // Any of the members with an empty folder will do.
-        if best.is_none() || (claim.kind == DataKind::HostPath && best == Some(Found::Empty)) {
-            return;
-        }
         let mut holders = self.possible.clone();
         holders.retain(|member| member.found(key) == best);
+        let tried =
+            situation.record.volumes.iter().find(|(other, _)| {
+                paths_overlap(other, key) && !is_settled(situation.record, other)
+            });
+        holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
+        // Any of the members with an empty folder will do, but the planner would follow a failed deploy.
+        if best.is_none() || (claim.kind == DataKind::HostPath && best == Some(Found::Empty)) {
+            plan.volumes.extend(tried.and(holders.first()).map(|it| (key.to_owned(), it.node)));
+            return;
+        }
         let is_in_use = |member: &&MemberInventory| {
             situation.apps.values().any(|app| app.volumes.get(key) == Some(&member.node))
         };
@@ -118,7 +169,7 @@ impl<'a> Place<'a> {
         let is_global = claim.services.iter().any(|service| service.replicas == Replicas::Global);
         let stays_new = path.is_new && (is_global || best < Some(Found::Data));
         // What the app has had and is gone now is never replaced by an empty folder.
-        let is_unused = claim.is_new && !situation.record.volumes.contains_key(key);
+        let is_unused = claim.is_new && !is_settled(situation.record, key);
         let is_nowhere = best.is_none() && self.silent.is_empty() && !self.possible.is_empty();
         path.is_new = !claim.must_exist && (stays_new || (is_unused && is_nowhere));
 
@@ -135,7 +186,7 @@ impl<'a> Place<'a> {
         };
         let lacking = situation.members.iter().filter(lacks).map(|member| member.node).collect();
         path.lacking = lacking;
-        if let Some(node) = self.fixed.filter(|_| is_in_place) {
+        if let Some(node) = self.fixed.filter(|_| is_in_place && claim.is_written) {
             plan.volumes.insert(key.to_owned(), node);
         }
         if claim.is_new && path.is_new {
@@ -153,7 +204,21 @@ impl<'a> Place<'a> {
         let Self { situation, key, claim, best, .. } = *self;
         let (is_path, silent) = (claim.kind == DataKind::HostPath, names(&self.silent));
         let enough = if claim.is_written { Found::Data } else { Found::Empty };
-        if !silent.is_empty() && is_path && best < Some(enough) {
+        // Compose may run the app there.
+        let mut hidden = self.possible.clone();
+        hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
+        let is_first = situation.record.last_good.is_none();
+        if is_first
+            && claim.is_written
+            && !hidden.is_empty()
+            && claim.services.iter().copied().any(is_container)
+        {
+            plan.refusals.push(format!(
+                "{key} may be in use on {}, whose Docker engine does not answer: bring it back, or choose \
+                 others with `x-machines: [NAME]`",
+                names(&hidden)
+            ));
+        } else if !silent.is_empty() && is_path && best < Some(enough) {
             plan.refusals.push(format!(
                 "{key} may be on {silent}, which does not answer: bring it back, or choose others with \
                  `x-machines: [NAME]`"
@@ -173,6 +238,9 @@ impl<'a> Place<'a> {
             plan.warnings.push(format!(
                 "{key} starts without the data on {holders}, where its services may not run"
             ));
+            if self.bound.is_some() {
+                plan.question.get_or_insert_with(|| format!("start {key} without its data"));
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use raptor_model::manifest::join;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec, Takeover, UnnamedVolume};
 
@@ -114,7 +115,11 @@ pub fn use_in_place(
     let mut in_place = BTreeSet::new();
     let containers = spec.services.values_mut().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &mut service.mounts) {
-        let MountSource::Project { path, .. } = &mount.source else { continue };
+        let MountSource::Project { path, digest, .. } = &mount.source else { continue };
+        // A service that `--service` leaves as it is keeps its files.
+        if !digest.is_empty() {
+            continue;
+        }
         let absolute = join(&takeover.folder, path);
         if !is_here(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
             in_place.insert(absolute.clone());
@@ -122,19 +127,6 @@ pub fn use_in_place(
         }
     }
     in_place
-}
-
-/// As Compose does it: `..` does not follow links.
-fn join(folder: &str, path: &str) -> String {
-    let mut parts = Vec::new();
-    for part in folder.split('/').chain(path.split('/')) {
-        match part {
-            "" | "." => {}
-            ".." => parts.truncate(parts.len().saturating_sub(1)),
-            part => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
 }
 
 /// Plans a takeover that is not accepted yet. Returns its project, if the member has it.
@@ -168,10 +160,11 @@ pub(super) fn plan<'a>(
     for container in &project.containers {
         let verb = if container.is_running { "stops" } else { "leaves stopped" };
         plan.findings.push(format!("{verb} the container {}", container.name));
-        if container.is_running && !situation.spec.services.contains_key(&container.service) {
+        let service = situation.spec.services.get(&container.service);
+        if container.is_running && service.is_none_or(|it| it.replicas == Replicas::Count(0)) {
             plan.refusals.push(format!(
-                "Compose runs {} on {place}, and this deploy has no service {}: add it or its \
-                 `--profile`, or stop the container",
+                "Compose runs {} on {place}, and this deploy does not start {}: `raptor deploy` the whole \
+                 app, with each `--profile`, or stop the container",
                 container.name, container.service
             ));
         }

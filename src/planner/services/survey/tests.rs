@@ -1,7 +1,10 @@
+use raptor_model::Attempt;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PullPolicy, VolumeSpec};
 
 use super::*;
+use crate::services::desired::targets;
+use crate::services::plan::HostResource;
 
 const DATA: Found = Found::Data;
 
@@ -23,7 +26,9 @@ fn mount(text: &str) -> Mount {
     let path = parts[0].to_owned();
     let source = match path.chars().next() {
         Some('/') => MountSource::HostPath { path },
-        Some('.') => MountSource::Project { path, digest: String::new(), is_written: false },
+        Some('.') => {
+            MountSource::Project { path, digest: String::new(), is_written: !parts.contains(&"ro") }
+        }
         _ => MountSource::Volume { name: path, subpath: None },
     };
     let options = parts[2..].iter().map(|option| (*option).to_owned()).collect();
@@ -64,6 +69,7 @@ impl Case {
             node: node(number),
             name: format!("m{number}").parse().unwrap(),
             labels: Labels::new(),
+            is_alive: true,
             inventory: Some(Inventory {
                 computer: number.to_string(),
                 engine: EngineState::Answered,
@@ -138,8 +144,7 @@ impl Case {
         let (spec, plan) = self.deploy();
         self.record.revisions.insert(spec.revision(), spec.to_canonical_json().into());
         self.record.last_good = Some(spec.revision());
-        self.record.volumes.extend(plan.volumes);
-        (self.record.host_paths, self.record.takeover) = (plan.host_paths, plan.takeover);
+        plan.add_to(&mut self.record);
     }
 }
 
@@ -202,7 +207,7 @@ fn read_only_path_keeps_tasks_off_the_members_that_lack_it() {
 fn path_is_created_only_if_all_possible_members_say_that_they_lack_it() {
     let mut case = Case::new(&["/opt/new:/data", "db:/db"]);
     assert!(case.plan().host_paths["/opt/new"].is_new);
-    case.members[2].inventory = None;
+    (case.members[2].inventory, case.members[2].is_alive) = (None, false);
     case.assert_refused("/opt/new may be on m3, which does not answer");
     assert_has(&case.deploy().1.warnings, "shop_db may also be on m3");
     case.db().placement.members = ["m1".to_owned()].into();
@@ -214,6 +219,10 @@ fn silent_engine_is_not_one_without_volumes() {
     let mut case = Case::new(&["db:/db"]);
     case.on(2).engine = EngineState::Unknown;
     case.on(3).engine = EngineState::NotInstalled;
+    case.assert_refused("shop_db may be in use on m2, whose Docker engine does not answer");
+    case.members[1].inventory = None;
+    case.assert_refused("shop_db may be in use on m2,");
+    case.members[1].is_alive = false;
     assert_eq!(case.plan().warnings, ["shop_db may also be on m2, which does not answer"]);
 }
 
@@ -307,7 +316,7 @@ fn written_and_missing_paths_stay_in_the_folder_of_compose() {
         let (spec, plan) = case.deploy();
         let expected = ["/srv/data:/d", "/srv/data/a:/a:ro", "/srv/shop/certs:/c:ro", mounts[3]];
         assert_eq!(spec.services["db"].mounts, expected.map(mount));
-        assert_eq!(plan.volumes["/srv/data"], node(2));
+        assert_eq!(plan.volumes, BTreeMap::from([("/srv/data".to_owned(), node(2))]));
         assert_eq!(plan.host_paths["/srv/shop/certs"].lacking, [node(1), node(3)].into());
         assert_eq!(plan.question.is_some(), case.record.last_good.is_none());
         assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
@@ -334,7 +343,7 @@ fn takeover_that_would_hide_data_or_drop_a_service_is_refused() {
     case.compose("shop", &["/mnt/db:/db"]).is_same_folder = true;
     case.assert_refused("shop-db-1 on m2 writes /mnt/db at /db, where db would get shop_db");
     "tools".clone_into(&mut case.on(2).projects[0].containers[0].service);
-    case.assert_refused("this deploy has no service tools");
+    case.assert_refused("this deploy does not start tools");
 }
 
 #[test]
@@ -347,4 +356,80 @@ fn project_on_two_computers_needs_a_choice() {
     case.on(3).computer = 2.to_string();
     assert_eq!(find(&case).unwrap().unwrap().node, node(2));
     assert!(case.plan().warnings.is_empty());
+}
+
+#[test]
+fn service_without_replicas_takes_no_running_container_over() {
+    let mut case = Case::new(&["db:/db"]);
+    case.compose("shop", &["shop_db:/db"]).is_same_folder = true;
+    case.db().replicas = Replicas::Count(0);
+    case.assert_refused("this deploy does not start db");
+}
+
+#[test]
+fn new_path_is_on_the_member_of_the_other_data() {
+    let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "/backup", DATA);
+    case.accept();
+    case.db().mounts.push(mount("/backup:/backup"));
+    let plan = case.plan();
+    assert!(
+        plan.volumes.is_empty() && plan.host_paths["/backup"].is_new && plan.question.is_some()
+    );
+    let mut case = case.has(1, "/backup", DATA);
+    for _ in ["a later deploy", "the first"] {
+        let plan = case.plan();
+        assert_eq!((plan.volumes["/backup"], plan.question), (node(1), None));
+        case.record = AppRecord::default();
+    }
+}
+
+#[test]
+fn path_is_not_bound_to_the_member_of_a_failed_deploy() {
+    let mut case = Case::new(&["/backup:/backup"]);
+    case.accept();
+    case.record.volumes.insert("/backup".to_owned(), node(2));
+    let revision = case.record.last_good.take().unwrap();
+    case.record.failed.insert(Attempt::new(&revision, 1), String::new());
+    assert_eq!(case.plan().volumes["/backup"], node(2));
+    case.db().placement.members = ["m3".to_owned()].into();
+    let plan = case.plan();
+    assert!(plan.volumes["/backup"] == node(3) && plan.host_paths["/backup"].is_new);
+}
+
+#[test]
+fn reader_is_bound_to_the_written_paths_and_not_to_its_own() {
+    let mut case = Case::new(&[".:/app", "./data:/data", "/srv:/srv:ro", "/srv/a:/a"]);
+    case.db().mounts[0].read_only = true;
+    case.record.volumes.insert("./old".to_owned(), node(1));
+    let targets = targets(&case.record, &case.spec, &|_| String::new());
+    let keys: Vec<String> = targets["db"].binds.iter().map(HostResource::key).collect();
+    assert_eq!(keys, ["./data", "./old", "/srv/a"]);
+}
+
+#[test]
+fn deployed_copy_is_not_replaced_by_the_folder_of_compose() {
+    let mut case = Case::new(&["./certs:/c:ro"]);
+    case.compose("shop", &[]).is_same_folder = true;
+    let (path, digest) = ("./certs".to_owned(), "ab".to_owned());
+    case.db().mounts[0].source = MountSource::Project { path, digest, is_written: false };
+    assert_eq!(case.deploy().0, case.spec);
+}
+
+#[test]
+fn files_of_a_process_are_no_data() {
+    let mut case = Case::new(&["./site:site:ro"]);
+    case.db().runtime = Runtime::Process;
+    case.db().mounts[0].read_only = false;
+    assert!(Survey::new(&case.spec, &case.record).data.is_empty());
+}
+
+#[test]
+fn plan_reaches_the_record_of_a_dry_run() {
+    let mut case = Case::new(&["db:/db", "/srv/media:/m:ro"]).has(2, "/srv/media", DATA);
+    case.compose("shop", &["shop_db:/db"]).is_same_folder = true;
+    let sent: DataPlan = serde_json::from_value(serde_json::json!(case.plan())).unwrap();
+    sent.add_to(&mut case.record);
+    assert_eq!(case.record.pending_takeover().unwrap().node, node(2));
+    assert_eq!(case.record.volumes["shop_db"], node(2));
+    assert_eq!(case.record.host_paths["/srv/media"].lacking, [node(1), node(3)].into());
 }
