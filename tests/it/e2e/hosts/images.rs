@@ -295,7 +295,7 @@ fn members_get_only_new_layers_and_any_of_them_gives_the_image() {
 }
 
 /// At each start, `web` notes outside of any volume whether its slow database answers.
-const ORDERED: &str = r#"services:
+const ORDERED: &str = r"services:
   db:
     image: IMAGE
     restart: always
@@ -312,7 +312,7 @@ const ORDERED: &str = r#"services:
     command: [bash, -c,
       'if read -rn1 -t2 </dev/tcp/db/9000; then echo reached; else echo alone; fi >>/starts; exec sleep 1000']
 volumes: {jobs: }
-"#;
+";
 
 /// Two services whose file names no port. Each runs on a machine of its own.
 fn check_names(site: &Site) {
