@@ -29,8 +29,8 @@ use crate::cli::output::{Report, Text};
 /// Run the services of a Compose file
 ///
 /// raptor reads compose.yaml in this folder, starts what is new and replaces what has changed, without
-/// dropping a request: a new task must be ready before its predecessor stops. If the new revision does not
-/// get ready, the old one stays.
+/// dropping a request: a new task must be ready before its predecessor stops. A service with data is away
+/// meanwhile, because its old task stops first. If the new revision does not get ready, the old one runs.
 ///
 /// If Docker Compose runs the app on a member, raptor shows its containers and its data, asks, and takes them
 /// over in place. Without a terminal that needs --yes.
