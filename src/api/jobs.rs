@@ -68,7 +68,6 @@ pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [Doc
 mod tests {
     use raptor_model::service::{Dependency, DependencyCondition, LifecycleCommand};
     use raptor_model::{JobRun, JobState, ServiceSpec};
-    use raptor_planner::services::desired::command_hash;
 
     use super::*;
 
@@ -93,12 +92,11 @@ mod tests {
     fn deployed() -> AppRecord {
         let (spec, node) = (app("1"), raptor_model::identity::testing::key(1).node_id());
         let run = JobRun { trigger: None, node, state: JobState::Succeeded };
-        let hash = command_hash(&ServiceSpec::default()).unwrap();
         AppRecord {
             desired: Attempt::new(&spec.revision(), 1),
             last_good: Some(spec.revision()),
             revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
-            job_commands: ["seed", "reset"].map(|it| (it.to_owned(), [hash.clone()].into())).into(),
+            observed_jobs: ["seed", "reset"].map(|it| (it.to_owned(), true)).into(),
             job_runs: ["migrate", "seed", "reset"]
                 .map(|it| (it.to_owned(), [("1".to_owned(), run)].into()))
                 .into(),

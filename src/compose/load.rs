@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-pub(super) use raptor_model::manifest::join;
-
 use crate::dotenv::{self, Variables};
 use crate::fields::{Notes, Source};
 use crate::interpolate::{TemplateError, interpolate};
 use crate::yaml::{self, Map, MergeTag, NODES_MAX, Node, Place, Value};
 use crate::{ProjectFiles, Request};
+
+pub(super) use raptor_model::manifest::join;
 
 const FILES_MAX: usize = 200;
 /// What to do with a file that is elsewhere.

@@ -62,10 +62,9 @@ pub struct AppRecord {
     /// By service and slot.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
-    /// By service, the hashes of the commands with which it has ended with status 0. With one of these it is
-    /// a job, although the file does not say so.
+    /// The services that have ended with status 0. They are jobs, although the file does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub job_commands: BTreeMap<String, BTreeSet<String>>,
+    pub observed_jobs: BTreeMap<String, bool>,
     /// Services that a person has moved since the last deploy. Their replicas are not spread again.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moved: BTreeMap<String, bool>,

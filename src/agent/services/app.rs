@@ -10,7 +10,7 @@ use raptor_api::{
 };
 use raptor_model::service::Runtime;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Revision,
+    AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem, ProblemKind, Revision,
     ServiceSpec,
 };
 use raptor_planner::services::plan::ProgramState;
@@ -177,8 +177,23 @@ impl KnownApp {
             is_settled: plan.is_settled,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
-            problems: Vec::new(),
+            problems: self.deaf_servers(name, members),
         }
+    }
+
+    /// Without a port or a check in the file, a task is ready as soon as it runs.
+    fn deaf_servers(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
+        let deaf = tasks_of(app, members).filter(|(_, member, task)| {
+            let is_old = matches!(task.condition, TaskState::Ready { lasted } if lasted + member.age >= LISTEN_TIME);
+            is_old && !task.is_listening && self.record.servers.contains_key(task.report.id.service())
+        });
+        deaf.map(|(.., task)| {
+            let name = format!("{app}/{}", task.report.id.service());
+            let message = format!("{name} has listened on a port before, and listens on none now");
+            Problem::with_command(ProblemKind::Service, message, &format!("logs {name}"), "usually says why")
+                .warning()
+        })
+        .collect()
     }
 
     fn service_report(
@@ -216,7 +231,9 @@ impl KnownApp {
         let job = target.is_none_or(|target| target.job.is_some());
         let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members));
         if let Some(job) = &job {
-            let is_due = plan.waiting.iter().any(|waiting| waiting.service == service);
+            let is_due = self.record.job_triggers.get(service).is_some_and(|trigger| {
+                !trigger.is_scheduled && trigger.revision == plan.revision && job.at != Some(trigger.at)
+            });
             let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));
             ready = if is_done && !is_due { replicas } else { 0 };
             problem = problem.filter(|_| !is_done);
@@ -246,6 +263,9 @@ impl KnownApp {
         }
     }
 }
+
+/// How long a server may run before it is odd that it does not listen.
+const LISTEN_TIME: Duration = Duration::from_secs(20);
 
 /// The first port that Linux gives to a program that asks for any.
 const FIRST_CHOSEN_PORT: u16 = 32_768;

@@ -337,9 +337,8 @@ impl Coordinator {
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
-            let problems = silent.iter().cloned().chain(spares).collect();
-            let mut report =
-                AppReport { log, problems, ..term.known[name].report(name, plan, members) };
+            let mut report = AppReport { log, ..term.known[name].report(name, plan, members) };
+            report.problems.extend(silent.iter().cloned().chain(spares));
             note_full_members(&mut report, plan, seen);
             reports.insert(name.clone(), report);
         }
@@ -736,7 +735,7 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
     for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {
             changes
-                .extend(["job_runs", "job_triggers", "job_commands"].map(|it| unset(&[it, job])));
+                .extend(["job_runs", "job_triggers", "observed_jobs"].map(|it| unset(&[it, job])));
         }
     }
     for attempt in record.failed.keys() {

@@ -48,7 +48,11 @@ fn server_changes(
         }
     }
     servers.retain(|name, hash| known.record.servers.get(*name) != Some(hash));
-    servers.iter().map(|(name, hash)| set(app, &["servers", name], json!(hash))).collect()
+    let changes = |(name, hash): (&str, String)| {
+        let is_no_job = DocumentChange::Unset { path: app_path(app, &["observed_jobs", name]) };
+        [set(app, &["servers", name], json!(hash)), is_no_job]
+    };
+    servers.into_iter().flat_map(changes).collect()
 }
 
 fn unnamed_changes(

@@ -1,12 +1,11 @@
 //! The jobs of an app between the document, the planner and the API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::deploy::set;
 use raptor_api::{DocumentChange, JobReport};
 use raptor_model::{AppRecord, JobState, JobTrigger, ServiceSpec, Timestamp};
-use raptor_planner::services::desired::command_hash;
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
 use raptor_sys::clock::wall_clock;
@@ -44,12 +43,8 @@ pub(super) fn changes(
     for ((service, slot), run) in &plan.job_runs {
         changes.push(set(name, &["job_runs", service, &slot.to_string()], json!(run)));
     }
-    for (service, hash) in &plan.job_commands {
-        // Those of the kept revisions stay, so that a rollback knows its jobs.
-        let kept = record.all_specs().filter_map(|spec| command_hash(spec.services.get(service)?));
-        let known = record.job_commands.get(service);
-        let kept = kept.filter(|kept| kept == hash || known.is_some_and(|it| it.contains(kept)));
-        changes.push(set(name, &["job_commands", service], json!(kept.collect::<BTreeSet<_>>())));
+    for service in &plan.observed_jobs {
+        changes.push(set(name, &["observed_jobs", service], json!(true)));
     }
     // A revision that is on its way, or has never been ready, may lack what its jobs need.
     let accepted = app.target_spec().filter(|_| view.last_good.as_ref() == Some(view.target()));

@@ -140,7 +140,16 @@ impl Takeovers {
         let records = self.apps.records.borrow().clone().unwrap_or_default();
         let data = records.get(&app.name).map(|record| written_data(app, record, service));
         let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
-        check_writers(&self.list().await?, &project, &data)
+        let mut found = self.list().await?;
+        for ForeignContainer { container, .. } in
+            found.iter_mut().filter(|it| it.project == project && it.container.is_running)
+        {
+            // The engine's list still calls a container running for a moment after its stop has returned.
+            let engine = self.docker.engine().await.map_err(|error| chain(&error))?;
+            let details = foreign_containers::inspect(engine, &container.id).await;
+            container.is_running = details.map_err(|error| chain(&error))?["State"]["Running"] == true;
+        }
+        check_writers(&found, &project, &data)
     }
 
     /// Repeating it changes nothing, and finishes what a crash has interrupted.

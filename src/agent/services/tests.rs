@@ -279,9 +279,9 @@ async fn update_fails_in_time_although_the_engine_has_died() {
 #[tokio::test(start_paused = true)]
 async fn journal_says_once_that_a_deploy_failed_or_was_rolled_back() {
     let cluster = running(db("one")).await;
-    cluster.deploy("shop", db("deaf"));
+    cluster.deploy("shop", db("crash"));
     pass(200).await;
-    cluster.deploy("new", db("deaf"));
+    cluster.deploy("new", web("deaf"));
     pass(200).await;
     let expected = [(EventKind::Rollback, "shop".into()), (EventKind::Deploy, "new".into())];
     assert_eq!(*cluster.events.lock().unwrap(), expected);

@@ -73,8 +73,13 @@ pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> 
     if service.schedule.is_some() {
         return Some(JobKind::Scheduled);
     }
-    let has_ended = app.job_commands.get(name)?.contains(&command_hash(service)?);
-    (has_ended && !has_listened(app, name, service)).then_some(JobKind::Observed)
+    (app.observed_jobs.contains_key(name) && may_be_job(app, name, service))
+        .then_some(JobKind::Observed)
+}
+
+/// A server whose ports the file does not name also ends with status 0 when somebody stops it.
+fn may_be_job(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
+    command_hash(service).is_some() && !has_listened(app, name, service)
 }
 
 /// Identifies what a service does across its images. None for one that has ports or is always restarted,
@@ -154,8 +159,7 @@ pub fn targets(
             lacking: lacking(app, service),
             is_moved: app.moved.contains_key(name),
             job: job_kind(app, spec, name),
-            // A server whose ports the file does not name also ends with status 0 when somebody stops it.
-            command_hash: command_hash(service).filter(|_| !has_listened(app, name, service)),
+            may_be_job: may_be_job(app, name, service),
         };
         (name.clone(), target)
     };

@@ -76,8 +76,8 @@ pub struct ServicePlan {
     /// The runs of jobs that begin or have changed. This, too, must be recorded first.
     #[serde(skip)]
     pub job_runs: JobRuns,
-    /// The services that have turned out to be jobs, each with its [`ServiceTarget::command_hash`].
-    pub job_commands: BTreeMap<String, String>,
+    /// The services that have turned out to be jobs.
+    pub observed_jobs: BTreeSet<String>,
     /// The services with several replicas on one member, of which another member could take one.
     pub uneven: BTreeSet<String>,
     pub waiting: Vec<Waiting>,
@@ -162,7 +162,7 @@ fn plan_service<'a>(
         target,
         good: view.good_service(name).map(|good| &good.fingerprint),
         tasks: view.tasks.iter().filter(|task| task.service == *name).collect(),
-        foreign: foreign_holders(view, target),
+        foreign: foreign_holders(view, name, target),
         can_start: missing_need.is_none(),
         view,
         members,
@@ -221,11 +221,16 @@ fn plan_removed(
     }
 }
 
-/// Tasks of removed services that hold data or ports of `target`.
-fn foreign_holders<'a>(view: &'a AppView, target: &ServiceTarget) -> Vec<&'a TaskView> {
+/// Tasks that hold data or ports of `target`, and must end first: those of removed services, and the old
+/// ones of a service for which `target` prepares that data.
+fn foreign_holders<'a>(view: &'a AppView, name: &str, target: &ServiceTarget) -> Vec<&'a TaskView> {
     let is_holder = |task: &&TaskView| {
+        let gives_way = view.service(&task.service).is_none_or(|own| {
+            let awaits = |need: &Need| need.service == name && need.condition == Condition::Completed;
+            own.is_stop_first && own.fingerprint != task.fingerprint && own.needs.iter().any(awaits)
+        });
         task.is_alive()
-            && view.service(&task.service).is_none()
+            && gives_way
             && !jobs::is_active(view, task)
             && task.holds.iter().any(|held| target.holds.iter().any(|own| own.overlaps(held)))
     };

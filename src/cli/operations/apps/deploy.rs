@@ -422,10 +422,11 @@ pub async fn follow(
 
 /// Shows each service whose state has changed.
 fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
-    for service in &status.services {
+    for service in status.services.iter().filter(|service| service.replicas > 0) {
         let count = format!("{} / {}", service.ready, service.replicas);
         let is_ready = service.ready == service.replicas && service.note.is_empty();
         let text = match (is_ready, service.note.as_str()) {
+            (true, _) if service.job.is_some() => "nothing left to run".to_owned(),
             (true, _) => format!("ready {count}"),
             (false, "") => format!("{count} ready"),
             (false, note) => format!("{count} ready, {note}"),

@@ -61,8 +61,11 @@ pub(super) fn find(
         return None;
     }
     // A global service runs wherever it can, perhaps nowhere.
-    let mut placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
+    let placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
+    // A job that has begun has its member, and its outcome decides.
+    let runs = |name: &str| view.current_tasks(name).any(|task| jobs::is_active(view, task));
     placed
+        .filter(|(name, _)| !runs(name))
         .find_map(|(name, target)| {
             let why = able_members(members, target).err();
             Some(fail(name, why.or_else(|| misplaced_data(view, members, name, target))?, None))

@@ -121,9 +121,9 @@ fn is_wanted(view: &AppView, service: &str, run: &JobRun) -> bool {
 /// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.
 pub(super) fn discover(view: &AppView, plan: &mut ServicePlan) {
     for (name, target) in view.revisions.values().flatten() {
-        let Some(hash) = target.command_hash.as_ref().filter(|_| target.job.is_none()) else {
+        if !target.may_be_job || target.job.is_some() {
             continue;
-        };
+        }
         let is_own =
             |task: &&TaskView| task.service == *name && task.fingerprint == target.fingerprint;
         let tasks: Vec<&TaskView> = view.tasks.iter().filter(is_own).collect();
@@ -132,7 +132,7 @@ pub(super) fn discover(view: &AppView, plan: &mut ServicePlan) {
         {
             continue;
         }
-        plan.job_commands.insert(name.clone(), hash.clone());
+        plan.observed_jobs.insert(name.clone());
         for task in tasks {
             let run = JobRun {
                 // Also that of the last good revision, or a rollback would find it unanswered.
@@ -217,6 +217,8 @@ pub(super) fn plan<'a>(
             if earlier.is_some() {
                 let reason = "waits until its last run has ended".to_owned();
                 plan.waiting.push(Waiting { service: name.to_owned(), reason });
+            } else if job.can_start && !job.foreign.is_empty() {
+                plan.steps.extend(job.foreign.iter().copied().filter_map(retire));
             } else if job.can_start
                 && is_clear
                 && job.start(&[place], &[], placer, plan)

@@ -84,14 +84,11 @@ pub(super) fn able_members<'a>(
 ) -> Result<Candidates<'a>, String> {
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
     keep(&mut able, |_, member| member.is_alive, || "no member answers".to_owned())?;
-    keep(
-        &mut able,
-        |_, member| member.has_docker || !target.needs_docker,
-        || {
-            "no member has Docker; `raptor slave USER@HOST --server-type docker` adds one"
-                .to_owned()
-        },
-    )?;
+    if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
+        let why = "no member has Docker that answers; `raptor status` says why, and \
+                   `raptor slave USER@HOST --server-type docker` adds one";
+        return Err(why.to_owned());
+    }
     keep(
         &mut able,
         |_, member| member.can_execute(target),
@@ -108,6 +105,11 @@ pub(super) fn able_members<'a>(
         &mut able,
         |node, member| member.is_allowed(node, target),
         || "no member is one that its `placement` allows".to_owned(),
+    )?;
+    keep(
+        &mut able,
+        |_, member| member.has_docker || !target.needs_docker,
+        || "Docker is missing or does not answer on the members that may run it".to_owned(),
     )?;
     keep(
         &mut able,

@@ -161,8 +161,8 @@ pub struct ServiceTarget {
     pub is_moved: bool,
     /// None for a server.
     pub job: Option<JobKind>,
-    /// The hash of its command, if ending with status 0 would show it to be a job.
-    pub command_hash: Option<String>,
+    /// Whether ending with status 0 would show it to be a job.
+    pub may_be_job: bool,
 }
 
 impl ServiceTarget {

@@ -171,6 +171,21 @@ fn job_that_keeps_failing_is_ended_with_its_deploy() {
 }
 
 #[test]
+fn old_task_ends_before_a_job_migrates_its_data_and_returns_if_that_fails() {
+    let mut world = World::accepted();
+    world.deploy();
+    let holds = std::collections::BTreeSet::from([crate::services::plan::HostResource::Volume("db".into())]);
+    for target in world.view.revisions.values_mut().flat_map(BTreeMap::values_mut) {
+        (target.holds, target.is_stop_first) = (holds.clone(), true);
+    }
+    world.tasks.iter_mut().for_each(|task| task.holds.clone_from(&holds));
+    world.settle();
+    assert_eq!((world.began.len(), world.web()), (2, vec![]));
+    world.end_job(1);
+    assert_eq!(world.web(), ["r1"]);
+}
+
+#[test]
 fn later_deploy_and_drain_wait_for_a_running_job() {
     let mut world = World::new();
     world.settle();
@@ -220,14 +235,14 @@ fn stopping_a_job_that_hangs_fails_its_deploy() {
 
 #[test]
 fn service_that_ends_well_is_recorded_as_a_job() {
-    let once = ServiceTarget { command_hash: Some("seed".to_owned()), ..target(1, "1") };
+    let once = ServiceTarget { may_be_job: true, ..target(1, "1") };
     let ended = task(1, "1", TaskState::Ended { exit_code: 0 });
     let mut view = crate::services::plan::tests::update(target(0, "0"), once, vec![ended]);
     let at = Timestamp::from_millis(7);
     let of_good = JobTrigger { at, revision: "a".into(), is_scheduled: false };
     view.job_triggers.insert("web".to_owned(), of_good);
     let plan = crate::services::plan(&view, &members(1));
-    assert_eq!(plan.job_commands["web"], "seed");
+    assert!(plan.observed_jobs.contains("web"));
     let run = plan.job_runs[&("web".to_owned(), 1)];
     assert_eq!((run.state, run.trigger), (JobState::Succeeded, Some(at)));
 }
