@@ -312,6 +312,8 @@ pub struct MemberReport {
     pub has_docker: bool,
     /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
     pub docker_problem: Option<String>,
+    /// Why its gateway has not answered, or not taken its listeners, for a long time.
+    pub gateway_problem: Option<String>,
     /// Its architecture, as Docker names it.
     pub architecture: String,
     /// Its memory; 0 if unknown.

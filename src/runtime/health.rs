@@ -18,6 +18,11 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRIES: u32 = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to look whether a ready task still listens.
+const PORT_INTERVAL: Duration = Duration::from_secs(8);
+/// It must fail several times in a row, because a server may close its port to reload.
+const PORT_FAILURES: u32 = 4;
+const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The first line of an answer, such as `HTTP/1.1 200 OK`.
 const STATUS_LENGTH: usize = 12;
 
@@ -85,6 +90,28 @@ pub(super) async fn monitor<F: Future<Output = bool>>(
         let pause =
             if was_healthy { schedule.interval } else { schedule.start_pause(start.elapsed()) };
         sleep(pause).await;
+    }
+}
+
+/// Reports for ever whether a task without a health check has a port that accepts.
+///
+/// Connections fill the logs of some servers. So a ready task gets one only if `is_listening`, which looks
+/// at its sockets, finds none.
+pub(super) async fn monitor_ports<A: Future<Output = bool>, L: Future<Output = bool>>(
+    is_accepting: impl Fn() -> A,
+    is_listening: impl Fn() -> L,
+    mut notify: impl FnMut(Health),
+) {
+    loop {
+        until_ready(&is_accepting).await;
+        notify(Health::Healthy);
+        let mut failures = 0;
+        while failures < PORT_FAILURES {
+            sleep(if failures == 0 { PORT_INTERVAL } else { PORT_RETRY_INTERVAL }).await;
+            failures = if is_listening().await || is_accepting().await { 0 } else { failures + 1 };
+        }
+        // As before its first success, the task waits for a port; no health check has failed.
+        notify(Health::Starting);
     }
 }
 
@@ -160,6 +187,23 @@ mod tests {
         assert_eq!(never, [(50, Health::Unhealthy)]);
         let back = changes(check, 300, |second| !(15..55).contains(&second)).await;
         assert_eq!(back, [(0, Health::Healthy), (30, Health::Unhealthy), (60, Health::Healthy)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_is_unready_while_its_port_stays_closed_but_not_during_a_reload() {
+        let start = Instant::now();
+        let seconds = || start.elapsed().as_secs();
+        let is_open = || !matches!(seconds(), 7..=9 | 30..=59);
+        let (mut seen, connections) = (Vec::new(), RefCell::new(0));
+        let connect = || async {
+            *connections.borrow_mut() += u32::from(is_open());
+            is_open()
+        };
+        let notify = |health| seen.push((seconds(), health));
+        let monitor = monitor_ports(connect, || async { is_open() }, notify);
+        let _ = timeout(Duration::from_secs(300), monitor).await;
+        assert_eq!(seen, [(0, Health::Healthy), (40, Health::Starting), (60, Health::Healthy)]);
+        assert_eq!(connections.into_inner(), 2);
     }
 
     #[tokio::test]

@@ -40,7 +40,7 @@ use crate::services::hooks::AppHooks;
 use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
-use crate::services::member_trouble::{name_member, note_full_members};
+use crate::services::member_trouble::{gateway_problem, name_member, note_full_members};
 use crate::services::runtime_watch::HANGS;
 use crate::services::spare_images::SpareImages;
 
@@ -337,7 +337,8 @@ impl Coordinator {
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
-            let problems = silent.iter().cloned().chain(spares).collect();
+            let gateways = members.values().filter_map(gateway_problem);
+            let problems = silent.iter().cloned().chain(gateways).chain(spares).collect();
             let mut report =
                 AppReport { log, problems, ..term.known[name].report(name, plan, members) };
             note_full_members(&mut report, plan, seen);

@@ -46,6 +46,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to ask for the open requests of a task that drains.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often to ask whether the gateway still answers.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long it must go on failing after its first failure to be a problem: the computer may be very busy.
+const FAILING_TIME: Duration = Duration::from_secs(20);
+
 /// Its unit, if systemd runs the agent: the gateway outlives it.
 const UNIT: &str = "raptor-gateway";
 
@@ -65,6 +71,8 @@ pub(super) struct Published {
     pub(super) listeners: Vec<Listener>,
     /// One for each listener. None if the gateway has not taken the table.
     pub(super) reports: Option<Vec<ListenerReport>>,
+    /// Why it has not.
+    pub(super) error: Option<String>,
 }
 
 impl Published {
@@ -90,11 +98,17 @@ pub(super) struct GatewayLink {
     /// The latest table and its number, from 1.
     wanted: watch::Sender<(u64, Table)>,
     published: watch::Sender<Arc<Published>>,
+    problem: watch::Sender<Option<String>>,
 }
 
 impl GatewayLink {
     pub(super) fn new(gateway: Arc<dyn Gateway>) -> Self {
-        Self { gateway, wanted: watch::Sender::default(), published: watch::Sender::default() }
+        Self {
+            gateway,
+            wanted: watch::Sender::default(),
+            published: watch::Sender::default(),
+            problem: watch::Sender::default(),
+        }
     }
 
     /// Returns the table's number at once. An equal table keeps its number.
@@ -112,6 +126,35 @@ impl GatewayLink {
 
     pub(super) fn published(&self) -> Arc<Published> {
         Arc::clone(&self.published.borrow())
+    }
+
+    /// See [`raptor_api::MemberReport::gateway_problem`].
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
+    }
+
+    /// Asks the gateway for ever while this member has listeners, and notifies `wake` of a new problem or
+    /// its end. A gateway that hangs keeps its sockets, so nothing else shows it.
+    pub(super) async fn ping(self, wake: Arc<Notify>) {
+        let mut failing_since: Option<Instant> = None;
+        loop {
+            sleep(PING_INTERVAL).await;
+            let is_needed = !self.wanted.borrow().1.listeners.is_empty();
+            let error = if is_needed { self.failure().await } else { None };
+            failing_since = error.is_some().then(|| failing_since.unwrap_or_else(Instant::now));
+            let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= FAILING_TIME);
+            let problem = error.filter(|_| is_lasting);
+            if self.problem.send_replace(problem.clone()) != problem {
+                wake.notify_one();
+            }
+        }
+    }
+
+    async fn failure(&self) -> Option<String> {
+        match self.gateway.status().await {
+            Ok(_) => self.published().error.clone(),
+            Err(error) => Some(chain(&error)),
+        }
     }
 
     /// Waits until nothing is open to a task that drains since `table`.
@@ -141,13 +184,16 @@ impl GatewayLink {
         loop {
             let (number, table) = wanted.borrow_and_update().clone();
             let answer = self.gateway.put(&table).await;
+            let mut refusal = None;
             if let Err(error) = &answer {
                 tracing::warn!(error = %chain(error), "ports are not published");
+                refusal = Some(chain(error));
             }
             let published = Arc::new(Published {
                 table: number,
                 listeners: table.listeners,
                 reports: answer.ok(),
+                error: refusal,
             });
             self.published.send_replace(Arc::clone(&published));
             wake.notify_one();

@@ -414,6 +414,7 @@ pub(super) struct OwnTasks {
     pub(super) version: u64,
     pub(super) has_docker: bool,
     pub(super) docker_problem: Option<String>,
+    pub(super) gateway_problem: Option<String>,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
     pub(super) listeners: Vec<ListenerReport>,
 }
@@ -442,6 +443,7 @@ impl OwnTasks {
             version: self.version,
             has_docker: self.has_docker,
             docker_problem: self.docker_problem.clone(),
+            gateway_problem: self.gateway_problem.clone(),
             architecture: architecture().to_owned(),
             memory_bytes: memory_bytes(),
             tasks,

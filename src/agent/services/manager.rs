@@ -166,6 +166,7 @@ impl TaskManager {
             watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)));
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)));
+        watchers.spawn(gateway.clone().ping(Arc::clone(wake)));
         watchers
     }
 
@@ -525,6 +526,7 @@ impl TaskManager {
                 version: 0,
                 has_docker: docker_problem.is_none(),
                 docker_problem,
+                gateway_problem: self.context.gateway.problem(),
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
             })

@@ -1,10 +1,11 @@
-//! Says which member is at fault when its engine or its disk keeps a service from being ready.
+//! Says which member is at fault when its engine, its disk or its gateway keeps a service from working.
 
 use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
-use raptor_model::Name;
+use raptor_model::{Name, Problem, ProblemKind};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
+use crate::services::app::KnownReport;
 use crate::services::member_link::Membership;
 
 /// The report of the member `name`, whose tasks do not know where they run.
@@ -19,6 +20,17 @@ pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
         }
     }
     named
+}
+
+pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
+    let (name, why) = (&member.name, member.report.gateway_problem.as_ref()?);
+    let remedy = "end the process `raptor agent gateway` there with `kill -9`, and raptor starts another; \
+                  if none runs, that command shows why";
+    Some(Problem::new(
+        ProblemKind::Port,
+        format!("the gateway of {name} does not work: {why}"),
+        remedy,
+    ))
 }
 
 /// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.

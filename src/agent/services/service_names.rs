@@ -343,7 +343,12 @@ mod tests {
             };
             let report =
                 ListenerReport { name: String::new(), address: address.parse().ok(), error: None };
-            Published { table: 1, listeners: vec![listener], reports: Some(vec![report]) }
+            Published {
+                table: 1,
+                listeners: vec![listener],
+                reports: Some(vec![report]),
+                error: None,
+            }
         };
         let reports = outcome("front", "172.18.128.2:80");
         let found = |name, reports| {

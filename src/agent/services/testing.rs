@@ -274,6 +274,8 @@ fn exited(code: i32) -> TaskPhase {
 pub(super) struct FakeGateway {
     pub(super) table: watch::Sender<Table>,
     pub(super) hangs: watch::Sender<bool>,
+    /// While it is set, it does not tell its status.
+    pub(super) is_silent: AtomicBool,
     /// The requests that are open to each task.
     pub(super) open: AtomicU64,
 }
@@ -306,6 +308,9 @@ impl Gateway for FakeGateway {
     }
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
+        if self.is_silent.load(Ordering::Relaxed) {
+            return Err(GatewayClientError::BrokenOff(std::io::ErrorKind::TimedOut.into()));
+        }
         let (mut status, requests) = (GatewayStatus::default(), self.open.load(Ordering::Relaxed));
         for route in self.table.borrow().listeners.iter().flat_map(|listener| &listener.routes) {
             for backend in &route.backends {

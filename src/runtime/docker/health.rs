@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufReader;
+use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use hyper::Method;
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::docker::{DockerError, Engine};
-use raptor_sys::sockets;
+use raptor_sys::sockets::{self, Socket};
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use serde_json::json;
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::docker::status::{Container, Readiness};
-use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
+use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports};
 
 /// How long a new agent waits for the first results, so that it does not take running tasks for new ones.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -97,8 +98,7 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     let test = || async {
         match &check.test {
             HealthTest::Default | HealthTest::Disabled => {
-                addresses.is_empty()
-                    || join_all(addresses.iter().copied().map(accepts)).await.contains(&true)
+                join_all(addresses.iter().copied().map(accepts)).await.contains(&true)
             }
             HealthTest::Command(argv) => {
                 succeeds(engine, &container.id, argv).await.unwrap_or(false)
@@ -113,12 +113,24 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
             },
         }
     };
-    if matches!(check.test, HealthTest::Default | HealthTest::Disabled) {
-        until_ready(test).await;
+    if !matches!(check.test, HealthTest::Default | HealthTest::Disabled) {
+        monitor(HealthSchedule::new(&check), test, notify).await;
+    } else if addresses.is_empty() {
         notify(Health::Healthy);
     } else {
-        monitor(HealthSchedule::new(&check), test, notify).await;
+        let is_listening = || listens(container.network_process(), addresses.clone());
+        monitor_ports(test, is_listening, notify).await;
     }
+}
+
+/// Whether a socket listens at one of `addresses`, in the network of `pid` or else in the machine's.
+async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
+    let look = move || {
+        listening_sockets(pid.unwrap_or_else(std::process::id))
+            .filter(|socket| pid.is_none() || !socket.is_loopback)
+            .any(|socket| addresses.iter().any(|address| address.port() == socket.port))
+    };
+    spawn_blocking(look).await.unwrap_or(false)
 }
 
 async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, DockerError> {
@@ -169,9 +181,12 @@ impl OpenPorts {
 }
 
 fn read_open_ports(pid: u32) -> Vec<u16> {
+    listening_sockets(pid).filter(|socket| !socket.is_loopback).map(|socket| socket.port).collect()
+}
+
+fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
     // The process may have ended.
-    let open = |table| File::open(format!("/proc/{pid}/net/{table}")).ok();
+    let open = move |table| File::open(format!("/proc/{pid}/net/{table}")).ok();
     let tables = ["tcp", "tcp6"].into_iter().filter_map(open);
-    let listening = tables.flat_map(|table| sockets::listening(BufReader::new(table)));
-    listening.filter(|socket| !socket.is_loopback).map(|socket| socket.port).collect()
+    tables.flat_map(|table| sockets::listening(BufReader::new(table)))
 }

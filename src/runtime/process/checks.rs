@@ -1,7 +1,7 @@
 //! Finds out whether a process task is ready, which free ports it is given, and on which it really listens.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
+use std::future::{pending, ready};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Stdio;
@@ -14,7 +14,7 @@ use raptor_sys::sockets;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-use crate::health::{HealthSchedule, accepts, answers_http, monitor, until_ready};
+use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports, until_ready};
 use crate::process::folder::TaskFolder;
 use crate::process::program;
 
@@ -36,8 +36,9 @@ pub(super) struct Checks {
 impl Checks {
     /// Checks for ever.
     pub(super) async fn run(self) {
-        let find = join_all(self.ports.keys().map(|target| self.find_address(*target)));
-        tokio::join!(find, self.check_health());
+        let checks = &self;
+        let find = |target: u16| until_ready(move || checks.find_address(target));
+        tokio::join!(join_all(self.ports.keys().copied().map(find)), self.check_health());
         pending::<()>().await;
     }
 
@@ -52,18 +53,29 @@ impl Checks {
         matches!(check.test, HealthTest::Default | HealthTest::Disabled)
     }
 
-    async fn find_address(&self, target: u16) {
-        let given = self.ports.get(&target).copied().unwrap_or(target);
-        let shows_readiness = self.spec.service.readiness_ports().contains(&target);
-        until_ready(|| async {
-            let Some(address) = find(self.group, target, given).await else { return false };
-            self.notify(Change::Address(target, address));
-            true
-        })
-        .await;
-        if shows_readiness && self.needs_only_port() {
-            self.notify(Change::Health(Health::Healthy));
-        }
+    fn given_port(&self, target: u16) -> u16 {
+        self.ports.get(&target).copied().unwrap_or(target)
+    }
+
+    async fn find_address(&self, target: u16) -> bool {
+        let Some(address) = find(self.group, target, self.given_port(target)).await else {
+            return false;
+        };
+        self.notify(Change::Address(target, address));
+        true
+    }
+
+    async fn check_ports(&self) {
+        let targets = self.spec.service.readiness_ports();
+        let is_accepting = || async {
+            join_all(targets.iter().map(|target| self.find_address(*target))).await.contains(&true)
+        };
+        let is_listening = || {
+            let mut ports = targets.iter().flat_map(|target| [self.given_port(*target), *target]);
+            ready(ports.any(|port| listens(self.group, port)))
+        };
+        monitor_ports(is_accepting, is_listening, |health| self.notify(Change::Health(health)))
+            .await;
     }
 
     async fn check_health(&self) {
@@ -83,6 +95,8 @@ impl Checks {
                 .await;
         } else if self.spec.service.readiness_port().is_none() {
             self.notify(Change::Health(Health::Healthy));
+        } else {
+            self.check_ports().await;
         }
     }
 

@@ -76,3 +76,19 @@ async fn member_that_stops_reporting_is_unknown() {
         "{problems:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(1).await;
+    for (is_silent, seconds, expected) in
+        [(true, 15, 0), (false, 5, 0), (true, 15, 0), (true, 15, 1), (false, 5, 0)]
+    {
+        cluster.members[1].gateway.is_silent.store(is_silent, Ordering::Relaxed);
+        pass(seconds).await;
+        let problems = report(&cluster).problems;
+        assert_eq!(problems.len(), expected, "{problems:?}");
+        assert!(problems.iter().all(|it| it.message.contains("gateway of m1") && !it.is_warning()));
+    }
+}
