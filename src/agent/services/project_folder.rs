@@ -67,6 +67,9 @@ struct Applied {
     digests: BTreeMap<String, String>,
     /// What a merge has begun. After a crash, the disk says how far it came.
     pending: Changes,
+    /// The paths that a task has mounted without `:ro`. They outlive the record of the app.
+    #[serde(default)]
+    written: BTreeSet<String>,
 }
 
 impl ProjectFolders {
@@ -275,6 +278,7 @@ impl ProjectFolders {
             is_changed = true;
         }
         merge.make_path(&top)?;
+        is_changed |= !mount.read_only && applied.written.insert(mount.path.to_owned());
         // Not before the path exists: it would count as lost.
         let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
         if is_changed || digest.as_deref() != Some(mount.digest) {
@@ -354,6 +358,11 @@ impl Applied {
         });
         self.entries.len() < count
     }
+}
+
+/// The paths in which services have written in the volume `root`.
+pub(super) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>> {
+    Ok(spawn_blocking(move || Applied::read(&root)).await.map_err(io::Error::other)??.written)
 }
 
 fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String> {

@@ -26,6 +26,7 @@ use crate::exec::process;
 use crate::handle::Command;
 use crate::services::DOCKER;
 use crate::services::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
+use crate::services::project_folder::written_paths;
 use crate::services::takeover::read_notes;
 
 /// How long a member may take if a decision depends on its answer, and if none does.
@@ -126,13 +127,19 @@ async fn find_paths(
     volumes: &Path,
     survey: &Survey,
 ) -> Result<BTreeMap<String, Found>, AgentError> {
+    let (project, mut data) = (volumes.join(project_volume(&survey.app)), survey.data.clone());
+    if survey.is_needed {
+        let written = written_paths(project.clone()).await;
+        let written = written.map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        data.extend(written.into_iter().map(|path| (path, DataKind::ProjectPath)));
+    }
     let mut paths = BTreeMap::new();
-    for (key, kind) in &survey.data {
+    for (key, kind) in &data {
         let path = match kind {
             DataKind::DockerVolume => continue,
             DataKind::HostPath => PathBuf::from(key),
             DataKind::FolderVolume => volumes.join(key),
-            DataKind::ProjectPath => volumes.join(project_volume(&survey.app)).join(location(key)),
+            DataKind::ProjectPath => project.join(location(key)),
         };
         paths.insert(key.clone(), path.display().to_string());
     }
@@ -279,6 +286,12 @@ mod tests {
         for (key, _, state) in expected {
             assert_eq!(found.get(&key).copied(), state, "{key}");
         }
+
+        let applied = r#"{"entries": {}, "digests": {}, "pending": {}, "written": ["./a"]}"#;
+        fs::write(path("shop.project/applied.json"), applied).unwrap();
+        let survey = Survey { app: "shop".to_owned(), is_needed: true, ..Survey::default() };
+        let unasked = find_paths(folder.path(), &survey).await.unwrap();
+        assert_eq!(unasked, BTreeMap::from([("./a".to_owned(), Found::Data)]));
     }
 
     #[tokio::test]

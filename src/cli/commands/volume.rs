@@ -368,6 +368,7 @@ async fn restore(
         let is_unused = async { check_unused(&client.apps().await?, &blocking) };
         member.replace((volume.name.as_str(), volume.driver), &content, is_unused).await?;
         record_member(globals, &connection, &member.node, &uses, &staying).await?;
+        super::deploy::warn(globals, &member.remove_staged(&volume, &volumes).await);
         let VolumeReport { name, driver, node, .. } = volume;
         Ok(VolumeChanged { change: VolumeChange::Restored(name), driver, node }.into())
     }))

@@ -1,11 +1,14 @@
 //! Reads and replaces the content of volumes on their members, as archives of `tar`, and tells the document
 //! which machines have data.
 
+use std::path::Path;
+
 use raptor_api::deploy::{app_path, records, set};
 use raptor_api::request::{CreateVolume, ListVolumes, RemoveVolume, SwapVolume};
 use raptor_api::{
     ApiClient, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
 };
+use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::{AppRecords, FieldPath, Member, Name, NodeId, RequestId};
 use raptor_planner::services::volumes::{
@@ -14,6 +17,7 @@ use raptor_planner::services::volumes::{
 use raptor_store::backup::catalog::ARCHIVE_SIZE_MAX;
 use raptor_store::document::MACHINES;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::files::file_id;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -29,6 +33,9 @@ const EMPTY_ARCHIVE: [u8; 1024] = [0; 1024];
 
 /// Longest name of a file in an archive's first header.
 const HEADER_NAME_LENGTH: usize = 100;
+
+/// Has the [`owner`] of a [`ReaderContainer`].
+const OWNER_LABEL: &str = "raptor.volume-reader";
 
 /// Runs programs on the member that has a volume.
 pub struct VolumeMember<'c> {
@@ -75,7 +82,11 @@ impl VolumeMember<'_> {
             driver,
             node: Some(self.node.clone()),
         };
-        let staged = format!("{name}.restore-{}", wall_clock().as_millis());
+        if driver == VolumeDriver::Docker {
+            self.close_abandoned().await;
+        }
+        let staged =
+            format!("{name}.restore-{}-{}", wall_clock().as_millis(), owner(std::process::id()));
         let staging = async {
             self.client.call(&CreateVolume(request(&staged))).await?;
             self.fill(&request(&staged), content).await?;
@@ -112,6 +123,52 @@ impl VolumeMember<'_> {
             );
             CliError::from(error).with_hint(hint)
         })
+    }
+
+    /// Deletes those of `known` that killed restores of `volume` have left. Returns warnings about the rest.
+    pub async fn remove_staged(
+        &self,
+        volume: &VolumeReport,
+        known: &[VolumeReport],
+    ) -> Vec<String> {
+        let (prefix, mut warnings) = (format!("{}.restore-", volume.name), Vec::new());
+        for other in known {
+            let is_here = other.node == volume.node
+                || (other.engine.is_some() && other.engine == volume.engine);
+            let Some(rest) = other.name.strip_prefix(&prefix).filter(|_| is_here) else { continue };
+            let (name, node) = (&other.name, &self.node);
+            let request = RemoveVolume(VolumeRequest {
+                name: name.clone(),
+                driver: other.driver,
+                node: Some(node.clone()),
+            });
+            let is_abandoned = rest.split_once('-').is_some_and(|(_, owner)| has_ended(owner));
+            if !is_abandoned || self.client.call(&request).await.is_err() {
+                warnings.push(format!(
+                    "{name} stays: another restore may use it. If none runs, `raptor volume rm {name} --node \
+                     {node}` deletes it, after `docker rm` of a container that has it"
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// Removes the containers of killed commands, which keep their volumes from being deleted.
+    async fn close_abandoned(&self) {
+        let filter = format!("--filter=label={OWNER_LABEL}");
+        let format = ["--format={{.ID}} {{.Image}} {{.Label \"", OWNER_LABEL, "\"}}"].concat();
+        let Ok(listed) = self.run(&["docker", "ps", "--all", &filter, &format], &[]).await else {
+            return;
+        };
+        let listed = String::from_utf8_lossy(&listed).into_owned();
+        for line in listed.lines() {
+            let words: Vec<&str> = line.split(' ').collect();
+            if let [id, image, owner] = words[..]
+                && has_ended(owner)
+            {
+                self.close(&ReaderContainer { id: id.to_owned(), image: image.to_owned() }).await;
+            }
+        }
     }
 
     /// Unpacks a backup into an empty volume, and checks that no bytes are missing.
@@ -191,7 +248,8 @@ impl VolumeMember<'_> {
         let image = self.run(&["docker", "import", "-"], &EMPTY_ARCHIVE).await?;
         let image = String::from_utf8_lossy(&image).trim().to_owned();
         let mount = format!("--volume={volume}:/{FOLDER}");
-        let create = ["docker", "create", "--network=none", &mount, &image, "-"];
+        let label = format!("--label={OWNER_LABEL}={}", owner(std::process::id()));
+        let create = ["docker", "create", "--network=none", &label, &mount, &image, "-"];
         let id = match self.run(&create, &[]).await {
             Ok(id) => String::from_utf8_lossy(&id).trim().to_owned(),
             Err(error) => {
@@ -227,6 +285,20 @@ impl VolumeMember<'_> {
 struct ReaderContainer {
     id: String,
     image: String,
+}
+
+/// Names a process of this computer in what it makes on a member.
+fn owner(pid: u32) -> String {
+    let namespace = file_id(Path::new("/proc/self/ns/pid")).unwrap_or_default();
+    format!("{:.8}-{pid}", digest_of(namespace.as_bytes()))
+}
+
+/// False also for a process of another computer, or from before a reboot.
+fn has_ended(name: &str) -> bool {
+    let pid = name.rsplit('-').next().and_then(|pid| pid.parse::<u32>().ok());
+    // With `hidepid`, the processes of other users are not seen.
+    Path::new("/proc/1").exists()
+        && pid.is_some_and(|pid| owner(pid) == name && !Path::new(&format!("/proc/{pid}")).exists())
 }
 
 /// The bytes of all files in an archive.
@@ -393,6 +465,14 @@ mod tests {
         // Inside a file, and between two.
         for length in [1024, 1536] {
             assert!(file_bytes(&whole[..length]).is_err(), "{length}");
+        }
+    }
+
+    #[test]
+    fn only_a_process_of_this_computer_is_known_to_have_ended() {
+        assert!(has_ended(&owner(u32::MAX)));
+        for name in [owner(std::process::id()), format!("elsewhere-{}", u32::MAX), String::new()] {
+            assert!(!has_ended(&name), "{name}");
         }
     }
 }

@@ -1,9 +1,11 @@
 //! What a new revision changes, for the person who deploys it.
 
 use raptor_model::service::{Replicas, Runtime, UpdateOrder};
-use raptor_model::{AppSpec, ImageReference, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use crate::services::desired::targets;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
@@ -53,6 +55,31 @@ pub fn changes(old: Option<&AppSpec>, new: &AppSpec) -> Vec<ServiceChange> {
         ServiceChange { service: name.clone(), change: ChangeKind::Remove, details, replicas: 0 }
     });
     kept.chain(removed).collect()
+}
+
+/// Also says in which order the planner replaces tasks, where it does.
+pub fn changes_with_order(
+    record: &AppRecord,
+    old: Option<&AppSpec>,
+    new: &AppSpec,
+) -> Vec<ServiceChange> {
+    let planned = |spec: &AppSpec| targets(record, spec, &|_| String::new());
+    let (before, after) = (old.map(planned).unwrap_or_default(), planned(new));
+    let mut found = changes(old, new);
+    for ServiceChange { service, details, .. } in
+        found.iter_mut().filter(|it| it.change == ChangeKind::Update)
+    {
+        let name = service.as_str();
+        let Some((target, spec)) = after.get(name).zip(new.services.get(name)) else { continue };
+        if before.get(name).is_some_and(|it| it.fingerprint != target.fingerprint) {
+            details.push(if target.is_stop_first {
+                format!("old task stops first: {}", why_stop_first(spec))
+            } else {
+                "new task first".to_owned()
+            });
+        }
+    }
+    found
 }
 
 fn count(replicas: Replicas) -> u32 {
@@ -113,10 +140,6 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
             name => name.replace('_', " "),
         });
     }
-    details.push(match new.update_order() {
-        UpdateOrder::StartFirst => "new task first".to_owned(),
-        UpdateOrder::StopFirst => format!("old task stops first: {}", why_stop_first(new)),
-    });
     details
 }
 
@@ -126,7 +149,7 @@ fn why_stop_first(service: &ServiceSpec) -> &'static str {
         "`update_config` says so"
     } else if service.exclusive {
         "it is exclusive"
-    } else if service.has_local_data() {
+    } else if service.has_local_data() || !service.owns_host_port() {
         "both would write its data"
     } else if service.runtime == Runtime::Process {
         "both would need its port; with `$PORT` in its command, each gets its own"
@@ -137,6 +160,7 @@ fn why_stop_first(service: &ServiceSpec) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::UnnamedVolume;
     use raptor_model::service::PullPolicy;
 
     use super::*;
@@ -156,10 +180,26 @@ mod tests {
         web.runtime = Runtime::Docker { image: "a:2".to_owned(), pull: PullPolicy::Missing };
         web.environment.insert("TZ".to_owned(), "UTC".to_owned());
         old.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
-        let found = changes(Some(&old), &new);
+        let found = changes_with_order(&AppRecord::default(), Some(&old), &new);
         let marks: String = found.iter().map(|change| change.change.mark()).collect();
         assert_eq!(marks, "=~+-");
         let details = ["image a:1 -> a:2", "environment TZ", "replicas 2 -> 1", "new task first"];
         assert_eq!(found[1].details, details);
+    }
+
+    #[test]
+    fn order_is_that_of_the_planner() {
+        let (old, mut record) = (app("a:1", &["db"]), AppRecord::default());
+        let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/d".to_owned() };
+        record.unnamed_volumes.insert("v".to_owned(), volume);
+        let details =
+            |new: &AppSpec| changes_with_order(&record, Some(&old), new).remove(0).details;
+        assert_eq!(
+            details(&app("a:2", &["db"]))[1],
+            "old task stops first: both would write its data"
+        );
+        let mut scaled = old.clone();
+        scaled.services.get_mut("db").unwrap().replicas = Replicas::Count(2);
+        assert_eq!(details(&scaled), ["replicas 1 -> 2"]);
     }
 }

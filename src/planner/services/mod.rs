@@ -6,7 +6,7 @@ pub mod plan;
 pub mod survey;
 pub mod volumes;
 
-pub use changes::{ChangeKind, ServiceChange, changes};
+pub use changes::{ChangeKind, ServiceChange, changes, changes_with_order};
 pub use plan::{
     AppView, ServicePlan, ServiceTarget, Step, TaskState, TaskView, Traffic, dry_run, plan,
 };

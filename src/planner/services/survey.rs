@@ -7,6 +7,7 @@ mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, Name, NodeId, ServiceSpec, Takeover,
@@ -62,7 +63,7 @@ pub struct Inventory {
     /// The same for members that share their files and their engine.
     pub computer: String,
     pub engine: EngineState,
-    /// The data that is there.
+    /// The data that is there: what was asked for, and all project paths that services have written.
     pub found: BTreeMap<String, Found>,
     /// Of that, the volumes that Compose has made.
     pub compose_volumes: BTreeSet<String>,
@@ -141,10 +142,14 @@ impl Survey {
         let has_containers = spec.services.values().any(is_container);
         let is_needed = claims.values().any(|claim| claim.is_new)
             || (has_containers && record.last_good.is_none());
+        let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+        let reads_new_path = read_paths(spec).any(|(_, new)| {
+            good.into_iter().flat_map(read_paths).all(|(_, old)| old.path != new.path)
+        });
         Self {
             app: spec.name.clone(),
             data: claims.into_iter().map(|(key, claim)| (key, claim.kind)).collect(),
-            is_needed,
+            is_needed: is_needed || reads_new_path,
             asks_engines: is_needed && has_containers,
             ..Self::default()
         }
@@ -154,6 +159,13 @@ impl Survey {
 impl MemberInventory {
     fn found(&self, key: &str) -> Option<Found> {
         self.inventory.as_ref()?.found.get(key).copied()
+    }
+
+    fn is_silent(&self, kind: DataKind) -> bool {
+        match kind {
+            DataKind::DockerVolume => self.engine() == EngineState::Unknown,
+            _ => self.inventory.is_none(),
+        }
     }
 
     fn engine(&self) -> EngineState {
@@ -182,6 +194,8 @@ pub struct Situation<'a> {
     /// The default for a new app.
     pub record: &'a AppRecord,
     pub apps: &'a AppRecords,
+    /// The result of [`crate::services::volumes::other_data`].
+    pub other_data: &'a BTreeSet<(NodeId, String)>,
     /// Of several that share a computer, the first is chosen.
     pub members: &'a [MemberInventory],
     pub takeover: Option<&'a Takeover>,
@@ -228,7 +242,8 @@ impl DataPlan {
 }
 
 pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
-    let (claims, mut plan) = (claims(situation.spec, situation.record), DataPlan::default());
+    let (mut claims, mut plan) = (claims(situation.spec, situation.record), DataPlan::default());
+    claim_read_data(situation, &mut claims);
     let taken =
         situation.pending_takeover().and_then(|it| takeover::plan(situation, it, &mut plan));
     if situation.record.last_good.is_none() {
@@ -274,6 +289,47 @@ fn claims<'a>(spec: &'a AppSpec, record: &AppRecord) -> Claims<'a> {
         claim.is_new = old.get(key).is_none_or(|old| claim.is_written && !old.is_written);
     }
     claims
+}
+
+/// The read-only mounts of the project folder.
+fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath<'_>)> {
+    spec.services.values().flat_map(|service| {
+        project_paths(service).filter(|it| it.read_only).map(move |mount| (service, mount))
+    })
+}
+
+/// Adds the written project paths that are only read now. The key is the path that was written: a folder
+/// above it would make all else in that folder written, too.
+fn claim_read_data<'a>(situation: &Situation<'a>, claims: &mut Claims<'a>) {
+    let (spec, recorded) = (situation.spec, &situation.record.volumes);
+    let found =
+        situation.members.iter().flat_map(|it| &it.inventory).flat_map(|it| it.found.keys());
+    let mut keys: Vec<String> = found.filter(|key| key.starts_with('.')).cloned().collect();
+    // A member that does not answer may have what the file's other services write.
+    for (_, mount) in read_paths(spec).filter(|(_, mount)| mount.is_written) {
+        if !keys
+            .iter()
+            .chain(claims.keys())
+            .chain(recorded.keys())
+            .any(|it| paths_overlap(it, mount.path))
+        {
+            keys.push(mount.path.to_owned());
+        }
+    }
+    for key in keys.into_iter().filter(|key| !recorded.contains_key(key)) {
+        let readers = read_paths(spec).filter(|(_, mount)| paths_overlap(mount.path, &key));
+        let pinned: Vec<&ServiceSpec> = readers.map(|(service, _)| service).collect();
+        if !pinned.is_empty() {
+            claims.entry(key).or_insert(Claim {
+                kind: DataKind::ProjectPath,
+                services: pinned.clone(),
+                pinned,
+                is_written: false,
+                must_exist: false,
+                is_new: true,
+            });
+        }
+    }
 }
 
 fn mounted(spec: &AppSpec) -> Claims<'_> {

@@ -128,6 +128,24 @@ pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
 }
 
+fn left_data(machines: &MachineRecords) -> impl Iterator<Item = (NodeId, &String, &String)> {
+    machines.values().flat_map(|machine| {
+        let left = machine.lifecycle.left_data.iter();
+        left.filter_map(move |(name, app)| Some((machine.node?, name, app)))
+    })
+}
+
+/// The data that the document knows of, apart from the record of `app`.
+pub fn other_data(
+    app: &str,
+    apps: &AppRecords,
+    machines: &MachineRecords,
+) -> BTreeSet<(NodeId, String)> {
+    let others = apps.iter().filter(|(name, _)| *name != app);
+    let left = left_data(machines).map(|(node, name, _)| (node, name.clone()));
+    others.flat_map(|(name, record)| app_data(name, record)).chain(left).collect()
+}
+
 /// The members that have data, each with a list of it for people.
 pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<NodeId, String> {
     let mut data: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
@@ -136,11 +154,8 @@ pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<
             data.entry(node).or_default().insert(format!("{name} of {app}"));
         }
     }
-    for machine in machines.values() {
-        let Some(node) = machine.node else { continue };
-        for (name, app) in &machine.lifecycle.left_data {
-            data.entry(node).or_default().insert(format!("{name} of {app}"));
-        }
+    for (node, name, app) in left_data(machines) {
+        data.entry(node).or_default().insert(format!("{name} of {app}"));
     }
     let list = |names: BTreeSet<String>| names.into_iter().collect::<Vec<_>>().join(", ");
     data.into_iter().map(|(node, names)| (node, list(names))).collect()

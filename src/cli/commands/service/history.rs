@@ -56,10 +56,6 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
         let spec = record.spec(revision);
         let mut changes = spec.map(|spec| changes(before, spec)).unwrap_or_default();
         changes.retain(|change| change.change != ChangeKind::Keep);
-        for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Update) {
-            // The order of the update.
-            change.details.pop();
-        }
         if error.is_none() && !is_repeated {
             before = spec;
         }

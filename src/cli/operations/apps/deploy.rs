@@ -12,12 +12,13 @@ use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
 use raptor_compose::{ProjectFiles, Reading};
+use raptor_machines::executor::machine_records::machines;
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, SecretRecord,
     Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
-use raptor_planner::services::{ServiceChange, Step, changes};
+use raptor_planner::services::{ServiceChange, Step, changes_with_order};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::Value;
@@ -127,11 +128,13 @@ impl Deployment {
             let known = reading.app.services.keys().map(String::as_str);
             CliError::unknown("service", name, known, "the file lists them")
         })?;
-        let mut data = find_data(&connection, &apps, &reading, &mut spec).await?;
+        let mut data =
+            find_data(&connection, &apps, &machines(&document), &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
+        let mut surveyed = record.clone().unwrap_or_default();
+        data.add_to(&mut surveyed);
         let files =
-            ProjectFolder::prepare(client, &reading.folder, record.as_ref(), &mut spec, only)
-                .await?;
+            ProjectFolder::prepare(client, &reading.folder, &surveyed, &mut spec, only).await?;
         warnings.extend(files.warnings.iter().cloned());
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
 
@@ -183,10 +186,11 @@ impl Deployment {
 
     /// The plan without its steps, which only the members know.
     pub fn summary(&self) -> DeployPlan {
+        let record = self.record.clone().unwrap_or_default();
         DeployPlan {
             app: self.spec.name.clone(),
             revision: self.attempt.revision().clone(),
-            changes: changes(self.record.as_ref().and_then(deploy::running_spec), &self.spec),
+            changes: changes_with_order(&record, deploy::running_spec(&record), &self.spec),
             data: self.data.findings.clone(),
             files: self.files.changes.clone(),
             steps: Vec::new(),

@@ -71,7 +71,7 @@ impl ProjectFolder {
     pub async fn prepare(
         client: &ApiClient,
         folder: &str,
-        record: Option<&AppRecord>,
+        record: &AppRecord,
         spec: &mut AppSpec,
         only: &[String],
     ) -> Result<Self, CliError> {
@@ -79,7 +79,7 @@ impl ProjectFolder {
         if spec.services.values().flat_map(project_paths).next().is_none() {
             return Ok(Self::default());
         }
-        let mut earlier = record.map(Earlier::of).unwrap_or_default();
+        let mut earlier = Earlier::of(record);
         earlier.stored = client.call(&ListProjectFiles).await?;
         for digest in earlier.specs.iter().filter_map(|spec| spec.manifest.as_ref()) {
             if earlier.stored.contains(digest) && !earlier.manifests.contains_key(digest) {
@@ -119,7 +119,7 @@ impl ProjectFolder {
         let before = earlier.written();
         let mut manifest = Manifest::default();
         keep_others(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
-        let warnings =
+        let mut warnings =
             take_scanned(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);
         for source in sources(spec, &is_chosen) {
             let MountSource::Project { path, digest, is_written } = source else { continue };
@@ -132,6 +132,7 @@ impl ProjectFolder {
                 manifest.copies.insert(digest.clone(), copy.collect());
             }
         }
+        warnings.extend(follow_files(spec, &is_chosen, &before, &manifest.written));
         let changes = compare(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
         let (digest, upload) = store(manifest, &scan, earlier)?;
         spec.manifest = Some(digest);
@@ -270,6 +271,33 @@ fn take_scanned(
              absolute path there",
             mount.path
         ));
+    }
+    warnings
+}
+
+/// Replaces the other services that mount a written file which changes: a container keeps the file with
+/// which it has started, so what it wrote later would be lost. Returns warnings.
+fn follow_files(
+    spec: &mut AppSpec,
+    is_chosen: &dyn Fn(&String) -> bool,
+    before: &Tree,
+    new: &Tree,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, service) in spec.services.iter_mut().filter(|(name, _)| !is_chosen(name)) {
+        for mount in &mut service.mounts {
+            let MountSource::Project { path, digest, is_written: true } = &mut mount.source else {
+                continue;
+            };
+            let top = location(path);
+            let is_file = before.get(&top).or(new.get(&top)).is_some_and(|it| !it.is_folder());
+            if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
+                *digest = subtree_digest(new, &top);
+                warnings.push(format!(
+                    "{name} is replaced, too: it mounts the file {path}, which changes"
+                ));
+            }
+        }
     }
     warnings
 }

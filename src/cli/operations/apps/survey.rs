@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_compose::Reading;
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, Takeover};
+use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
 use raptor_planner::services::survey::{
     DataPlan, MemberInventory, Situation, Survey, find_takeover, plan_data, use_in_place,
 };
+use raptor_planner::services::volumes::other_data;
 use raptor_sys::files::{file_id, sha256};
 use tokio::time::sleep;
 
@@ -27,6 +28,7 @@ const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn find_data(
     connection: &Connection,
     apps: &AppRecords,
+    machines: &MachineRecords,
     reading: &Reading,
     spec: &mut AppSpec,
 ) -> Result<DataPlan, CliError> {
@@ -51,6 +53,7 @@ pub async fn find_data(
         spec,
         record: &record,
         apps,
+        other_data: &other_data(&spec.name, apps, machines),
         members: &members,
         takeover: takeover.as_ref(),
         in_place: &in_place,

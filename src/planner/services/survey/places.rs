@@ -9,6 +9,7 @@ use crate::services::survey::{
     Claim, ComposeProject, DataKind, DataPlan, EngineState, Found, MemberInventory, Situation,
     is_container, names, one_per_computer,
 };
+use crate::services::volumes::data_name;
 
 struct Place<'a> {
     situation: &'a Situation<'a>,
@@ -104,11 +105,8 @@ impl<'a> Place<'a> {
         };
         let possible: Vec<&MemberInventory> =
             situation.members.iter().filter(is_possible).collect();
-        let is_silent = |member: &&MemberInventory| match claim.kind {
-            DataKind::DockerVolume => member.engine() == EngineState::Unknown,
-            _ => member.inventory.is_none(),
-        };
-        let silent = possible.iter().copied().filter(is_silent).collect();
+        let silent =
+            possible.iter().copied().filter(|member| member.is_silent(claim.kind)).collect();
         let best = possible.iter().filter_map(|member| member.found(key)).max();
         Self { situation, key, claim, fixed, bound, possible, silent, best }
     }
@@ -199,6 +197,21 @@ impl<'a> Place<'a> {
         plan.host_paths.insert(key.to_owned(), path);
     }
 
+    /// The members that do not answer, and that have the data as far as the document knows.
+    fn silent_holders(&self) -> String {
+        let Self { situation, key, claim, .. } = *self;
+        let name = data_name(&situation.spec.name, key);
+        let is_holder = |member: &&MemberInventory| {
+            member.is_silent(claim.kind)
+                && claim.pinned.iter().all(|service| member.may_run(service))
+                && situation
+                    .other_data
+                    .iter()
+                    .any(|(node, other)| *node == member.node && paths_overlap(other, &name))
+        };
+        names(&situation.members.iter().filter(is_holder).collect::<Vec<_>>())
+    }
+
     /// Says what is uncertain about data that the app uses for the first time.
     fn check_answers(&self, plan: &mut DataPlan) {
         let Self { situation, key, claim, best, .. } = *self;
@@ -208,7 +221,14 @@ impl<'a> Place<'a> {
         let mut hidden = self.possible.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
         let is_first = situation.record.last_good.is_none();
-        if is_first
+        let away = self.silent_holders();
+        if !away.is_empty() && !claim.pinned.is_empty() && self.fixed.is_none() {
+            plan.refusals.push(format!(
+                "{} is on {away}, which does not answer: bring it back, choose others with `x-machines: \
+                 [NAME]`, or give its data up with `raptor destroy` or `raptor evict`",
+                data_name(&situation.spec.name, key)
+            ));
+        } else if is_first
             && claim.is_written
             && !hidden.is_empty()
             && claim.services.iter().copied().any(is_container)

@@ -13,6 +13,7 @@ struct Case {
     spec: AppSpec,
     record: AppRecord,
     apps: AppRecords,
+    other_data: BTreeSet<(NodeId, String)>,
     members: Vec<MemberInventory>,
 }
 
@@ -77,7 +78,13 @@ impl Case {
             }),
         };
         let members = (1..=3).map(member).collect();
-        Self { spec, record: AppRecord::default(), apps: AppRecords::new(), members }
+        Self {
+            spec,
+            record: AppRecord::default(),
+            apps: AppRecords::new(),
+            other_data: BTreeSet::new(),
+            members,
+        }
     }
 
     fn on(&mut self, number: usize) -> &mut Inventory {
@@ -119,6 +126,7 @@ impl Case {
             spec: &spec,
             record,
             apps: &self.apps,
+            other_data: &self.other_data,
             members: &self.members,
             takeover: takeover.as_ref(),
             in_place: &in_place,
@@ -432,4 +440,36 @@ fn plan_reaches_the_record_of_a_dry_run() {
     assert_eq!(case.record.pending_takeover().unwrap().node, node(2));
     assert_eq!(case.record.volumes["shop_db"], node(2));
     assert_eq!(case.record.host_paths["/srv/media"].lacking, [node(1), node(3)].into());
+}
+
+#[test]
+fn recorded_data_of_a_silent_member_is_not_replaced() {
+    for (mount, name) in
+        [("db:/d", "shop_db"), ("./up:/d", "shop.project"), ("/srv/a:/d", "/srv/a")]
+    {
+        // Its other data must not decide for another member.
+        let mut case = Case::new(&[mount, "logs:/logs"]).has(1, "shop_logs", DATA);
+        case.other_data.insert((node(2), name.to_owned()));
+        (case.members[1].inventory, case.members[1].is_alive) = (None, false);
+        case.assert_refused(&format!("{name} is on m2, which does not answer"));
+        case.db().placement.members = ["m1".to_owned()].into();
+        case.plan();
+    }
+}
+
+#[test]
+fn reader_finds_what_a_removed_writer_has_left() {
+    let mut case = Case::new(&["./nginx.conf:/n:ro"]).has(2, "./up/a", DATA);
+    assert!(case.plan().volumes.is_empty());
+    case.accept();
+    assert!(!Survey::new(&case.spec, &case.record).is_needed);
+    case.db().mounts.push(mount("./up:/d:ro"));
+    assert!(Survey::new(&case.spec, &case.record).is_needed);
+    assert_eq!(case.plan().volumes, BTreeMap::from([("./up/a".to_owned(), node(2))]));
+
+    // A service that is not chosen writes it.
+    case.db().mounts[1].source = mount("./up:/d").source;
+    case.members[1].inventory = None;
+    case.other_data.insert((node(2), "shop.project".to_owned()));
+    case.assert_refused("shop.project is on m2");
 }

@@ -177,3 +177,15 @@ fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
     fs::write(computer.path("data").join(OsStr::from_bytes(b"\xff")), "").unwrap();
     assert!(computer.try_deploy("'./data:/d'", &[]).unwrap_err().message().contains("UTF-8"));
 }
+
+#[test]
+fn service_that_is_not_deployed_follows_a_written_file_but_no_folder() {
+    for (mounts, follows) in [("'./conf/c:/c'", true), ("'./conf:/c'", false)] {
+        let mut computer = Computer::new(&["conf/c"]);
+        computer.deploy(mounts);
+        computer.write("conf/c", "2");
+        let files = computer.try_deploy(mounts, &["a".to_owned()]).unwrap();
+        assert_eq!(computer.mount("a").digest == computer.mount("b").digest, follows);
+        assert_eq!(files.warnings.iter().any(|it| it.starts_with("b is replaced")), follows);
+    }
+}
