@@ -65,7 +65,11 @@ pub(super) fn share(reader: &mut Reader<'_>, nodes: &Map) {
                     "a service that writes {other} can replace {path} by a link, which Docker follows when \
                      it restarts {name}"
                 );
-                reader.notes.warn(place, reason, "Mount only one of the two if you do not trust that service");
+                reader.notes.warn(
+                    place,
+                    reason,
+                    "Mount only one of the two if you do not trust that service",
+                );
             }
             // A member keeps `..` beside `.`, not above it.
             let is_apart = |other: &&String| {

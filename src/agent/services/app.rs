@@ -10,8 +10,8 @@ use raptor_api::{
 };
 use raptor_model::service::Runtime;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem, ProblemKind, Revision,
-    ServiceSpec,
+    AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem,
+    ProblemKind, Revision, ServiceSpec,
 };
 use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
@@ -190,8 +190,13 @@ impl KnownApp {
         deaf.map(|(.., task)| {
             let name = format!("{app}/{}", task.report.id.service());
             let message = format!("{name} has listened on a port before, and listens on none now");
-            Problem::with_command(ProblemKind::Service, message, &format!("logs {name}"), "usually says why")
-                .warning()
+            Problem::with_command(
+                ProblemKind::Service,
+                message,
+                &format!("logs {name}"),
+                "usually says why",
+            )
+            .warning()
         })
         .collect()
     }
@@ -232,7 +237,9 @@ impl KnownApp {
         let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members));
         if let Some(job) = &job {
             let is_due = self.record.job_triggers.get(service).is_some_and(|trigger| {
-                !trigger.is_scheduled && trigger.revision == plan.revision && job.at != Some(trigger.at)
+                !trigger.is_scheduled
+                    && trigger.revision == plan.revision
+                    && job.at != Some(trigger.at)
             });
             let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));
             ready = if is_done && !is_due { replicas } else { 0 };

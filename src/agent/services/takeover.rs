@@ -147,7 +147,8 @@ impl Takeovers {
             // The engine's list still calls a container running for a moment after its stop has returned.
             let engine = self.docker.engine().await.map_err(|error| chain(&error))?;
             let details = foreign_containers::inspect(engine, &container.id).await;
-            container.is_running = details.map_err(|error| chain(&error))?["State"]["Running"] == true;
+            container.is_running =
+                details.map_err(|error| chain(&error))?["State"]["Running"] == true;
         }
         check_writers(&found, &project, &data)
     }

@@ -347,8 +347,16 @@ pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<Stri
             format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it")
         })
     };
-    let data = records(document).get(app).map(|record| app_data(app, record));
-    data.into_iter().flatten().filter_map(sentence).collect()
+    let Some(record) = records(document).remove(app) else { return Vec::new() };
+    // Compose finds these only through its old containers, which a prune removes.
+    let unnamed = record.unnamed_volumes.iter().filter(|_| record.takeover.is_some());
+    let unnamed = unnamed.map(|(name, volume)| {
+        format!(
+            "{} of {} is the volume {name}; if Compose's old container is gone, mount it by that name",
+            volume.target, volume.service
+        )
+    });
+    app_data(app, &record).into_iter().filter_map(sentence).chain(unnamed).collect()
 }
 
 /// The changes that keep rules from removing the machines with the data of an app whose record goes.

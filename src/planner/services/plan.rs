@@ -226,7 +226,8 @@ fn plan_removed(
 fn foreign_holders<'a>(view: &'a AppView, name: &str, target: &ServiceTarget) -> Vec<&'a TaskView> {
     let is_holder = |task: &&TaskView| {
         let gives_way = view.service(&task.service).is_none_or(|own| {
-            let awaits = |need: &Need| need.service == name && need.condition == Condition::Completed;
+            let awaits =
+                |need: &Need| need.service == name && need.condition == Condition::Completed;
             own.is_stop_first && own.fingerprint != task.fingerprint && own.needs.iter().any(awaits)
         });
         task.is_alive()

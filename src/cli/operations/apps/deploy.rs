@@ -187,10 +187,16 @@ impl Deployment {
     /// The plan without its steps, which only the members know.
     pub fn summary(&self) -> DeployPlan {
         let record = self.record.clone().unwrap_or_default();
+        let mut changes = changes_with_order(&record, deploy::running_spec(&record), &self.spec);
+        for job in changes.iter_mut().filter(|change| self.jobs.0.contains(&change.service)) {
+            job.details
+                .retain(|detail| !detail.contains("task first") && !detail.contains("stops first"));
+            job.details.push("runs once".to_owned());
+        }
         DeployPlan {
             app: self.spec.name.clone(),
             revision: self.attempt.revision().clone(),
-            changes: changes_with_order(&record, deploy::running_spec(&record), &self.spec),
+            changes,
             data: self.data.findings.clone(),
             files: self.files.changes.clone(),
             steps: Vec::new(),
