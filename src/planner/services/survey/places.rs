@@ -60,9 +60,10 @@ fn is_settled(record: &AppRecord, key: &str) -> bool {
         record.failed.keys().any(|attempt| attempt.revision() == revision)
             && record.last_good.iter().chain(&record.previous_good).all(|good| good != revision)
     };
-    let mut writers =
+    let mut revisions =
         record.revisions.keys().filter(|it| record.spec(it).is_some_and(writes)).peekable();
-    let is_only_tried = key.starts_with('/') && writers.peek().is_some() && writers.all(has_failed);
+    let is_only_tried =
+        key.starts_with('/') && revisions.peek().is_some() && revisions.all(has_failed);
     record.volumes.contains_key(key) && !is_only_tried
 }
 
