@@ -184,8 +184,11 @@ impl KnownApp {
     /// Without a port or a check in the file, a task is ready as soon as it runs.
     fn deaf_servers(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
         let deaf = tasks_of(app, members).filter(|(_, member, task)| {
-            let is_old = matches!(task.condition, TaskState::Ready { lasted } if lasted + member.age >= LISTEN_TIME);
-            is_old && !task.is_listening && self.record.servers.contains_key(task.report.id.service())
+            let state = aged(task.condition, member.age);
+            let is_old = matches!(state, TaskState::Ready { lasted } if lasted >= LISTEN_TIME);
+            is_old
+                && !task.is_listening
+                && self.record.servers.contains_key(task.report.id.service())
         });
         deaf.map(|(.., task)| {
             let name = format!("{app}/{}", task.report.id.service());

@@ -36,7 +36,10 @@ impl AppsHandle {
         let (views, records) = (self.views.borrow().clone(), self.records.borrow().clone());
         let (views, members) = views.as_ref();
         let record = records.as_ref().and_then(|records| records.get(app));
-        let (Some(view), Some(record)) = (views.get(app), record) else {
+        // A deploy ends as soon as the document says so, and the round that wrote it a moment later.
+        let view =
+            views.get(app).filter(|view| record.is_some_and(|it| it.desired == view.desired));
+        let (Some(view), Some(record)) = (view, record) else {
             return Err(AgentError::Unavailable(format!("no member plans the app {app}")));
         };
         if record.is_takeover_failed() {

@@ -181,8 +181,13 @@ impl Report for ClusterPlan {
     const SORTS_KEYS: bool = true;
 
     fn text(&self, text: &mut Text) {
-        text.push(problems_text(&self.details));
-        for line in plan_lines(&self.fleet) {
+        let lines = plan_lines(&self.fleet);
+        let mut problems = self.details.clone();
+        // What the fleet waits for is a line of the plan already.
+        problems
+            .retain(|it| !it.is_warning() || !lines.iter().any(|line| line.contains(&it.message)));
+        text.push(problems_text(&problems));
+        for line in lines {
             text.line(printable(&line));
         }
     }

@@ -127,7 +127,8 @@ UNIT
       cat >"$boot/$1" <<BOOT
 #!/bin/sh
 # Keeps $1 running; does nothing if it runs.
-pid=\$(cat /run/$1.pid 2>/dev/null) && grep -q '$1' "/proc/\$pid/cmdline" 2>/dev/null && exit
+# After a boot, the number may be that of this script or of grep, so the name alone proves nothing.
+pid=\$(cat /run/$1.pid 2>/dev/null) && grep -q '[>]/run/$1.pid' "/proc/\$pid/cmdline" 2>/dev/null && exit
 # Clear the login id: containers of an engine inherit it, and would then refuse logins.
 setsid sh -c '{ echo 4294967295 >/proc/self/loginuid; } 2>/dev/null
   echo \$\$ >/run/$1.pid; while :; do $2; sleep 1; done' \\
@@ -152,7 +153,7 @@ is_kept() {
     systemd) systemctl -q is-active "$1.service" ;;
     openrc) rc-service -q "$1" status >/dev/null 2>&1 ;;
     runit) sv status "$1" 2>/dev/null | grep -q '^run:' ;;
-    *) grep -q "$1" "/proc/$(cat "/run/$1.pid" 2>/dev/null)/cmdline" 2>/dev/null ;;
+    *) grep -q "[>]/run/$1.pid" "/proc/$(cat "/run/$1.pid" 2>/dev/null)/cmdline" 2>/dev/null ;;
   esac
 }
 # stop_running NAME: stops it permanently.

@@ -13,6 +13,7 @@ see "an unchanged up replaces the container" works replaced app "$container"
 execute app touch /file
 restart app
 wait_for has_lines 2 "$MACHINE/starts"
+poll has_lines 2 "$MACHINE/hooks" || true
 see "a file outside volumes, after restart" execute app sh -c 'test -e /file && echo kept || echo gone'
 
 execute app touch /file

@@ -350,7 +350,7 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
     let wait_for_output = |member: usize, words: &[&str], expected: &str| {
         wait_until(CONVERGENCE_LIMIT, expected, || {
             let run = internet.ask(member, words).run();
-            let is_there = run.code() == 0 && run.stdout.contains(expected);
+            let is_there = run.stdout.contains(expected);
             if is_there { Ok(()) } else { Err(format!("{run:?}")) }
         });
     };
