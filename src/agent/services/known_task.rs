@@ -15,7 +15,7 @@ use raptor_model::{
 };
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::{TaskState, Traffic};
-use raptor_runtime::RuntimeKind;
+use raptor_runtime::{RuntimeKind, STOPPED_BY_SIGNAL};
 use raptor_sys::clock::wall_clock;
 
 use crate::services::restarts::Restarts;
@@ -282,7 +282,8 @@ impl KnownTask {
         }
         if let Some(TaskPhase::Exited { exit }) = phase {
             return if self.has_ended_for_good(exit) {
-                TaskState::Ended { exit_code: exit.code.unwrap_or(EXIT_UNKNOWN) }
+                let code = exit.code.filter(|_| exit.reason.as_deref() != Some(STOPPED_BY_SIGNAL));
+                TaskState::Ended { exit_code: code.unwrap_or(EXIT_UNKNOWN) }
             } else if self.runtime == RuntimeKind::Docker && self.may_resume {
                 // The same container goes on, with the files that it has outside of volumes.
                 TaskState::Held

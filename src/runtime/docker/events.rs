@@ -17,7 +17,11 @@ use tokio::sync::watch;
 use crate::docker::status::{Container, NODE_LABEL, OUT_OF_MEMORY, TASK_LABEL};
 
 /// The events that change a task's status. Others come with each health check.
-const EVENTS: [&str; 8] = ["create", "start", "oom", "die", "stop", "destroy", "pause", "unpause"];
+const EVENTS: [&str; 9] =
+    ["create", "start", "kill", "oom", "die", "stop", "destroy", "pause", "unpause"];
+
+/// SIGHUP, SIGUSR1 and SIGUSR2, with which people make a program reload.
+const RELOAD_SIGNALS: [&str; 3] = ["1", "10", "12"];
 
 const INSPECTIONS_AT_ONCE: usize = 8;
 
@@ -44,6 +48,8 @@ struct EventState {
     exits: BTreeMap<String, TaskExit>,
     /// The tasks that have run out of memory since their start.
     out_of_memory: BTreeSet<String>,
+    /// The tasks that the engine has told to end since their start.
+    signalled: BTreeSet<String>,
 }
 
 impl EventState {
@@ -58,8 +64,16 @@ impl EventState {
                 let reason = self.out_of_memory.contains(task).then(|| OUT_OF_MEMORY.to_owned());
                 self.exits.insert(task.to_owned(), TaskExit { code, reason, at: None });
             }
-            Some("start") => _ = self.out_of_memory.remove(task),
-            Some("destroy") => _ = (self.out_of_memory.remove(task), self.exits.remove(task)),
+            Some("kill")
+                if !RELOAD_SIGNALS.iter().any(|signal| attributes["signal"] == *signal) =>
+            {
+                self.signalled.insert(task.to_owned());
+            }
+            Some(action @ ("start" | "destroy")) => {
+                self.out_of_memory.remove(task);
+                self.signalled.remove(task);
+                self.exits.retain(|other, _| action == "start" || other != task);
+            }
             _ => {}
         }
     }
@@ -104,6 +118,10 @@ impl Events {
 
     pub(super) fn last_exit(&self, task: &TaskId) -> Option<TaskExit> {
         lock(&self.state).exits.get(&task.to_string()).cloned()
+    }
+
+    pub(super) fn was_signalled(&self, task: &TaskId) -> bool {
+        lock(&self.state).signalled.contains(&task.to_string())
     }
 
     fn take_changed(&self) -> Option<BTreeSet<String>> {

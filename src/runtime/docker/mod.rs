@@ -266,6 +266,9 @@ impl DockerRuntime {
             if let Some(started_at) = started_at {
                 container.note_engine_start(started_at);
             }
+            if container.task().is_some_and(|task| shared.events.was_signalled(&task)) {
+                container.note_signal();
+            }
             tasks.extend(container.status(health));
         }
         tasks.sort_by(|one, other| one.id.cmp(&other.id));

@@ -7,7 +7,7 @@ use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
 
-use crate::BOOT_MARKER;
+use crate::{BOOT_MARKER, STOPPED_BY_SIGNAL};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
@@ -192,6 +192,13 @@ impl Container {
         // The status that the engine gives to what it finds dead.
         let began_earlier = time(&self.state.started_at).is_some_and(|start| start < started_at);
         self.is_cut_off = self.state.exit_code == 255 && began_earlier && !is_earlier;
+    }
+
+    /// A program that somebody stops ends with status 0, too, and has not done its work.
+    pub(super) fn note_signal(&mut self) {
+        if self.state.status == "exited" && self.state.exit_code == 0 {
+            STOPPED_BY_SIGNAL.clone_into(&mut self.state.error);
+        }
     }
 
     fn exit(&self) -> TaskExit {
