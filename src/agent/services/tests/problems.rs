@@ -57,9 +57,7 @@ async fn spare_image_of_a_service_with_data_is_checked_again_and_missed() {
     for (gets_images, seconds, expected) in [(true, 40, 0), (false, 40, 1), (true, 70, 0)] {
         allow(gets_images);
         pass(seconds).await;
-        let mut problems = report(&cluster).problems;
-        // The fake members never get a spare image.
-        problems.retain(|problem| problem.kind != raptor_model::ProblemKind::Image);
+        let problems = report(&cluster).problems;
         assert_eq!(problems.len(), expected, "{problems:?}");
         assert!(problems.iter().all(|it| it.kind == ProblemKind::Image && it.is_warning()));
     }
@@ -91,7 +89,7 @@ async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
         pass(seconds).await;
         let mut problems = report(&cluster).problems;
         // The fake members never get a spare image.
-        problems.retain(|problem| problem.kind != raptor_model::ProblemKind::Image);
+        problems.retain(|problem| problem.kind != ProblemKind::Image);
         assert_eq!(problems.len(), expected, "{problems:?}");
         assert!(problems.iter().all(|it| it.message.contains("gateway of m1") && !it.is_warning()));
     }

@@ -318,7 +318,9 @@ services:
     };
     let own = app.list(&["network", "ls"]).remove(0);
     assert_eq!(knock(&["--network", &own]).trim(), "open");
-    assert_eq!(knock(&[]).trim(), "closed");
+    // Docker takes its isolation rules out for a moment whenever another test creates a network. An address
+    // that is open to other networks answers every time.
+    assert!((0..3).any(|_| knock(&[]).trim() == "closed"), "it is open to other networks");
 }
 
 #[test]
