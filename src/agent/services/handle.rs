@@ -17,7 +17,7 @@ use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
-use raptor_planner::services::{AppView, Step, TaskState, dry_run};
+use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
 use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -192,7 +192,10 @@ impl AppsHandle {
             .values()
             .filter(|task| task.id.app() == app && task.phase() == Some(&TaskPhase::Running))
             .filter(|task| {
-                task.id.service() == request.target || task.id.to_string() == request.target
+                // A deploy ends while its old tasks still drain. They are about to stop.
+                let stays = task.traffic == Traffic::Open && !task.is_stopping;
+                (stays && task.id.service() == request.target)
+                    || task.id.to_string() == request.target
             })
             .min_by_key(|task| match task.state(now) {
                 TaskState::Ready { .. } => 0,
