@@ -37,7 +37,8 @@ see "extra_hosts" getent hosts fixed
 see "extra_hosts with host-gateway" works grep -q '^[0-9.]*[[:space:]]machine$' /etc/hosts
 see "cap_add and cap_drop" sed -n 's/^CapBnd://p' /proc/self/status
 see "sysctls" cat /proc/sys/net/core/somaxconn
-see "ulimits" sh -c 'ulimit -Sn; ulimit -Hn'
+# Those of the first process: runc 1.1 sometimes gives a program of `exec` the hard limit as its soft one.
+see "ulimits" sed -n 's/^Max open files *\([0-9]*\) *\([0-9]*\).*/\1 \2/p' /proc/1/limits
 see "shm_size" kibibytes /dev/shm
 see "oom_score_adj" cat /proc/1/oom_score_adj
 see "devices" stat -c '%F %t:%T' /dev/nothing
