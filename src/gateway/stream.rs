@@ -90,6 +90,16 @@ impl Stream {
         }
     }
 
+    /// Waits until the peer has sent something or ended, and leaves it in the socket. [`Self::readable`] also
+    /// returns when nothing has come since the last read.
+    pub(crate) async fn until_data_or_end(&self) -> io::Result<()> {
+        let peek = || -> io::Result<()> { Ok(recv(self, &mut [0], RecvFlags::PEEK).map(drop)?) };
+        match self {
+            Self::Tcp(stream) => stream.async_io(Interest::READABLE, peek).await,
+            Self::Unix(stream) => stream.async_io(Interest::READABLE, peek).await,
+        }
+    }
+
     pub(crate) async fn writable(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.writable().await,

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::http;
 use crate::route::{ActiveRoute, NoneReady, Routes, WAITING_TIME};
 use crate::stream::Stream;
-use crate::target::{Lease, LeaseKind, Target};
+use crate::target::{Lease, LeaseKind};
 
 /// When and how often a silent peer is asked whether it is there.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     routes: &Routes,
     mut first: Option<Connected>,
 ) -> Option<TcpStream> {
-    let started = Instant::now();
+    let mut started = Instant::now();
     let is_early = timeout(FIRST_BYTES, http::is_http1(&client)).await;
     if let Ok(Ok(true)) = is_early {
         return Some(client);
@@ -71,10 +71,15 @@ pub(crate) async fn serve(
         if is_early.is_ok() {
             break (lease, backend);
         }
-        match first_speaker(&client, &backend, lease.target()).await {
-            Speaker::Http => return Some(client),
-            Speaker::Tcp => break (lease, backend),
-            Speaker::Nobody => {}
+        match first_speaker(&client, &backend, &lease).await {
+            Ok(Speaker::Http) => return Some(client),
+            Ok(Speaker::Tcp) => break (lease, backend),
+            Ok(Speaker::Nobody) => started = Instant::now(),
+            Err(_) => {
+                abort(&client);
+                abort(&backend);
+                return None;
+            }
         }
     };
     route.totals.add(started.elapsed(), false);
@@ -90,24 +95,23 @@ enum Speaker {
     Http,
     /// The backend, or the client with something else.
     Tcp,
-    /// The backend drains. Nothing was sent, so another can take its place.
+    /// The backend drains, or its member has died. Nothing was sent, so another can take its place.
     Nobody,
 }
 
-async fn first_speaker(client: &TcpStream, backend: &Stream, target: &Target) -> Speaker {
-    let drains = target.drains.notified();
-    if target.is_draining() {
-        return Speaker::Nobody;
+/// Fails if either side resets its connection.
+async fn first_speaker(client: &TcpStream, backend: &Stream, lease: &Lease) -> io::Result<Speaker> {
+    let drains = lease.target().drains.notified();
+    if lease.target().is_draining() {
+        return Ok(Speaker::Nobody);
     }
     tokio::select! {
         biased;
+        is_http = http::is_http1(client) => Ok(if is_http? { Speaker::Http } else { Speaker::Tcp }),
+        () = drains => Ok(Speaker::Nobody),
+        () = lease.member_died() => Ok(Speaker::Nobody),
         // In some protocols the server speaks first.
-        _ = backend.readable() => Speaker::Tcp,
-        is_http = http::is_http1(client) => match is_http {
-            Ok(true) => Speaker::Http,
-            _ => Speaker::Tcp,
-        },
-        () = drains => Speaker::Nobody,
+        spoken = backend.until_data_or_end() => spoken.map(|()| Speaker::Tcp),
     }
 }
 

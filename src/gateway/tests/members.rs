@@ -150,6 +150,46 @@ async fn tcp_server_of_another_member_may_speak_first() {
     assert_eq!(rest, b"hello");
 }
 
+/// A client whose connection to a TCP port went to `far`, and which has sent nothing yet.
+async fn silent_client(near: &Fixture, far: &Member) -> TcpStream {
+    let address = near.publish(Protocol::Tcp, &[far.backend()]).await;
+    let client = TcpStream::connect(address).await.unwrap();
+    until(async || far.gateway.open("far").await == 1).await;
+    client
+}
+
+#[tokio::test]
+async fn late_request_on_a_tcp_port_is_sent_again_when_its_member_falls_silent() {
+    let (own_task, far_task) = (task("own").await, task("far").await);
+    let far = Member::start(Protocol::Tcp, &[far_task.ready()]).await;
+    let near = Fixture::start().await;
+    let mut browser = Browser::on(silent_client(&near, &far).await);
+    assert_eq!(browser.ask(GET).await.unwrap(), (200, "far".to_owned()));
+    far.is_dead.send_replace(true);
+    near.publish(Protocol::Tcp, &[own_task.ready(), far.backend()]).await;
+    assert_eq!(browser.ask(GET).await.unwrap(), (200, "own".to_owned()));
+}
+
+#[tokio::test]
+async fn silent_connection_moves_when_its_member_drains_or_dies() {
+    for does_die in [false, true] {
+        let (own_task, far_task) = (task("own").await, task("far").await);
+        let far = Member::start(Protocol::Tcp, &[far_task.ready()]).await;
+        let near = Fixture::start().await;
+        let client = silent_client(&near, &far).await;
+        let state = if does_die { BackendState::Ready } else { BackendState::Draining };
+        let backends = [own_task.ready(), Backend { state, ..far.backend() }];
+        let mut part = part(Protocol::Tcp, None, &backends);
+        if does_die {
+            far.is_dead.send_replace(true);
+            part.dead.insert(key(1).node_id());
+        }
+        near.put("member", part).await;
+        until(async || near.open("own").await == 1).await;
+        assert_eq!(Browser::on(client).ask(POST).await.unwrap(), (200, "own".to_owned()));
+    }
+}
+
 /// Sends requests on many connections until it is told to stop. Returns the failures, and the longest time.
 pub(super) struct Load {
     clients: JoinSet<(Vec<String>, Duration)>,
