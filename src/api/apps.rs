@@ -311,7 +311,7 @@ pub struct MemberReport {
     /// Whether it has a Docker engine that answers.
     pub has_docker: bool,
     /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
-    pub docker_problem: Option<String>,
+    pub docker_problem: Option<DockerProblem>,
     /// Why its gateway has not answered, or not taken its listeners, for a long time.
     pub gateway_problem: Option<String>,
     /// Its architecture, as Docker names it.
@@ -322,6 +322,18 @@ pub struct MemberReport {
     pub tasks: Vec<MemberTask>,
     /// The ports that it publishes.
     pub listeners: Vec<ListenerReport>,
+}
+
+/// Why an engine does not list its containers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum DockerProblem {
+    /// It is silent, but has not failed.
+    #[error("it hangs; restart it there")]
+    Hangs,
+    /// It is missing, or has answered with this error.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// A task for the coordinator.

@@ -19,6 +19,13 @@ pub struct JobTrigger {
     pub is_scheduled: bool,
 }
 
+impl JobTrigger {
+    /// True if it counts for `revision` and has no run. `answered` is the [`JobRun::trigger`] of the last.
+    pub fn awaits_run(&self, revision: &Revision, answered: Option<Timestamp>) -> bool {
+        self.revision == *revision && answered != Some(self.at)
+    }
+}
+
 /// The last run of one replica of a job. It is written before the task is started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRun {

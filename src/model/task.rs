@@ -196,6 +196,9 @@ pub struct TaskExit {
     /// Why it could not start, or that it ran out of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// True if its status 0 followed `docker stop`, and so does not say that its work is done.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
     #[serde(default)]
     pub at: Option<Timestamp>,
 }

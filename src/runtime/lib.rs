@@ -35,9 +35,6 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Where a container mounts the file without which the engine cannot start it after a boot.
 pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
 
-/// The reason of an exit with status 0 that followed `docker stop`.
-pub const STOPPED_BY_SIGNAL: &str = "somebody has stopped it";
-
 /// Lines that wait for a slow reader.
 const LOG_QUEUE: usize = 256;
 

@@ -56,10 +56,14 @@ pub fn is_ssh_client_hidden() -> bool {
 /// Records the client of this process's SSH session, if it has one. A daemon that somebody started through
 /// SSH long ago still has the variable, but no session.
 pub fn record_session(home: &Home) {
-    if home.agent_folder().is_dir()
-        && process::descends_from("sshd")
-        && let Some(address) = ssh_client()
-    {
+    if home.agent_folder().is_dir() && process::descends_from("sshd") {
+        record_client(home);
+    }
+}
+
+/// The same for a command that no daemon runs. Its SSH server may have another name than `sshd`.
+pub fn record_client(home: &Home) {
+    if let Some(address) = ssh_client() {
         record(home, address);
     }
 }
@@ -67,7 +71,7 @@ pub fn record_session(home: &Home) {
 /// Records that an operator is here from `address`. Each address is an empty file, so that this needs neither
 /// a lock nor a running agent. The command must work even if this fails; a member that cannot write refuses
 /// to add bans.
-pub fn record(home: &Home, address: IpAddr) {
+pub(super) fn record(home: &Home, address: IpAddr) {
     let (folder, now) = (folder(home), wall_clock());
     let path = folder.join(address.to_string());
     let is_recent = |at: Timestamp| at <= now && now.since(at) < LOGIN_RENEWAL;

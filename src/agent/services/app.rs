@@ -11,7 +11,7 @@ use raptor_api::{
 use raptor_model::service::Runtime;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem,
-    ProblemKind, Revision, ServiceSpec,
+    ProblemKind, Revision, ServiceSpec, Timestamp,
 };
 use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
@@ -156,6 +156,7 @@ impl KnownApp {
         name: &str,
         plan: &ServicePlan,
         members: &KnownReports,
+        now: Timestamp,
     ) -> AppReport {
         let spec = self.specs.get(&plan.revision);
         let mut services: BTreeMap<_, _> = spec.into_iter().flat_map(|it| &it.services).collect();
@@ -166,7 +167,7 @@ impl KnownApp {
             services.entry(job).or_insert(&unknown);
         }
         let report = |(service, spec): (&String, &ServiceSpec)| {
-            self.service_report(name, service, spec, plan, members)
+            self.service_report(name, service, spec, plan, members, now)
         };
         AppReport {
             revision: plan.revision.clone(),
@@ -211,6 +212,7 @@ impl KnownApp {
         spec: &ServiceSpec,
         plan: &ServicePlan,
         members: &KnownReports,
+        now: Timestamp,
     ) -> ServiceReport {
         let fingerprint = self.fingerprint(&plan.revision, service);
         let target = self.targets.get(&plan.revision).and_then(|services| services.get(service));
@@ -237,12 +239,10 @@ impl KnownApp {
         }
         let replicas = plan.replicas.get(service).copied().unwrap_or_default();
         let job = target.is_none_or(|target| target.job.is_some());
-        let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members));
+        let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members, now));
         if let Some(job) = &job {
             let is_due = self.record.job_triggers.get(service).is_some_and(|trigger| {
-                !trigger.is_scheduled
-                    && trigger.revision == plan.revision
-                    && job.at != Some(trigger.at)
+                !trigger.is_scheduled && trigger.awaits_run(&plan.revision, job.at)
             });
             let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));
             ready = if is_done && !is_due { replicas } else { 0 };

@@ -13,17 +13,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raptor_api::deploy::{app_path, set};
 use raptor_api::problems::unknown;
-use raptor_api::{AppReport, DocumentChange, MemberReport, TaskAction, WriteRequest};
+use raptor_api::{
+    AppReport, DockerProblem, DocumentChange, MemberReport, TaskAction, WriteRequest,
+};
 use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, EventKind, FieldPath, HookEvent, Moment, NodeId, Problem,
-    Revision, Status,
+    AppRecord, AppRecords, Attempt, EventKind, HookEvent, Moment, NodeId, Problem, Revision, Status,
 };
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
-use raptor_store::document::APPS;
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -41,7 +42,6 @@ use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{gateway_problem, name_member, note_full_members};
-use crate::services::runtime_watch::HANGS;
 use crate::services::spare_images::SpareImages;
 
 /// Time between two rounds: while something changes, and otherwise.
@@ -225,7 +225,7 @@ impl Coordinator {
         for (node, member) in &seen.members {
             members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
         }
-        let hangs = |known: &KnownReport| known.report.docker_problem.as_deref() == Some(HANGS);
+        let hangs = |known: &KnownReport| known.report.docker_problem == Some(DockerProblem::Hangs);
         let awaits_engine =
             term.awaits_report(now, SLOW_REPORT_TIMEOUT) || reports.values().any(hangs);
         let mut views = BTreeMap::new();
@@ -338,7 +338,8 @@ impl Coordinator {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
             let gateways = members.values().filter_map(gateway_problem);
-            let mut report = AppReport { log, ..term.known[name].report(name, plan, members) };
+            let report = term.known[name].report(name, plan, members, wall_clock());
+            let mut report = AppReport { log, ..report };
             report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
             note_full_members(&mut report, plan, seen);
             reports.insert(name.clone(), report);
@@ -632,11 +633,6 @@ fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
 /// Revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
 
-fn path(app: &str, keys: &[&str]) -> String {
-    let root = FieldPath::root().join(APPS).join(app);
-    keys.iter().fold(root, |path, key| path.join(*key)).to_string()
-}
-
 /// The changes for data that is created, and for services whose members or ports differ from those in the
 /// document.
 pub(super) fn placed(
@@ -646,21 +642,20 @@ pub(super) fn placed(
     nodes: &BTreeMap<String, BTreeSet<NodeId>>,
     ports: &BTreeMap<String, BTreeSet<u16>>,
 ) -> Vec<DocumentChange> {
-    let set = |keys: &[&str], value| DocumentChange::Set { path: path(app, keys), value };
     let mut changes = Vec::new();
     for (key, node) in volumes {
-        changes.push(set(&["volumes", key], json!(node)));
+        changes.push(set(app, &["volumes", key], json!(node)));
     }
     // The last known members and ports stay while a service has no task: its requests wait there.
     for (service, nodes) in
         nodes.iter().filter(|(name, nodes)| record.nodes.get(*name) != Some(*nodes))
     {
-        changes.push(set(&["nodes", service], json!(nodes)));
+        changes.push(set(app, &["nodes", service], json!(nodes)));
     }
     for (service, ports) in
         ports.iter().filter(|(name, ports)| record.ports.get(*name) != Some(*ports))
     {
-        changes.push(set(&["ports", service], json!(ports)));
+        changes.push(set(app, &["ports", service], json!(ports)));
     }
     changes
 }
@@ -676,11 +671,10 @@ fn changed_unready(record: &AppRecord, view: &AppView) -> Vec<DocumentChange> {
     for task in view.tasks.iter().filter(|task| task.is_serving()) {
         unready.remove(&task.service);
     }
-    let path = |service: &String| path(&view.name, &["unready", service]);
     let over = record.unready.keys().filter(|service| !unready.contains(service));
     let new = unready.iter().filter(|service| !record.unready.contains_key(**service));
-    over.map(|service| DocumentChange::Unset { path: path(service) })
-        .chain(new.map(|service| DocumentChange::Set { path: path(service), value: json!(true) }))
+    over.map(|service| DocumentChange::Unset { path: app_path(&view.name, &["unready", service]) })
+        .chain(new.map(|service| set(&view.name, &["unready", service], json!(true))))
         .collect()
 }
 
@@ -696,23 +690,21 @@ fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChange> {
     }
     let mut changes = Vec::new();
     for service in app.record.slots.keys().filter(|service| !is_hashed(service)) {
-        changes.push(DocumentChange::Unset { path: path(&view.name, &["slots", service]) });
+        changes.push(DocumentChange::Unset { path: app_path(&view.name, &["slots", service]) });
     }
     for (service, slots) in slots {
         if app.record.slots.get(service) != Some(&slots) {
-            let path = path(&view.name, &["slots", service]);
-            changes.push(DocumentChange::Set { path, value: json!(slots) });
+            changes.push(set(&view.name, &["slots", service], json!(slots)));
         }
     }
     changes
 }
 
 pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<DocumentChange> {
-    let set = |keys: &[&str], value| DocumentChange::Set { path: path(app, keys), value };
-    let unset = |keys: &[&str]| DocumentChange::Unset { path: path(app, keys) };
-    let mut changes = vec![set(&["last_good"], json!(revision))];
+    let unset = |keys: &[&str]| DocumentChange::Unset { path: app_path(app, keys) };
+    let mut changes = vec![set(app, &["last_good"], json!(revision))];
     let previous = record.last_good.as_ref().filter(|last| *last != revision);
-    changes.extend(previous.map(|previous| set(&["previous_good"], json!(previous))));
+    changes.extend(previous.map(|previous| set(app, &["previous_good"], json!(previous))));
     let mut kept: BTreeSet<&Revision> = [revision, record.desired.revision()].into();
     kept.extend(previous);
     let mut deploys: Vec<_> =
@@ -749,5 +741,5 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
 }
 
 pub(super) fn failed(app: &str, attempt: &Attempt, reason: &str) -> Vec<DocumentChange> {
-    vec![DocumentChange::Set { path: path(app, &["failed", attempt]), value: json!(reason) }]
+    vec![set(app, &["failed", attempt], json!(reason))]
 }

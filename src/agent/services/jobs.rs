@@ -8,7 +8,6 @@ use raptor_api::{DocumentChange, JobReport};
 use raptor_model::{AppRecord, JobState, JobTrigger, ServiceSpec, Timestamp};
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
-use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
 use crate::services::app::{KnownApp, KnownReports};
@@ -66,6 +65,7 @@ pub(super) fn report(
     (service, spec): (&str, &ServiceSpec),
     plan: &ServicePlan,
     members: &KnownReports,
+    now: Timestamp,
 ) -> JobReport {
     let runs = record.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
     let states = runs.map(|run| {
@@ -74,17 +74,17 @@ pub(super) fn report(
     });
     let last =
         states.max_by_key(|(at, state)| (*at, state.is_active(), *state != JobState::Succeeded));
+    let at = last.and_then(|(at, _)| at);
     let is_missed = record.job_triggers.get(service).is_some_and(|trigger| {
         trigger.is_scheduled
-            && trigger.revision == plan.revision
-            && wall_clock().since(trigger.at) >= SCHEDULE_WINDOW
-            && last.is_none_or(|(at, _)| at != Some(trigger.at))
+            && trigger.awaits_run(&plan.revision, at)
+            && now.since(trigger.at) >= SCHEDULE_WINDOW
             && !record.stopped.contains_key(service)
     });
     JobReport {
         is_missed,
         state: last.map(|(_, state)| state),
-        at: last.and_then(|(at, _)| at),
+        at,
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_api::{MemberReport, MemberTask, ReportedState, TaskReport};
+use raptor_api::{DockerProblem, MemberReport, MemberTask, ReportedState, TaskReport};
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::{
@@ -15,7 +15,7 @@ use raptor_model::{
 };
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::{TaskState, Traffic};
-use raptor_runtime::{RuntimeKind, STOPPED_BY_SIGNAL};
+use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
 
 use crate::services::restarts::Restarts;
@@ -282,7 +282,7 @@ impl KnownTask {
         }
         if let Some(TaskPhase::Exited { exit }) = phase {
             return if self.has_ended_for_good(exit) {
-                let code = exit.code.filter(|_| exit.reason.as_deref() != Some(STOPPED_BY_SIGNAL));
+                let code = exit.code.filter(|_| !exit.is_stopped);
                 TaskState::Ended { exit_code: code.unwrap_or(EXIT_UNKNOWN) }
             } else if self.runtime == RuntimeKind::Docker && self.may_resume {
                 // The same container goes on, with the files that it has outside of volumes.
@@ -414,7 +414,7 @@ pub(super) struct OwnTasks {
     /// Grows with each change, also over restarts of the agent.
     pub(super) version: u64,
     pub(super) has_docker: bool,
-    pub(super) docker_problem: Option<String>,
+    pub(super) docker_problem: Option<DockerProblem>,
     pub(super) gateway_problem: Option<String>,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
     pub(super) listeners: Vec<ListenerReport>,

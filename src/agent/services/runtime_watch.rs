@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::DockerProblem;
 use raptor_api::error::chain;
 use raptor_model::{Health, TaskId, TaskStatus};
 use raptor_runtime::{TaskError, TaskRuntime};
@@ -25,9 +26,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Even a busy runtime answers a ping within this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(8);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The [`RuntimeWatch::problem`] of a runtime that is silent, but has not failed.
-pub(super) const HANGS: &str = "it hangs; restart it there";
 
 /// The time between two listings without an event, unless somebody sets a shorter one.
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -75,12 +73,12 @@ impl RuntimeWatch {
     }
 
     /// Why the state of its tasks is not known, with the remedy. None if the runtime answers.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<DockerProblem> {
         if *self.hangs.borrow() {
-            return Some(HANGS.to_owned());
+            return Some(DockerProblem::Hangs);
         }
         match &*self.listing() {
-            Listing::Failed { reason, .. } => Some(reason.clone()),
+            Listing::Failed { reason, .. } => Some(DockerProblem::Failed(reason.clone())),
             _ => None,
         }
     }

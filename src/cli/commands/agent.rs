@@ -178,7 +178,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     match command {
         AgentCommand::Init => {
             let reply = initialise::initialise(&home, &read_input()?);
-            record_login(&home);
+            // Operators run this and `connect` through SSH, and their addresses are never banned.
+            logins::record_client(&home);
             Ok(AlwaysJson(reply.map_err(|error| refused(&error))?).into())
         }
         AgentCommand::Adopt(arguments) => {
@@ -213,7 +214,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(Outcome::ENDED)
         }
         AgentCommand::Connect => {
-            record_login(&home);
+            logins::record_client(&home);
             let path = globals.agent_socket();
             let failed = |error| CliError::file("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;
@@ -228,13 +229,6 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Start(_) | AgentCommand::Task(_) => {
             Err(CliError::bug("this command has its own entry in the table of commands"))
         }
-    }
-}
-
-/// Operators run these commands through SSH, and their addresses are never banned.
-fn record_login(home: &Home) {
-    if let Some(address) = logins::ssh_client() {
-        logins::record(home, address);
     }
 }
 

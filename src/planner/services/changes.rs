@@ -1,5 +1,7 @@
 //! What a new revision changes, for the person who deploys it.
 
+use std::collections::BTreeSet;
+
 use raptor_model::service::{Replicas, Runtime, UpdateOrder};
 use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec};
 use serde::{Deserialize, Serialize};
@@ -57,17 +59,18 @@ pub fn changes(old: Option<&AppSpec>, new: &AppSpec) -> Vec<ServiceChange> {
     kept.chain(removed).collect()
 }
 
-/// Also says in which order the planner replaces tasks, where it does.
+/// Also says in which order the planner replaces tasks, where it does. It replaces none of `jobs`.
 pub fn changes_with_order(
     record: &AppRecord,
     old: Option<&AppSpec>,
     new: &AppSpec,
+    jobs: &BTreeSet<String>,
 ) -> Vec<ServiceChange> {
     let planned = |spec: &AppSpec| targets(record, spec, &|_| String::new());
     let (before, after) = (old.map(planned).unwrap_or_default(), planned(new));
     let mut found = changes(old, new);
     for ServiceChange { service, details, .. } in
-        found.iter_mut().filter(|it| it.change == ChangeKind::Update)
+        found.iter_mut().filter(|it| it.change == ChangeKind::Update && !jobs.contains(&it.service))
     {
         let name = service.as_str();
         let Some((target, spec)) = after.get(name).zip(new.services.get(name)) else { continue };
@@ -115,8 +118,7 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     let (Value::Object(old_fields), Value::Object(new_fields)) = (&old_fields, &new_fields) else {
         return details;
     };
-    let names: std::collections::BTreeSet<&String> =
-        old_fields.keys().chain(new_fields.keys()).collect();
+    let names: BTreeSet<&String> = old_fields.keys().chain(new_fields.keys()).collect();
     for name in names.into_iter().filter(|name| *name != "runtime") {
         if old_fields.get(name) == new_fields.get(name) {
             continue;
@@ -180,7 +182,7 @@ mod tests {
         web.runtime = Runtime::Docker { image: "a:2".to_owned(), pull: PullPolicy::Missing };
         web.environment.insert("TZ".to_owned(), "UTC".to_owned());
         old.services.get_mut("web").unwrap().replicas = Replicas::Count(2);
-        let found = changes_with_order(&AppRecord::default(), Some(&old), &new);
+        let found = changes_with_order(&AppRecord::default(), Some(&old), &new, &BTreeSet::new());
         let marks: String = found.iter().map(|change| change.change.mark()).collect();
         assert_eq!(marks, "=~+-");
         let details = ["image a:1 -> a:2", "environment TZ", "replicas 2 -> 1", "new task first"];
@@ -192,8 +194,9 @@ mod tests {
         let (old, mut record) = (app("a:1", &["db"]), AppRecord::default());
         let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/d".to_owned() };
         record.unnamed_volumes.insert("v".to_owned(), volume);
-        let details =
-            |new: &AppSpec| changes_with_order(&record, Some(&old), new).remove(0).details;
+        let details = |new: &AppSpec| {
+            changes_with_order(&record, Some(&old), new, &BTreeSet::new()).remove(0).details
+        };
         assert_eq!(
             details(&app("a:2", &["db"]))[1],
             "old task stops first: both would write its data"

@@ -10,6 +10,7 @@ mod placement;
 mod rollout;
 mod view;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::{Attempt, NodeId, Revision};
@@ -91,9 +92,11 @@ pub struct ServicePlan {
 
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let changed_runs = jobs::observe(view, members);
-    let mut view = view.clone();
-    view.job_runs.extend(changed_runs.clone());
-    let view = &view;
+    let mut view = Cow::Borrowed(view);
+    if !changed_runs.is_empty() {
+        view.to_mut().job_runs.extend(changed_runs.clone());
+    }
+    let view = &*view;
     let revision = view.target();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };
     let mut plan = ServicePlan {

@@ -62,7 +62,8 @@ impl EventState {
                 self.out_of_memory.extend((action == "oom").then(|| task.to_owned()));
                 let code = attributes["exitCode"].as_str().and_then(|code| code.parse().ok());
                 let reason = self.out_of_memory.contains(task).then(|| OUT_OF_MEMORY.to_owned());
-                self.exits.insert(task.to_owned(), TaskExit { code, reason, at: None });
+                self.exits
+                    .insert(task.to_owned(), TaskExit { code, reason, ..TaskExit::default() });
             }
             Some("kill")
                 if !RELOAD_SIGNALS.iter().any(|signal| attributes["signal"] == *signal) =>
@@ -198,7 +199,7 @@ mod tests {
         }
         assert_eq!(
             after(&["die", "start"]),
-            Some(TaskExit { code: Some(3), reason: None, at: None })
+            Some(TaskExit { code: Some(3), ..TaskExit::default() })
         );
         assert_eq!(after(&["destroy"]), None);
     }

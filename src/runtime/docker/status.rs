@@ -7,7 +7,7 @@ use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
 
-use crate::{BOOT_MARKER, STOPPED_BY_SIGNAL};
+use crate::BOOT_MARKER;
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
@@ -48,6 +48,8 @@ pub(super) struct Container {
     /// Whether it still ran when its machine lost power.
     #[serde(skip)]
     is_cut_off: bool,
+    #[serde(skip)]
+    is_stopped: bool,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -197,22 +199,24 @@ impl Container {
     /// A program that somebody stops ends with status 0, too, and has not done its work.
     pub(super) fn note_signal(&mut self) {
         if self.state.status == "exited" && self.state.exit_code == 0 {
-            STOPPED_BY_SIGNAL.clone_into(&mut self.state.error);
+            "somebody has stopped it".clone_into(&mut self.state.error);
+            self.is_stopped = !self.state.out_of_memory;
         }
     }
 
     fn exit(&self) -> TaskExit {
         let State { exit_code, out_of_memory, error, finished_at, .. } = &self.state;
+        let at = time(finished_at);
         if self.state.status == "exited" && (self.is_cut_off || error.contains(BOOT_MARKER)) {
             let reason = Some("its machine has rebooted".to_owned());
-            return TaskExit { code: None, reason, at: time(finished_at) };
+            return TaskExit { code: None, reason, is_stopped: false, at };
         }
         let reason = if *out_of_memory {
             Some(OUT_OF_MEMORY.to_owned())
         } else {
             Some(error.clone()).filter(|error| !error.is_empty())
         };
-        TaskExit { code: Some(*exit_code), reason, at: time(finished_at) }
+        TaskExit { code: Some(*exit_code), reason, is_stopped: self.is_stopped, at }
     }
 
     /// The task in it; none if it lacks raptor's labels.

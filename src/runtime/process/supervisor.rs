@@ -128,7 +128,7 @@ impl Supervisor {
 
     /// The program of an earlier supervisor, or a new one. The error says how it ended.
     fn program(&mut self) -> Result<Program, Ended> {
-        let exit = |reason| TaskExit { code: None, reason, at: Some(now()) };
+        let exit = |reason| TaskExit { reason, at: Some(now()), ..TaskExit::default() };
         if mem::take(&mut self.may_run)
             && let Some(program) = Program::adopt(&self.folder, self.state.program)
         {
@@ -192,7 +192,7 @@ impl Supervisor {
             tokio::select! {
                 code = program.ended() => {
                     program.end_group(Instant::now()).await;
-                    return Ended::ByItself(TaskExit { code, reason: None, at: Some(now()) });
+                    return Ended::ByItself(TaskExit { code, at: Some(now()), ..TaskExit::default() });
                 }
                 _ = terminate.recv() => {
                     return Ended::Stopped(self.stop(program, terminate).await);
@@ -238,7 +238,7 @@ impl Supervisor {
             }
         };
         program.end_group(deadline).await;
-        TaskExit { code, reason: None, at: Some(now()) }
+        TaskExit { code, at: Some(now()), ..TaskExit::default() }
     }
 
     /// Writes the state and notifies the agent, if one runs. A full disk must not stop the task.

@@ -187,10 +187,9 @@ impl Deployment {
     /// The plan without its steps, which only the members know.
     pub fn summary(&self) -> DeployPlan {
         let record = self.record.clone().unwrap_or_default();
-        let mut changes = changes_with_order(&record, deploy::running_spec(&record), &self.spec);
-        for job in changes.iter_mut().filter(|change| self.jobs.0.contains(&change.service)) {
-            job.details
-                .retain(|detail| !detail.contains("task first") && !detail.contains("stops first"));
+        let (old, jobs) = (deploy::running_spec(&record), &self.jobs.0);
+        let mut changes = changes_with_order(&record, old, &self.spec, jobs);
+        for job in changes.iter_mut().filter(|change| jobs.contains(&change.service)) {
             job.details.push("runs once".to_owned());
         }
         DeployPlan {

@@ -193,8 +193,8 @@ pub(super) fn plan<'a>(
     plan.replicas.insert(name.to_owned(), u32::try_from(wanted.len()).unwrap_or(u32::MAX));
     let trigger = trigger(view, name);
     let is_due = |slot: u32| {
-        let run = view.job_runs.get(&(name.to_owned(), slot));
-        trigger.is_some() && run.is_none_or(|run| run.trigger != trigger)
+        let answered = view.job_runs.get(&(name.to_owned(), slot)).and_then(|run| run.trigger);
+        view.job_triggers.get(name).is_some_and(|it| it.awaits_run(view.target(), answered))
     };
     for task in &job.tasks {
         // The task of the last run stays for its log.
