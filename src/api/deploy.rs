@@ -34,6 +34,9 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt 
 
 /// The changes that make `attempt` the desired one. Its revision is in the document already.
 pub fn desire(app: &str, attempt: &Attempt, deploy: &Deploy) -> [DocumentChange; 2] {
+    // Objects are merged, so a revision that runs already keeps the one that it has replaced.
+    let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
+    let deploy = Deploy { replaces, ..deploy.clone() };
     [set(app, &["deploys", attempt], json!(deploy)), set(app, &["desired"], json!(attempt))]
 }
 
@@ -267,7 +270,11 @@ mod tests {
         let scale = [("web".to_owned(), 3)].into();
         let record = AppRecord { node: Some(node), scale, ..AppRecord::default() };
         let unset = |spec: &AppSpec| {
-            let deploy = Deploy { by: String::new(), at: raptor_model::Timestamp::default() };
+            let deploy = Deploy {
+                by: String::new(),
+                at: raptor_model::Timestamp::default(),
+                replaces: None,
+            };
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
             changes.iter().any(|change| matches!(change, DocumentChange::Unset { .. }))
         };

@@ -67,7 +67,11 @@ fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
         BlockReason::TooManyUnhealthy => {
             ("members", "shows who has failed; start them, or remove them with `raptor prune`")
         }
-        BlockReason::HasData => ("volume ls", "shows the data; save it, then destroy the machine"),
+        BlockReason::HasData => (
+            "volume ls",
+            "shows the data; save it, then destroy the machine. `raptor volume rm PATH` forgets an absolute \
+             path of a removed app",
+        ),
         BlockReason::Unmanaged | BlockReason::NeededElsewhere => {
             ("plan", "names the machine; remove it yourself, or change the rule")
         }

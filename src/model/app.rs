@@ -129,6 +129,9 @@ pub struct Deploy {
     /// The person, as `USER@COMPUTER`.
     pub by: String,
     pub at: Timestamp,
+    /// The revision that ran then. The times do not tell: a rollback overwrites that of its attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<Revision>,
 }
 
 /// A mount such as `/data` without a name, or a `VOLUME` of the image. Each replica has its own.

@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn deploy_that_the_coordinator_lacks_for_long_is_a_problem() {
         let is_unattended = |at: raptor_model::Timestamp, planned: &str| {
-            let deploy = raptor_model::Deploy { by: String::new(), at };
+            let deploy = raptor_model::Deploy { by: String::new(), at, replaces: None };
             let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
             let record = AppRecord { desired: "b".into(), deploys, ..AppRecord::default() };
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };

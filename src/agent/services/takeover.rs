@@ -140,17 +140,12 @@ impl Takeovers {
         let records = self.apps.records.borrow().clone().unwrap_or_default();
         let data = records.get(&app.name).map(|record| written_data(app, record, service));
         let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
-        let mut found = self.list().await?;
-        for ForeignContainer { container, .. } in
-            found.iter_mut().filter(|it| it.project == project && it.container.is_running)
-        {
-            // The engine's list still calls a container running for a moment after its stop has returned.
-            let engine = self.docker.engine().await.map_err(|error| chain(&error))?;
-            let details = foreign_containers::inspect(engine, &container.id).await;
-            container.is_running =
-                details.map_err(|error| chain(&error))?["State"]["Running"] == true;
-        }
-        check_writers(&found, &project, &data)
+        let docker = &self.docker;
+        let inspect = move |id: String| async move {
+            foreign_containers::inspect(docker.engine().await?, &id).await
+        };
+        let found = self.list().await?;
+        check_writers(&found, &project, &data, inspect).await
     }
 
     /// Repeating it changes nothing, and finishes what a crash has interrupted.
@@ -346,9 +341,19 @@ impl Takeovers {
     }
 }
 
-fn check_writers(found: &[ForeignContainer], project: &str, data: &[String]) -> Result<(), String> {
-    for ForeignContainer { container, .. } in found.iter().filter(|it| it.project == project) {
-        if let Some(key) = data.iter().find(|key| container.writes(key)) {
+async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
+    found: &[ForeignContainer],
+    project: &str,
+    data: &[String],
+    inspect: impl Fn(String) -> F,
+) -> Result<(), String> {
+    for ForeignContainer { container, project: own, .. } in found {
+        let Some(key) = data.iter().find(|key| own == project && container.writes(key)) else {
+            continue;
+        };
+        // The engine's list still calls a container running for a moment after its stop has returned.
+        let details = inspect(container.id.clone()).await.map_err(|error| chain(&error))?;
+        if details["State"]["Running"] == true {
             let name = &container.name;
             return Err(format!(
                 "Compose's container {name} writes {key}; `docker stop {name}` ends it"
@@ -390,8 +395,8 @@ mod tests {
         assert_eq!(depths(&app).into_values().collect::<Vec<_>>(), [2, 1, 0]);
     }
 
-    #[test]
-    fn only_a_writer_of_the_same_project_stops_a_start() {
+    #[tokio::test]
+    async fn only_a_writer_of_the_same_project_that_still_runs_stops_a_start() {
         let (source, target) = ("shop_db".to_owned(), "/db".to_owned());
         let mounts = vec![ContainerMount { source, target, is_written: true }];
         let found = [ForeignContainer {
@@ -401,9 +406,18 @@ mod tests {
             file: String::new(),
             is_service: true,
         }];
-        let check = |project: &str, key: &str| check_writers(&found, project, &[key.to_owned()]);
-        assert!(check("shop", "shop_db").unwrap_err().contains("writes shop_db"));
-        assert_eq!([check("blog", "shop_db"), check("shop", "shop_logs")], [Ok(()), Ok(())]);
+        for (project, key, is_running, is_refused) in [
+            ("shop", "shop_db", true, true),
+            ("blog", "shop_db", true, false),
+            ("shop", "shop_logs", true, false),
+            // It has stopped slowly, and the list lags behind.
+            ("shop", "shop_db", false, false),
+        ] {
+            let inspect =
+                |_: String| std::future::ready(Ok(json!({"State": {"Running": is_running}})));
+            let checked = check_writers(&found, project, &[key.to_owned()], inspect).await;
+            assert_eq!(checked.is_err(), is_refused, "{project} {key} {is_running}");
+        }
     }
 
     #[test]

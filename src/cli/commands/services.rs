@@ -199,11 +199,34 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         follow: arguments.follow,
         previous: arguments.previous,
     };
-    let mut lines = client.lines(&request).await?;
+    let (mut lines, mut is_empty) = (client.lines(&request).await?, true);
     while let Some(line) = lines.next().await? {
         print_line(&line, globals.style())?;
+        is_empty = false;
+    }
+    if is_empty && let Some(why) = why_no_lines(app, service, arguments.previous) {
+        globals.note_for_people(&why);
     }
     Ok(Outcome::ENDED)
+}
+
+/// None if there is a task, which has then written nothing.
+fn why_no_lines(
+    app: &AppStatus,
+    service: Option<&ServiceReport>,
+    previous: bool,
+) -> Option<String> {
+    let name = service.map_or_else(|| app.app.clone(), |it| format!("{}/{}", app.app, it.service));
+    if previous {
+        return Some(format!("no such lines of {name} are kept"));
+    }
+    let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
+    services.iter().all(|it| it.tasks.is_empty()).then(|| {
+        format!(
+            "{name} has no task, and logs go with their task; `raptor logs {name} --previous` has the last \
+             lines of those that raptor has removed in the last day"
+        )
+    })
 }
 
 impl Report for LogRecord {
@@ -253,5 +276,18 @@ mod tests {
             let app: AppStatus = serde_json::from_value(app).unwrap();
             assert_eq!(note(&app, &app.services[0]), expected);
         }
+    }
+
+    #[test]
+    fn logs_of_a_job_without_a_task_say_why_they_are_empty() {
+        let app = json!({
+            "app": "shop", "revision": "a", "desired": "a", "state": "ready", "error": null, "nodes": [],
+            "log": [], "services": [service(1, &json!({"state": "succeeded"}))],
+        });
+        let app: AppStatus = serde_json::from_value(app).unwrap();
+        let why = |service, previous| why_no_lines(&app, service, previous).unwrap();
+        assert!(why(app.services.first(), false).starts_with("shop/web has no task"));
+        assert!(why(None, false).starts_with("shop has no task"));
+        assert!(!why(None, true).contains("--previous"));
     }
 }

@@ -8,6 +8,7 @@ use raptor_api::deploy::{records, set};
 use raptor_api::request::{CreateVolume, ListVolumes};
 use raptor_api::{AppStatus, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::config::Home;
+use raptor_machines::executor::machine_records::machines;
 use raptor_machines::recovery_key;
 use raptor_model::Name;
 use raptor_planner::services::volumes::AppVolume;
@@ -25,7 +26,9 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::secrets;
-use crate::cli::operations::volumes::{VolumeMember, describe, leave, remove_volume, uses};
+use crate::cli::operations::volumes::{
+    VolumeMember, describe, forget_path, leave, remove_volume, uses,
+};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes};
 
@@ -53,10 +56,14 @@ pub enum VolumeCommand {
   raptor volume create shop_db --node web-2      its member is gone, and there is no backup")]
     Create(CreateArguments),
     /// Delete a volume and its data
+    ///
+    /// An absolute path that a removed app has left is only forgotten: its files stay, and rules may remove
+    /// its machine again.
     #[command(after_long_help = "Examples:
-  raptor volume rm shop_db")]
+  raptor volume rm shop_db
+  raptor volume rm /srv/photos --node web-2")]
     Rm {
-        /// Volume
+        /// Volume, or absolute path
         name: String,
 
         /// The member that has it, if several have one of this name
@@ -154,6 +161,7 @@ struct VolumeChanged {
 enum VolumeChange {
     Created(String),
     Deleted(String),
+    Forgotten(String),
     Restored(String),
 }
 
@@ -189,6 +197,9 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResu
     match command {
         VolumeCommand::Ls => Ok(connection.client.call(&ListVolumes).await?.into()),
         VolumeCommand::Create(arguments) => create(globals, connection, arguments).await,
+        VolumeCommand::Rm { name, node } if name.starts_with('/') => {
+            forget(globals, connection, name, node).await
+        }
         VolumeCommand::Rm { name, node } => {
             let volume =
                 find(&connection.client.call(&ListVolumes).await?, &name, node.as_ref())?.clone();
@@ -211,6 +222,26 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResu
         }
         VolumeCommand::Restore(arguments) => restore(globals, connection, arguments).await,
     }
+}
+
+/// Changes only the document: the files of an absolute path are the person's.
+async fn forget(
+    globals: &GlobalOptions,
+    connection: Connection,
+    path: String,
+    node: Option<Name>,
+) -> CommandResult<'_> {
+    let known = machines(&connection.client.document().await?);
+    let (node, change) = forget_path(&known, &path, node.as_ref())?;
+    Ok(Outcome::change(VolumePlan { plan: "forget path", volume: path.clone() }, async move {
+        let note = format!("forget {path} on {node}");
+        let question =
+            format!("{note} (its files stay, but a rule may remove the machine with them)");
+        confirm(globals, &question).await?;
+        connection.client.write(&WriteRequest { note, changes: vec![change] }).await?;
+        let (change, driver) = (VolumeChange::Forgotten(path), VolumeDriver::Folder);
+        Ok(VolumeChanged { change, driver, node: Some(node) }.into())
+    }))
 }
 
 fn table(volumes: &[VolumeReport]) -> String {

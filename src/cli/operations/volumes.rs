@@ -10,7 +10,7 @@ use raptor_api::{
 };
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::{AppRecords, FieldPath, Member, Name, NodeId, RequestId};
+use raptor_model::{AppRecords, FieldPath, MachineRecords, Member, Name, NodeId, RequestId};
 use raptor_planner::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, project_volume, restore_marker,
 };
@@ -338,10 +338,13 @@ pub fn own_volumes(document: &Value, app: &str, known: &[VolumeReport]) -> Vec<V
 
 /// What even `service rm --volumes` leaves of an app, as sentences.
 pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
-    let sentence = |(node, name): (NodeId, String)| {
-        let node = &members.iter().find(|member| member.id == node)?.name;
+    let sentence = |(id, name): (NodeId, String)| {
+        let node = &members.iter().find(|member| member.id == id)?.name;
         if name.starts_with('/') {
-            return Some(format!("{name} stays on {node}; only you delete it there"));
+            let held = leave(document, id, &name, app)
+                .map(|_| format!(". No rule removes the machine until `raptor volume rm {name}`"));
+            let held = held.unwrap_or_default();
+            return Some(format!("{name} stays on {node}; only you delete it there{held}"));
         }
         (name == project_volume(app)).then(|| {
             format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it")
@@ -382,6 +385,32 @@ fn left_data_path(machine: RequestId, name: &str) -> String {
         .join("left_data")
         .join(name)
         .to_string()
+}
+
+/// The machine on which a removed app has left an absolute path, and the change that forgets that.
+pub fn forget_path(
+    machines: &MachineRecords,
+    path: &str,
+    node: Option<&Name>,
+) -> Result<(Name, DocumentChange), CliError> {
+    let mut found: Vec<_> =
+        machines.iter().filter(|(_, it)| node.is_none_or(|node| it.name == *node)).collect();
+    found.retain(|(_, machine)| machine.lifecycle.left_data.contains_key(path));
+    match found[..] {
+        [(id, machine)] => {
+            Ok((machine.name.clone(), DocumentChange::Unset { path: left_data_path(*id, path) }))
+        }
+        [] => {
+            let place = node.map_or("a machine", Name::as_str);
+            Err(CliError::user(format!("no removed app has left {path} on {place}"))
+                .with_hint("the path of an app that is deployed counts until `raptor service rm`"))
+        }
+        _ => {
+            let names: Vec<&str> = found.iter().map(|(_, it)| it.name.as_str()).collect();
+            Err(CliError::usage(format!("several machines have {path}: {}", names.join(", ")))
+                .with_hint("name one: --node NAME"))
+        }
+    }
 }
 
 /// Deletes a volume with its data, and what the document says about it.
@@ -482,5 +511,24 @@ mod tests {
         for name in [owner(std::process::id()), format!("elsewhere-{}", u32::MAX), String::new()] {
             assert!(!has_ended(&name), "{name}");
         }
+    }
+
+    #[test]
+    fn left_path_is_forgotten_on_one_machine() {
+        let id = |number: u8| RequestId::from_bytes([number; 10]);
+        let machine = |name: &str| {
+            let record = json!({
+                "name": name, "compute_type": "local", "server_type": "",
+                "created_at": raptor_model::Timestamp::default(), "left_data": {"/srv/a.b": "shop"},
+            });
+            serde_json::from_value::<raptor_model::MachineRecord>(record).unwrap()
+        };
+        let records: MachineRecords = [(id(1), machine("m1")), (id(2), machine("m2"))].into();
+        let second: Name = "m2".parse().unwrap();
+        let unset = DocumentChange::Unset { path: left_data_path(id(2), "/srv/a.b") };
+        let found = forget_path(&records, "/srv/a.b", Some(&second)).unwrap();
+        assert_eq!(found, (second.clone(), unset));
+        assert!(forget_path(&records, "/srv/a.b", None).is_err(), "two have it");
+        assert!(forget_path(&records, "/srv", Some(&second)).is_err());
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use raptor_api::AppReport;
-use raptor_model::ProblemKind;
+use raptor_model::{ProblemKind, ServiceSpec};
 
 use crate::services::testing::{Call, Cluster, pass};
 use crate::services::tests::{NONE, db, running, web};
@@ -92,5 +92,27 @@ async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
         problems.retain(|problem| problem.kind != ProblemKind::Image);
         assert_eq!(problems.len(), expected, "{problems:?}");
         assert!(problems.iter().all(|it| it.message.contains("gateway of m1") && !it.is_warning()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
+    let cluster = Cluster::start(1).await;
+    cluster.deploy("shop", ServiceSpec { ports: Vec::new(), ..web("one") });
+    // The fake document unsets keys only in objects that exist.
+    cluster.edit(|apps| apps["shop"]["observed_jobs"] = serde_json::json!({}));
+    for (is_listening, expected) in [(false, 0), (true, 0), (false, 1), (true, 0)] {
+        cluster.members[0].docker.change_tasks(|tasks| {
+            for task in tasks.values_mut() {
+                task.is_listening = is_listening;
+            }
+        });
+        pass(60).await;
+        let mut problems = report(&cluster).problems;
+        problems.retain(|problem| problem.kind == ProblemKind::Service);
+        assert_eq!(problems.len(), expected, "{problems:?}");
+        assert!(
+            problems.iter().all(|it| it.is_warning() && it.message.contains("listens on none"))
+        );
     }
 }

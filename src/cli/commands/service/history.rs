@@ -18,7 +18,7 @@ struct HistoryRow {
     by: String,
     state: &'static str,
     error: Option<String>,
-    /// Against the last one before it that has not failed.
+    /// Against the revision that it has replaced; empty if that is not kept.
     changes: Vec<ServiceChange>,
 }
 
@@ -54,7 +54,12 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
             _ => "earlier",
         };
         let spec = record.spec(revision);
-        let mut changes = spec.map(|spec| changes(before, spec)).unwrap_or_default();
+        let mut changes = match &deploy.replaces {
+            Some(old) => record.spec(old).zip(spec).map(|(old, new)| changes(Some(old), new)),
+            // The first deploy, or one of an earlier version of raptor.
+            None => spec.map(|spec| changes(before, spec)),
+        }
+        .unwrap_or_default();
         changes.retain(|change| change.change != ChangeKind::Keep);
         if error.is_none() && !is_repeated {
             before = spec;
@@ -88,6 +93,31 @@ mod tests {
 
     use super::*;
 
+    fn add(record: &mut AppRecord, millis: u64, attempt: &str, replaces: Option<&str>) {
+        let attempt = Attempt::from(attempt);
+        let revision = attempt.revision().clone();
+        let environment = [(revision.to_string(), String::new())].into();
+        let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
+        let spec = AppSpec { services: services.into(), ..AppSpec::default() };
+        record.revisions.insert(revision, spec.to_canonical_json().into());
+        let (at, replaces) = (Timestamp::from_millis(millis), replaces.map(Into::into));
+        record.deploys.insert(attempt, Deploy { by: "ann@home".to_owned(), at, replaces });
+    }
+
+    #[test]
+    fn changes_are_against_what_was_replaced_also_after_a_rollback() {
+        let mut record = AppRecord::default();
+        let deploys = [("a", "gone"), ("b", "a"), ("c", "b"), ("b", "c")];
+        for (millis, (attempt, replaces)) in (1..).zip(deploys) {
+            add(&mut record, millis, attempt, Some(replaces));
+        }
+        let rows = rows(&record);
+        assert!(rows[0].changes.is_empty());
+        assert_eq!(rows[1].revision, "c");
+        assert_eq!(rows[1].changes[0].details, ["environment b c"]);
+        assert_eq!(rows[2].changes[0].details, ["environment b c"]);
+    }
+
     #[test]
     fn each_attempt_has_its_state_and_its_changes_against_what_ran() {
         let mut record = AppRecord {
@@ -97,14 +127,8 @@ mod tests {
             failed: [("c".into(), "web: exited 3".to_owned())].into(),
             ..AppRecord::default()
         };
-        for (millis, attempt) in (1..).zip(["z", "b", "c", "d", "d.2", "e"].map(Attempt::from)) {
-            let revision = attempt.revision().clone();
-            let environment = [(revision.to_string(), String::new())].into();
-            let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
-            let spec = AppSpec { services: services.into(), ..AppSpec::default() };
-            record.revisions.insert(revision, spec.to_canonical_json().into());
-            let deploy = Deploy { by: "ann@home".to_owned(), at: Timestamp::from_millis(millis) };
-            record.deploys.insert(attempt, deploy);
+        for (millis, attempt) in (1..).zip(["z", "b", "c", "d", "d.2", "e"]) {
+            add(&mut record, millis, attempt, None);
         }
         let rows = rows(&record);
         let states: Vec<&str> = rows.iter().map(|row| row.state).collect();

@@ -240,8 +240,8 @@ impl Rollback {
             })?,
         };
         let attempt = deploy::attempt_name(Some(&record), &revision);
-        let mut changes: Vec<DocumentChange> =
-            deploy::desire(&app, &attempt, &Deploy { by: operator(), at: wall_clock() }).into();
+        let by = Deploy { by: operator(), at: wall_clock(), replaces: record.last_good.clone() };
+        let mut changes: Vec<DocumentChange> = deploy::desire(&app, &attempt, &by).into();
         if !record.job_triggers.is_empty() {
             changes.push(DocumentChange::Unset { path: app_path(&app, &["job_triggers"]) });
         }

@@ -143,7 +143,8 @@ impl Deployment {
         let first = record.as_ref().and_then(|record| record.node);
         let first = first.filter(|node| members.iter().any(|member| member.id == *node));
         let node = first.unwrap_or(connection.status.node);
-        let by = Deploy { by: operator(), at: wall_clock() };
+        let replaces = surveyed.last_good.clone();
+        let by = Deploy { by: operator(), at: wall_clock(), replaces };
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
         let selection = Selection { only, behind_profile: &reading.behind_profile };
         let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);
@@ -364,6 +365,7 @@ async fn file_secrets(
                 .push(secrets::sealed(globals, connection, document, name, record, value).await?);
         }
     }
+    super::secret_file::check_total(&changes)?;
     Ok(changes)
 }
 

@@ -4,11 +4,17 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 
+use raptor_api::DocumentChange;
 use raptor_compose::SecretFile;
+use raptor_store::document::BATCH_SIZE_MAX;
+use serde_json::json;
 use zeroize::Zeroizing;
 
-/// The value is stored in the document, which every member has.
-const SIZE_MAX: u64 = 4 * 1024 * 1024;
+use crate::cli::error::CliError;
+
+/// The value must fit into one write of the document. A binary one is in base64 twice there, which makes it
+/// 16/9 as long.
+const SIZE_MAX: u64 = BATCH_SIZE_MAX as u64 / 2;
 
 pub(super) fn read(path: &str) -> io::Result<Option<SecretFile>> {
     let file = match File::open(path) {
@@ -18,8 +24,43 @@ pub(super) fn read(path: &str) -> io::Result<Option<SecretFile>> {
     let metadata = file.metadata()?;
     let mut content = Zeroizing::new(Vec::new());
     if file.take(SIZE_MAX + 1).read_to_end(&mut content)? as u64 > SIZE_MAX {
-        return Err(io::Error::other("it is larger than 4 MiB"));
+        return Err(io::Error::other(format!("a secret has at most {} KiB", SIZE_MAX / 1024)));
     }
     let (mode, owner) = (metadata.mode() & 0o777, Some((metadata.uid(), metadata.gid())));
     Ok(Some(SecretFile { content, mode, owner }))
+}
+
+/// Refuses encrypted secrets that do not fit into the one write of a deploy, before anything is uploaded.
+pub(super) fn check_total(secrets: &[DocumentChange]) -> Result<(), CliError> {
+    if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
+        return Ok(());
+    }
+    let limit = BATCH_SIZE_MAX / 1024;
+    Err(CliError::user(format!("encrypted, the new secrets of this deploy have over {limit} KiB"))
+        .with_hint("add them in several deploys, or mount large files with `:ro`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Timestamp;
+    use raptor_model::identity::testing::key;
+    use raptor_store::secrets::seal;
+
+    use super::*;
+
+    #[test]
+    fn largest_file_fits_into_a_write_and_two_do_not() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let of_size = |size| {
+            file.as_file().set_len(size).unwrap();
+            read(file.path().to_str().unwrap())
+        };
+        assert!(of_size(SIZE_MAX + 1).is_err());
+        let binary = "A".repeat(of_size(SIZE_MAX).unwrap().unwrap().content.len().div_ceil(3) * 4);
+        let sealed =
+            seal(&binary, [key(1).node_id()], &[], Timestamp::default(), &[1; 32]).unwrap();
+        let change = DocumentChange::Set { path: "secrets.a".to_owned(), value: json!(sealed) };
+        assert!(check_total(std::slice::from_ref(&change)).is_ok());
+        assert!(check_total(&[change.clone(), change]).is_err());
+    }
 }

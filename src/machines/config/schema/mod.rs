@@ -267,7 +267,7 @@ pub struct InterfaceConfig {
     /// Whether an agent creates it.
     #[serde(deserialize_with = "or_bool")]
     pub enabled: InterfaceMode,
-    /// Whether `raptor status` warns when the machine's own firewall drops packets from members.
+    /// Whether `raptor status` names a problem when the machine's own firewall drops packets from members.
     pub check_firewall: bool,
 }
 
