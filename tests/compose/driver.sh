@@ -167,6 +167,13 @@ containers() {
     docker ps --quiet ${2:+"$2"} --filter "label=$APP_LABEL=$APP" --filter "label=$SERVICE_LABEL${1:+=$1}"
 }
 running() { containers "$1" | wc -l; }
+# has_finished JOB: raptor learns that later than Docker, and takes the service for a server until then.
+has_finished() {
+    case $TOOL in
+    compose) prints 0 running "$1" ;;
+    raptor) mentions '"succeeded"' tool service inspect "$APP/$1" ;;
+    esac
+}
 inspect() { docker inspect --format "$2" "$(containers "$1")"; }
 # replaced SERVICE ID: whether this container has gone, or has a successor.
 replaced() { ! prints "$2" containers "$1"; }

@@ -291,7 +291,7 @@ impl TaskManager {
         self.names.check_networks();
     }
 
-    /// The only place where a task leaves the report.
+    /// The only place where a task is forgotten.
     fn forget(&mut self, ended: Result<(task::Id, ()), JoinError>) {
         let runner = match ended {
             Ok((runner, ())) => runner,
@@ -492,11 +492,23 @@ impl TaskManager {
         }
     }
 
+    /// `service rm` ends when no task of its app is reported. So the last containers stay in the report until
+    /// the app's networks are gone, too.
+    fn awaits_network_removal(&self, task: &KnownTask) -> bool {
+        let app = task.id.app();
+        task.runtime == RuntimeKind::Docker
+            && !self.known.contains_key(app)
+            && !has_tasks(&self.tasks, app)
+            && self.names.is_busy_with(app)
+    }
+
     /// Shows the tasks to the coordinator and to this member's API.
     fn report(&self) {
         let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
         self.apps.own.send_if_modified(|own| {
-            let mut tasks = BTreeMap::new();
+            let awaited = own.tasks.iter().filter(|(_, task)| self.awaits_network_removal(task));
+            let mut tasks: BTreeMap<TaskId, KnownTask> =
+                awaited.map(|(id, task)| (id.clone(), task.clone())).collect();
             for (id, task) in &self.tasks {
                 if id.is_one_off() && self.known.contains_key(id.app()) {
                     // Only its client knows of it, until `service rm` must wait for its end.

@@ -112,6 +112,20 @@ async fn stop_rollback_and_removal_during_a_start_leave_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn removed_app_is_reported_until_its_networks_are_gone() {
+    let cluster = running(web("one")).await;
+    let member = &cluster.members[0];
+    member.docker.hang(&[Call::Network]);
+    cluster.remove("shop");
+    pass(5).await;
+    assert_eq!(member.docker.tasks(), NONE);
+    assert_eq!(member.states(), ["shop.main.1.1 stopping"]);
+    member.docker.hang(&[]);
+    pass(1).await;
+    assert_eq!(member.states(), NONE);
+}
+
+#[tokio::test(start_paused = true)]
 async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     let cluster = Cluster::start(1).await;
     let member = &cluster.members[0];

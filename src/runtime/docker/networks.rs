@@ -19,6 +19,9 @@ const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 /// The engine names bridges after this many characters of the network's id.
 const BRIDGE_ID_LENGTH: usize = 12;
 
+/// The subnet that [`share`] frees for a moment is the one that the engine gives to the next network.
+const SHARE_ATTEMPTS: usize = 5;
+
 /// The needed parts of `GET /networks/NAME`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -97,7 +100,11 @@ impl DockerRuntime {
             create(engine, name, &body).await?;
             // Only root can give the gateway addresses.
             if rustix::process::geteuid().is_root() {
-                share(engine, name, body).await?;
+                for _ in 0..SHARE_ATTEMPTS {
+                    if share(engine, name, &body).await? {
+                        break;
+                    }
+                }
             }
         }
         Ok(())
@@ -114,17 +121,18 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerE
 }
 
 /// Creates the network again with half of its addresses for containers. The engine takes such a range only
-/// together with a subnet, and only the engine knows which subnets are free.
-async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), DockerError> {
+/// together with a subnet, and only the engine knows which subnets are free. False if somebody took the
+/// subnet meanwhile: the network then has another one, which is not shared yet.
+async fn share(engine: &Engine, name: &str, body: &Value) -> Result<bool, DockerError> {
     let path = format!("/networks/{}", encode(name));
-    let Some(found) = engine.get::<Network>(&path).await? else { return Ok(()) };
+    let Some(found) = engine.get::<Network>(&path).await? else { return Ok(true) };
     let Some((network, subnet)) = found.shareable().filter(|_| found.shared().is_none()) else {
-        return Ok(());
+        return Ok(true);
     };
     let removed = engine.call(Method::DELETE, &format!("/networks/{}", found.id), None).await?;
     if !removed.status().is_success() {
         // Another member of this computer uses it already.
-        return Ok(());
+        return Ok(true);
     }
     let mut range = json!({"Subnet": subnet.subnet, "IPRange": network.containers()});
     if !subnet.gateway.is_empty() {
@@ -133,9 +141,8 @@ async fn share(engine: &Engine, name: &str, body: Value) -> Result<(), DockerErr
     let mut shared = body.clone();
     shared["IPAM"] = json!({"Driver": "default", "Config": [range]});
     match create(engine, name, &shared).await {
-        // Somebody took the subnet meanwhile.
-        Err(DockerError::Refused { .. }) => create(engine, name, &body).await,
-        created => created,
+        Err(DockerError::Refused { .. }) => create(engine, name, body).await.map(|()| false),
+        created => created.map(|()| true),
     }
 }
 

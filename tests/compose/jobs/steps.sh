@@ -12,7 +12,7 @@ runs() (
 # Compose does not wait for a job that no service awaits.
 up_tool() {
     up --profile tools tool
-    wait_for prints 0 running tool
+    wait_for has_finished tool
 }
 
 see "runs of an awaited job at the first up" runs migrate up

@@ -17,6 +17,8 @@ see "replicas after scaling up" running web
 see "replicas that stay when scaling up" echo "$(containers web | grep -cF "$before")"
 export REPLICAS=1
 up --profile extra
+# A deploy does not wait for the tasks that it has told to stop.
+poll prints 1 running web || true
 see "replicas after scaling down" running web
 see "unnamed volume of the replica that stays" in_each 'cat /own/file'
 see "containers of a profile that is on" running extra

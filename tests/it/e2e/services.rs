@@ -301,7 +301,11 @@ fn revision_that_fails_is_rolled_back_while_the_old_one_answers() {
     let report = load.stop();
     assert_eq!(report.failures, Vec::<String>::new());
     assert!(report.bodies.iter().all(|body| body.starts_with("one ")), "{:?}", report.bodies);
-    assert_eq!(shop.tasks("web").len(), 1);
+    // A deploy does not wait for the tasks that it has told to stop.
+    wait_until(LIMIT, "the end of the failed task", || {
+        let tasks = shop.tasks("web");
+        if tasks.len() == 1 { Ok(()) } else { Err(format!("{tasks:?}")) }
+    });
     shop.sandbox.raptor(["status"]).success().stdout_contains("warning: the last deploy of shop");
 }
 

@@ -49,8 +49,9 @@ networks: {{default: {{labels: {{team: red}}}}}}
 #[ignore = "end to end: run by ./runtests.sh"]
 fn keys_reach_the_container_as_under_compose() {
     let app = Containers::new("keys");
+    // No other test's image may begin with the same step: its removal would take that from under this build.
     let dockerfile = format!(
-        "FROM {}\nENV WORD=one BIND=0.0.0.0\nCOPY --chown=1234 server.pl /\nUSER 1234\n",
+        "FROM {}\nENV WORD=keys BIND=0.0.0.0\nCOPY --chown=1234 server.pl /\nUSER 1234\n",
         image()
     );
     app.shop.write("Dockerfile", &dockerfile);
@@ -64,7 +65,7 @@ fn keys_reach_the_container_as_under_compose() {
 
     // Nothing listens on the first port.
     app.shop.deploy(&[]).success();
-    assert!(get(app.shop.port).unwrap().starts_with("one "));
+    assert!(get(app.shop.port).unwrap().starts_with("keys "));
     let web = format!("{}/web", app.name);
     let shell = |script: &str| {
         let run = app.shop.sandbox.raptor(["service", "exec", &web, "--", "sh", "-c", script]);
