@@ -13,12 +13,20 @@ fn keys(value: &Value) -> BTreeSet<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
 }
 
+/// The view of `local-1`. A member is alive as soon as it is reached through another, so a link may follow.
+fn mesh_with_two_links(sandbox: &Sandbox) -> Value {
+    wait_until(CONVERGENCE_LIMIT, "links to both others", || {
+        let mesh = sandbox.raptor_at("local-1", ["mesh", "-o", "json"]).success().stdout_json();
+        if mesh["links"][1].is_object() { Ok(mesh) } else { Err(mesh) }
+    })
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn mesh_command_shows_links_and_routes() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
-    let mesh = sandbox.raptor(["mesh", "-o", "json"]).success().stdout_json();
+    let mesh = mesh_with_two_links(&sandbox);
     let expected = ["node", "id", "address", "endpoints", "nat", "links", "routes"];
     assert!(BTreeSet::from(expected).is_subset(&keys(&mesh)), "{mesh}");
     let links = mesh["links"].as_array().unwrap();
@@ -122,11 +130,7 @@ fn metrics_have_the_prometheus_format() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     let home = sandbox.machine("local-1");
-    // A member is alive as soon as it is reached through another.
-    wait_until(CONVERGENCE_LIMIT, "links to both others", || {
-        let mesh = sandbox.raptor_at("local-1", ["mesh", "-o", "json"]).success().stdout_json();
-        if mesh["links"][1].is_object() { Ok(()) } else { Err(mesh) }
-    });
+    mesh_with_two_links(&sandbox);
     // The mesh may choose either of two paths.
     let run = sandbox.raptor(["--home", home.to_str().unwrap()]);
     run.args(["exec", "--", "true"]).success();

@@ -47,7 +47,13 @@ fn ticket_admits_only_one_machine_by_default() {
 
     let home = newcomer(&sandbox, "a");
     let run = join(&sandbox, &home, &secret).success();
-    assert_eq!(run.stdout.matches(" alive ").count(), 3, "{run:?}");
+    // `join` lists all members, but waits only for this one and for the one that made the ticket.
+    assert!(run.stdout.contains("local-1 ") && run.stdout.contains("local-2 "), "{run:?}");
+    assert!(run.stdout.matches(" alive ").count() >= 2, "{run:?}");
+    wait_until(CONVERGENCE_LIMIT, "three alive by the word of the newcomer", || {
+        let seen = sandbox.raptor(["--home", home.to_str().unwrap(), "members"]).success().stdout;
+        if seen.matches(" alive ").count() == 3 { Ok(()) } else { Err(seen) }
+    });
     let members = sandbox.wait_for_alive(3);
     let adopted: Vec<_> =
         members.iter().filter(|member| member["compute_type"] == "adopted").collect();

@@ -146,6 +146,8 @@ fn banned_address_opens_nothing_until_it_becomes_a_member() {
         .stdout_contains("(not enforced: it is an address of the member d)");
     wait_for_rules(&sandbox, &joined, "198.51.100.9", 1);
 
+    // Those rules may be from the agent that `join` started. This one needs a link to hear of its eviction.
+    joined.wait_for(&sandbox, 4);
     b.raptor(&sandbox).args(["evict", "--yes", "d"]).success();
     wait_for_rules(&sandbox, &joined, "raptor-bans", 0);
 }

@@ -111,6 +111,8 @@ impl Internet {
         let pebble = pebble.arg("-config").arg(file).args(["-strict", "-dnsserver"]);
         // Its own delays would hide ours.
         let pebble = pebble.arg("127.0.0.1:53").env("PEBBLE_VA_NOSLEEP", "1");
+        // It refuses this percentage of good nonces, and three in a row fail an order. Its default is 5.
+        let pebble = pebble.env("PEBBLE_WFE_NONCEREJECT", "1");
         self.servers = vec![dns.start(), pebble.start()];
         for port in [8055, 14000] {
             wait_until(CONVERGENCE_LIMIT, &format!("a server at {port}"), || {

@@ -196,7 +196,12 @@ fn member_without_net_admin_rights_works_without_an_interface() {
         "off: this user cannot create network interfaces (CAP_NET_ADMIN is missing)"
     );
     assert!(!b.has_device(&sandbox));
-    b.raptor(&sandbox).args(["status"]).success().stdout_contains("no problems");
+    // The agent of `c` has just restarted, and `status` also needs the answers of other members.
+    wait_until(CONVERGENCE_LIMIT, "a status without problems", || {
+        let run = b.raptor(&sandbox).args(["status"]).run();
+        let is_content = run.code() == 0 && run.stdout.contains("no problems");
+        if is_content { Ok(()) } else { Err(format!("{run:?}")) }
+    });
     // The member without an interface still forwards others' packets, and its status explains why it has
     // none.
     transfer(a, c, 1 << 20);

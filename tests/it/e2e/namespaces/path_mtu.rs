@@ -47,6 +47,13 @@ fn link(sandbox: &Sandbox, member: &Member) -> Value {
     mesh["links"][0].clone()
 }
 
+fn wait_for_mtu(sandbox: &Sandbox, member: &Member, expected: u16) {
+    wait_until(CONVERGENCE_LIMIT, "the length that the path takes", || {
+        let link = link(sandbox, member);
+        if link["mtu"] == expected { Ok(()) } else { Err(link.to_string()) }
+    });
+}
+
 /// Sends much data in both directions, through the interface and through the agents' own streams.
 fn carries_everything(sandbox: &Sandbox, [a, b]: &[Member; 2]) {
     transfer(a, b, 2 << 20);
@@ -56,10 +63,7 @@ fn carries_everything(sandbox: &Sandbox, [a, b]: &[Member; 2]) {
         assert!(run.stdout.len() >= 500_000, "{} bytes", run.stdout.len());
     }
     for member in [a, b] {
-        wait_until(CONVERGENCE_LIMIT, "the length that the path takes", || {
-            let link = link(sandbox, member);
-            if link["mtu"] == 1_280 { Ok(()) } else { Err(link.to_string()) }
-        });
+        wait_for_mtu(sandbox, member, 1_280);
     }
 }
 
@@ -83,7 +87,7 @@ fn transfer_completes_over_a_path_that_drops_large_packets() {
     let sandbox = Sandbox::new();
     let members = cluster(&sandbox, cable(&sandbox, [&["10.79.0.1/24"], &["10.79.0.2/24"]]));
     transfer(&members[0], &members[1], 2 << 20);
-    assert_eq!(link(&sandbox, &members[0])["mtu"], 1_500);
+    wait_for_mtu(&sandbox, &members[0], 1_500);
     for member in &members {
         member.namespace.enter(&sandbox, "nft").args(["-f", "-"]).stdin(NARROW).success();
     }

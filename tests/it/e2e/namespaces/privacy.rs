@@ -211,7 +211,8 @@ fn stranger_without_a_key_cannot_reach_or_impersonate_members() {
 
     let (port, socket) = listen(a);
     stranger.ip(&sandbox, &format!("-6 route add fc00::/8 via {MEMBER}"));
-    stranger.ip(&sandbox, &format!("address add {}/128 dev lo", b.address));
+    // Without `nodad`, no socket can have the address until a thread of the kernel has run, even on `lo`.
+    stranger.ip(&sandbox, &format!("address add {}/128 dev lo nodad", b.address));
     speak(stranger, None, a.address, port, "to the mesh address");
     speak(stranger, Some(b.address), a.address, port, "as b");
     speak(stranger, Some(b.address), on_cable, port, "as b, to the cable's address");
@@ -222,7 +223,7 @@ fn stranger_without_a_key_cannot_reach_or_impersonate_members() {
     let forwarding = "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding";
     a.namespace.enter(&sandbox, "sh").args(["-c", forwarding]).success();
     stranger.ip(&sandbox, &format!("address del {}/128 dev lo", b.address));
-    stranger.ip(&sandbox, &format!("address add {}/128 dev lo", a.address));
+    stranger.ip(&sandbox, &format!("address add {}/128 dev lo nodad", a.address));
     let (port, socket) = listen(b);
     speak(stranger, Some(a.address), b.address, port, "as a");
     speak(&a.namespace, None, b.address, port, "a itself");

@@ -236,6 +236,12 @@ fn traffic_avoids_a_link_that_drops_packets() {
 
     cluster.shape.restore(&sandbox, middle, 2);
     cluster.wait_for_all();
+    // The detour has kept all alive, so the time for the next one must not include dialling this link again.
+    wait_until(CONVERGENCE_LIMIT, "the link on the mended cable", || {
+        let mesh = cluster.ask(middle, &["-o", "json", "mesh"]).success().stdout_json();
+        let is_back = mesh["links"].as_array().unwrap().iter().any(|link| link["node"] == "m2");
+        if is_back { Ok(()) } else { Err(mesh) }
+    });
     cluster.swallow_both_ways(0, other);
     let begun = Instant::now();
     wait_until(DETOUR_LIMIT, "a program runs behind the dead cable", || cluster.run_on(0, 2));
