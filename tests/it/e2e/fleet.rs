@@ -119,7 +119,10 @@ fn rule_never_creates_more_machines_than_requested() {
     for name in sandbox.folders() {
         sandbox.agent(&name, "run").unwrap().kill();
     }
-    sandbox.wait_for_alive(4);
+    // Each supervisor restarts its agent in its own time, and the others may still call it alive.
+    for name in sandbox.folders() {
+        sandbox.wait_for_view(&name, 4);
+    }
     for name in ["local-1", "local-2"] {
         sandbox.raptor_at(name, ["scale", "5"]).success();
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::text;
 use crate::support::run::Running;
-use crate::support::sandbox::Sandbox;
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
 fn names(members: &[Value]) -> BTreeSet<String> {
@@ -69,9 +69,12 @@ fn spawn_creates_a_cluster_of_three_members() {
     let columns: Vec<&str> = wide.stdout.lines().next().unwrap().split_whitespace().collect();
     assert_eq!(columns[7..], ["Compute", "Via", "RTT", "Age"]);
     sandbox.raptor(["status"]).success().stdout_contains("no problems");
-    let status = sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
-    assert_eq!(status["problems"], json!([]), "{status}");
-    assert_eq!(status["links"].as_array().unwrap().len(), 2, "{status}");
+    // A member can be alive by the word of another before there is a link to it.
+    wait_until(CONVERGENCE_LIMIT, "links to both others", || {
+        let status = sandbox.raptor(["status", "-o", "json"]).success().stdout_json();
+        assert_eq!(status["problems"], json!([]), "{status}");
+        if status["links"].as_array().unwrap().len() == 2 { Ok(()) } else { Err(status) }
+    });
 }
 
 #[test]

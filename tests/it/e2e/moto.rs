@@ -9,8 +9,8 @@ use serde_json::json;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
-/// Longest time for `moto` to start, and for an instance to be created and destroyed.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Longest time for one step with `moto`. One has taken half a minute on a busy computer.
+const LIMIT: Duration = Duration::from_secs(180);
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]

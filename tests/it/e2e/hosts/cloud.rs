@@ -298,7 +298,8 @@ fn cloud_machine_joins_or_is_destroyed_after_its_spawn_was_killed() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn cloud_machine_with_a_wrong_host_key_is_refused_and_destroyed() {
-    let rental = Rental::new("digitalocean", Dialect::DigitalOcean, IMPOSTOR, 6_000);
+    // The container must start within this time, too; otherwise nobody tries to log in.
+    let rental = Rental::new("digitalocean", Dialect::DigitalOcean, IMPOSTOR, 20_000);
     let run = rental.spawn(1).run();
     assert_ne!(run.code(), 0, "{run:?}");
     assert!(run.stderr.contains("log in"), "{run:?}");
