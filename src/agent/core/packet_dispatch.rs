@@ -175,7 +175,13 @@ impl Core {
                     tracing::info!(node = %node.short(), %status, "status");
                     self.refresh_soon();
                 }
-                GossipOutput::FactsChanged { .. } => self.refresh_soon(),
+                GossipOutput::FactsChanged { node, has_restarted } => {
+                    // Without a link to it, the next request would be the first to find the connection dead.
+                    if has_restarted {
+                        self.client.replace_connection(node);
+                    }
+                    self.refresh_soon();
+                }
                 GossipOutput::OwnFacts(facts) => self.meet_own_facts(&facts),
                 GossipOutput::WantExchange { with } => self.exchange_with(with),
             }

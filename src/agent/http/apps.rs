@@ -73,7 +73,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
     let records = agent.handle().ask(Command::Apps).await?;
-    let reports = all_reports(&agent, GetAppReports::default()).await.ok();
+    let asking = all_reports(&agent, GetAppReports::default());
+    // Without apps only a removal can be missed, which is not worth the wait for a new coordinator.
+    let reports = if records.is_empty() && !agent.apps().has_had_apps() {
+        timeout(ANSWER_TIMEOUT, asking).await.ok().and_then(Result::ok)
+    } else {
+        asking.await.ok()
+    };
     Ok(statuses(&agent, &records, reports.as_ref().map(|reports| &reports.apps)))
 }
 

@@ -47,6 +47,8 @@ pub enum GossipOutput {
     },
     FactsChanged {
         node: NodeId,
+        /// Whether they are from another run of its agent than those before.
+        has_restarted: bool,
     },
     /// Facts of this member that differ from those it published last: from an earlier run, or from another
     /// machine with the same key. If they are newer, sign the own facts again with a version above theirs, or
@@ -469,10 +471,13 @@ impl Gossip {
         }
         let Some(entry) = self.members.get(encoded.address) else { return false };
         let node = entry.node;
+        let start = |store: &FactsStore| store.get(encoded.address).map(|facts| facts.started_at);
+        let before = start(&self.facts);
         let is_kept = self.facts.accept(encoded);
         if is_kept {
+            let has_restarted = before.is_some() && before != start(&self.facts);
             self.state_digest.touch(encoded.address);
-            self.outputs.push_back(GossipOutput::FactsChanged { node });
+            self.outputs.push_back(GossipOutput::FactsChanged { node, has_restarted });
         }
         is_kept
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use foca::{Member, State};
-use raptor_model::{Moment, Status, Timestamp};
+use raptor_model::{Moment, SignedFacts, Status, Timestamp};
 
 use crate::gossip::GossipSettings;
 use crate::gossip::core::{Gossip, GossipOutput};
@@ -272,6 +272,28 @@ fn member_with_outdated_facts_receives_the_newer_ones() {
         let is_sent =
             |output| matches!(output, GossipOutput::OwnFacts(facts) if facts.version == expected);
         assert!(outputs.any(is_sent), "{version}");
+    }
+}
+
+#[test]
+fn facts_with_another_start_tell_of_a_restart() {
+    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 14);
+    let (me, peer, now) = (world.id(0), world.id(1), world.now);
+    let [one, other] = &mut world.machines[..] else { panic!() };
+    let (one, other) = (one.gossip.as_mut().unwrap(), other.gossip.as_mut().unwrap());
+    let mut own = facts(&key(0), EPOCH_MILLIS, 0).open().unwrap();
+    for (start, expected) in [(0, false), (0, false), (1, true), (1, false)] {
+        own.version += 1;
+        own.started_at = Timestamp::from_millis(EPOCH_MILLIS + start);
+        one.set_own_facts(now, &SignedFacts::sign(&own, &key(0)).unwrap());
+        let mut next = Some(other.exchange_request());
+        while let Some(request) = next {
+            let answer = one.handle_exchange_request(now, peer, &request).unwrap();
+            next = other.handle_exchange_response(now, me, &answer).unwrap();
+        }
+        let outputs: Vec<_> = std::iter::from_fn(|| other.poll_output()).collect();
+        let changed = GossipOutput::FactsChanged { node: me, has_restarted: expected };
+        assert!(outputs.contains(&changed), "{outputs:?}");
     }
 }
 
