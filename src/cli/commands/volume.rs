@@ -234,11 +234,11 @@ async fn forget(
     let known = machines(&connection.client.document().await?);
     let (node, change) = forget_path(&known, &path, node.as_ref())?;
     Ok(Outcome::change(VolumePlan { plan: "forget path", volume: path.clone() }, async move {
-        let note = format!("forget {path} on {node}");
+        let action = format!("forget {path} on {node}");
         let question =
-            format!("{note} (its files stay, but a rule may remove the machine with them)");
+            format!("{action} (its files stay, but a rule may remove the machine with them)");
         confirm(globals, &question).await?;
-        connection.client.write(&WriteRequest { note, changes: vec![change] }).await?;
+        connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
         let (change, driver) = (VolumeChange::Forgotten(path), VolumeDriver::Folder);
         Ok(VolumeChanged { change, driver, node: Some(node) }.into())
     }))
