@@ -324,7 +324,7 @@ pub struct MemberReport {
     pub listeners: Vec<ListenerReport>,
 }
 
-/// Why an engine does not list its containers.
+/// Why an engine does not list its containers. In JSON it is a string: `hangs`, or the error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum DockerProblem {
@@ -333,6 +333,7 @@ pub enum DockerProblem {
     Hangs,
     /// It is missing, or has answered with this error.
     #[error("{0}")]
+    #[serde(untagged)]
     Failed(String),
 }
 

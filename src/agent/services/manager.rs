@@ -200,7 +200,13 @@ impl TaskManager {
 
     fn read_apps(&mut self) {
         let records: Arc<AppRecords> = self.apps.records.borrow().clone().unwrap_or_default();
-        self.known = KnownApp::read_all(&records, &self.context.preparer.vault, &self.known);
+        let known = KnownApp::read_all(&records, &self.context.preparer.vault, &self.known);
+        // An app that was stopped, or has moved away, has networks here but no task.
+        for (name, app) in std::mem::replace(&mut self.known, known) {
+            if !self.known.contains_key(&name) && uses(&app, RuntimeKind::Docker) {
+                self.removed.insert(name);
+            }
+        }
         for task in self.tasks.values() {
             task.known.send_modify(|task| describe(task, &self.known));
         }
@@ -214,10 +220,7 @@ impl TaskManager {
     }
 
     fn is_needed(&self, kind: RuntimeKind) -> bool {
-        let specs = self.known.values().flat_map(|app| app.specs.values());
-        specs
-            .flat_map(|spec| spec.services.values())
-            .any(|service| RuntimeKind::of(service) == kind)
+        self.known.values().any(|app| uses(app, kind))
             || self.tasks.values().any(|task| task.known.borrow().runtime == kind)
     }
 
@@ -492,14 +495,13 @@ impl TaskManager {
         }
     }
 
-    /// `service rm` ends when no task of its app is reported. So the last containers stay in the report until
+    /// `service rm` ends when no task of its app is reported. So its containers stay in the report until
     /// the app's networks are gone, too.
     fn awaits_network_removal(&self, task: &KnownTask) -> bool {
         let app = task.id.app();
         task.runtime == RuntimeKind::Docker
             && !self.known.contains_key(app)
-            && !has_tasks(&self.tasks, app)
-            && self.names.is_busy_with(app)
+            && (has_tasks(&self.tasks, app) || self.names.is_busy_with(app))
     }
 
     /// Shows the tasks to the coordinator and to this member's API.
@@ -544,6 +546,11 @@ impl TaskManager {
             })
         });
     }
+}
+
+fn uses(app: &KnownApp, kind: RuntimeKind) -> bool {
+    let mut services = app.specs.values().flat_map(|spec| spec.services.values());
+    services.any(|service| RuntimeKind::of(service) == kind)
 }
 
 fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &str) -> bool {

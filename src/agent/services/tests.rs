@@ -112,6 +112,18 @@ async fn stop_rollback_and_removal_during_a_start_leave_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn networks_go_with_an_app_that_has_no_task() {
+    let cluster = running(web("one")).await;
+    let docker = &cluster.members[0].docker;
+    cluster.edit(|apps| apps["shop"]["stopped"]["main"] = true.into());
+    pass(30).await;
+    assert_eq!((docker.tasks().len(), docker.count(Call::Network)), (0, 0));
+    cluster.remove("shop");
+    pass(1).await;
+    assert_eq!(docker.count(Call::Network), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn removed_app_is_reported_until_its_networks_are_gone() {
     let cluster = running(web("one")).await;
     let member = &cluster.members[0];

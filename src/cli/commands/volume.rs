@@ -1,6 +1,6 @@
 //! `raptor volume`: the data of services.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
@@ -198,7 +198,9 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResu
         VolumeCommand::Ls => Ok(connection.client.call(&ListVolumes).await?.into()),
         VolumeCommand::Create(arguments) => create(globals, connection, arguments).await,
         VolumeCommand::Rm { name, node } if name.starts_with('/') => {
-            forget(globals, connection, name, node).await
+            // The record has neither a trailing slash nor a doubled one.
+            let path: PathBuf = Path::new(&name).components().collect();
+            forget(globals, connection, path.display().to_string(), node).await
         }
         VolumeCommand::Rm { name, node } => {
             let volume =
