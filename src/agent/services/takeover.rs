@@ -417,6 +417,7 @@ mod tests {
                 |_: String| std::future::ready(Ok(json!({"State": {"Running": is_running}})));
             let checked = check_writers(&found, project, &[key.to_owned()], inspect).await;
             assert_eq!(checked.is_err(), is_refused, "{project} {key} {is_running}");
+            assert!(checked.err().is_none_or(|error| error.contains("writes shop_db")));
         }
     }
 

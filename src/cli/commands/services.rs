@@ -218,7 +218,7 @@ fn why_no_lines(
 ) -> Option<String> {
     let name = service.map_or_else(|| app.app.clone(), |it| format!("{}/{}", app.app, it.service));
     if previous {
-        return Some(format!("no such lines of {name} are kept"));
+        return Some(format!("found no lines of removed tasks of {name}; they are kept for a day"));
     }
     let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
     services.iter().all(|it| it.tasks.is_empty()).then(|| {

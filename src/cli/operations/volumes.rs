@@ -403,7 +403,7 @@ pub fn forget_path(
         [] => {
             let place = node.map_or("a machine", Name::as_str);
             Err(CliError::user(format!("no removed app has left {path} on {place}"))
-                .with_hint("the path of an app that is deployed counts until `raptor service rm`"))
+                .with_hint("a deployed app keeps its paths; `raptor services` lists the apps"))
         }
         _ => {
             let names: Vec<&str> = found.iter().map(|(_, it)| it.name.as_str()).collect();

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::error::CliError;
 
-/// No longer value fits into one write of the document, where it is in base64. [`check_total`] is exact.
+/// A larger value cannot fit into one write of the document, where it is in base64.
 const SIZE_MAX: u64 = BATCH_SIZE_MAX as u64 / 4 * 3;
 
 pub(super) fn read(path: &str) -> io::Result<Option<SecretFile>> {
@@ -35,7 +35,7 @@ pub(super) fn check_total(secrets: &[DocumentChange]) -> Result<(), CliError> {
         return Ok(());
     }
     let limit = BATCH_SIZE_MAX / 1024;
-    Err(CliError::user(format!("encrypted, the new secrets of this deploy have over {limit} KiB"))
+    Err(CliError::user(format!("the new secrets of this deploy exceed {limit} KiB when encrypted"))
         .with_hint("add them in several deploys, or mount large files with `:ro`"))
 }
 
