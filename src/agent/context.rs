@@ -377,21 +377,8 @@ impl AgentContext {
         }
     }
 
-    /// Opens a connection to a ready task of a service on another member.
-    pub async fn service_port(
-        &self,
-        node: NodeId,
-        port: String,
-    ) -> Result<Box<dyn Duplex>, AgentError> {
-        match self.client.service_port(node, port.clone()).await? {
-            (ConnectResult::Open, stream) => Ok(stream),
-            (ConnectResult::Refused, _) => {
-                Err(AgentError::Refused(format!("{} has no ready task for {port}", node.short())))
-            }
-            (ConnectResult::Failed { reason }, _) => {
-                Err(AgentError::Unavailable(format!("{port} of {}: {reason}", node.short())))
-            }
-        }
+    pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
+        self.client.gateway(node).await
     }
 }
 

@@ -244,12 +244,11 @@ fn serve(
     let projects = ProjectFetcher::new(packs.clone(), handle.clone(), client.clone(), records);
     let stores = [artefacts, images.store().clone(), packs];
     let peers = PeerServer::new(
-        me.address(),
+        me,
         handle.clone(),
         Arc::clone(peer_table),
         stores,
-        &home.socket_file(),
-        controller.apps.service_ports.clone(),
+        home,
         controller.journal.clone(),
     );
     let context = AgentContext::new(key, handle.clone(), client, controller.clone(), images, home);

@@ -359,9 +359,6 @@ pub struct MemberTask {
     /// Whether it is known to listen on a port.
     #[serde(default)]
     pub is_listening: bool,
-    /// The TCP ports that it has open.
-    #[serde(default)]
-    pub ports: BTreeSet<u16>,
     /// Its volumes that the file does not name, by their name on the member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,

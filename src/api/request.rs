@@ -112,7 +112,7 @@ routes! {
     POST   "/v1/exec"                         ExecRequest => JsonLines<ExecEvent>, UNLIMITED;
     GET    "/v1/terminal/{node}"              OpenTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
     GET    "/v1/connect/{node}/{port}"        OpenPort => UpgradedStream, UNLIMITED;
-    GET    "/v1/service-ports/{node}/{*port}" OpenServicePort => UpgradedStream, UNLIMITED;
+    GET    "/v1/gateways/{node}" OpenGateway => UpgradedStream, UNLIMITED;
     GET    "/v1/relay/{node}"                 OpenRelay => UpgradedStream, UNLIMITED;
 
     GET    "/v1/bans"                         ListBans => BanOverview, SLOW;
@@ -314,12 +314,10 @@ pub struct OpenPort {
     pub port: u16,
 }
 
-/// Opens a byte stream to a ready task on another member, for the gateway of this computer.
+/// Opens a byte stream to the gateway of another member, for that of this computer.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct OpenServicePort {
+pub struct OpenGateway {
     pub node: NodeId,
-    /// See [`raptor_model::gateway::service_port`].
-    pub port: String,
 }
 
 /// Opens a stream of datagrams between the agent and a member that UDP does not reach.

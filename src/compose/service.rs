@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
-    PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
+    PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
 };
 use raptor_model::{HashKey, Schedule, ServiceSpec};
 
@@ -54,7 +54,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         spec.ports.extend(ports::read_routes(node, &mut reader.notes));
     }
     if let Some(node) = map.get("expose") {
-        spec.expose = expose(node, &spec.ports, &mut reader.notes);
+        spec.expose = expose(node, &mut reader.notes);
     }
     mounts::read(reader, map, &mut spec);
     dependencies(reader, map, &mut spec);
@@ -316,7 +316,7 @@ fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
     }
 }
 
-fn expose(node: &Node, published: &[PublishedPort], notes: &mut Notes) -> BTreeSet<u16> {
+fn expose(node: &Node, notes: &mut Notes) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     let mut left = ports::PORTS_MAX;
     for item in node.items() {
@@ -324,12 +324,8 @@ fn expose(node: &Node, published: &[PublishedPort], notes: &mut Notes) -> BTreeS
         let range = text.split('/').next().unwrap_or_default();
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         match (first.parse::<u16>(), last.parse::<u16>()) {
-            (Ok(_), Ok(_)) if text.ends_with("/udp") => {
-                if published.iter().all(|port| port.protocol != PortProtocol::Udp) {
-                    let reason = format!("`expose` does not let other services reach {text}");
-                    notes.warn(item.place, reason, "Publish it in `ports`, such as at 127.0.0.1");
-                }
-            }
+            // Containers reach every port of each other. Only those of TCP say when a task is ready.
+            (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
             (Ok(first), Ok(last)) => {
                 left = left.saturating_sub((first..=last).len());
                 if left == 0 {

@@ -157,6 +157,13 @@ impl GatewayClient {
         }
     }
 
+    /// A connection on which another member's gateway talks to this one, about the tasks of `owner`.
+    pub async fn connect_peer(&self, owner: String) -> io::Result<UnixStream> {
+        let mut connection = GatewayConnection::open(&self.socket).await?;
+        connection.send(&GatewayRequest::Peer { owner }).await?;
+        Ok(connection.stream.into_inner())
+    }
+
     pub async fn ended(&self) {
         if let Ok(mut connection) = GatewayConnection::open(&self.socket).await {
             // It says nothing unless it is asked, so only its end makes this return.

@@ -1,23 +1,43 @@
-//! Listening sockets inside a network of containers. The gateway has a network namespace of its own on the
-//! network's bridge. So only containers of this network reach it, and the machine's firewall does not stop
-//! them. The kernel removes everything with the namespace.
+//! The addresses of services inside a network of containers, on every port.
 //!
-//! `ip` runs up to nine times for one network. It does so on another thread: the gateway has only one for
-//! all requests.
+//! The gateway has a network namespace of its own on the network's bridge. So only containers of this network
+//! reach it, and the machine's firewall does not stop them. The kernel removes everything with the namespace.
+//!
+//! A port must be closed for the caller if it is closed in the task: scripts wait for a database like that.
+//! So the kernel hands each SYN to a raw socket first. The gateway connects to a task, and only then opens
+//! the port and gives the SYN back; otherwise it answers with a reset. The first datagram for a port opens
+//! that port in the same way.
 
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::fs::File;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
-use std::{io, thread};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
 
-use raptor_model::gateway::ContainerNetwork;
+use raptor_mesh::tun::gateway_rules::{DIVERTED_TCP, DIVERTED_UDP, divert_new_flows};
+use raptor_model::gateway::{ContainerNetwork, EVERY_PORT};
 use raptor_sys::os::enter_network_namespace;
-use tokio::task::spawn_blocking;
+use raptor_sys::sync::lock;
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::oneshot;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
 
-use crate::listener;
+use crate::client_address::Client;
+use crate::connections::{ConnectionGuard, Connections, Transport};
+use crate::diverted_packet::DivertedPacket;
+use crate::listener::{accept, bind};
+use crate::route::Routes;
+use crate::stream::Stream;
+use crate::tcp::{self, with_buffer};
+use crate::udp::{self, UdpListener};
 
 /// Where `ip netns` keeps namespaces.
 const NAMESPACES: &str = "/run/netns";
@@ -25,6 +45,223 @@ const NAMESPACES: &str = "/run/netns";
 const DEVICES: &str = "/sys/class/net";
 
 const INNER_DEVICE: &str = "eth0";
+
+/// Limit of open ports in one network. The oldest is closed, and opens again when it is needed.
+const PORTS_MAX: usize = 1024;
+
+/// How long a container may take to complete a handshake. It has usually given up by then.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Room for the first packets of a burst, in bytes. A SYN that is lost costs its client a second.
+const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
+
+/// `IPPROTO_RAW`: the socket sends whole IP packets.
+const RAW: u8 = 255;
+
+/// An address and port, and whether it is one of UDP.
+pub(crate) type PortKey = (SocketAddr, bool);
+
+/// Dropping it leaves the namespace and the open connections.
+#[derive(Debug)]
+pub(crate) struct NetworkListener {
+    shared: Arc<Shared>,
+    _receiving: JoinSet<()>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    namespace: Arc<File>,
+    sender: Socket,
+    connections: Arc<Connections>,
+    routes: Mutex<BTreeMap<PortKey, Arc<Routes>>>,
+    ports: Mutex<VecDeque<OpenPort>>,
+    /// Held while a port is opened.
+    opening: tokio::sync::Mutex<()>,
+    /// The connections whose SYN is held back or has been given back, and who takes them.
+    handshakes: Mutex<HashMap<Client, oneshot::Sender<TcpStream>>>,
+}
+
+#[derive(Debug)]
+struct OpenPort {
+    key: PortKey,
+    routes: Arc<Routes>,
+    _serving: JoinSet<()>,
+}
+
+impl NetworkListener {
+    pub(crate) async fn open(
+        network: ContainerNetwork,
+        connections: &Arc<Connections>,
+    ) -> io::Result<Self> {
+        // `ip` runs up to nine times, and the gateway has only one thread for all requests.
+        let namespace = Arc::new(spawn_blocking(move || connect(&network)).await??);
+        let raw = |protocol: u8| {
+            let socket = Socket::new(Domain::IPV4, Type::RAW, Some(i32::from(protocol).into()))?;
+            socket.set_nonblocking(true)?;
+            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+            io::Result::Ok(socket)
+        };
+        let (receivers, sender) = inside(&namespace, move || {
+            divert_new_flows()?;
+            Ok(([raw(DIVERTED_TCP)?, raw(DIVERTED_UDP)?], raw(RAW)?))
+        })
+        .await?;
+        let shared = Arc::new(Shared {
+            namespace,
+            sender,
+            connections: Arc::clone(connections),
+            routes: Mutex::default(),
+            ports: Mutex::default(),
+            opening: tokio::sync::Mutex::default(),
+            handshakes: Mutex::default(),
+        });
+        let mut receiving = JoinSet::new();
+        for receiver in receivers {
+            receiving.spawn(Arc::clone(&shared).receive(UdpSocket::from_std(receiver.into())?));
+        }
+        Ok(Self { shared, _receiving: receiving })
+    }
+
+    /// The port [`EVERY_PORT`] stands for those that have no entry of their own.
+    pub(crate) fn set_routes(&self, routes: BTreeMap<PortKey, Arc<Routes>>) {
+        *lock(&self.shared.routes) = routes;
+        lock(&self.shared.ports).retain(|port| {
+            self.shared.find(port.key).is_some_and(|routes| Arc::ptr_eq(&routes, &port.routes))
+        });
+    }
+}
+
+impl Drop for NetworkListener {
+    fn drop(&mut self) {
+        self.set_routes(BTreeMap::new());
+    }
+}
+
+impl Shared {
+    fn find(&self, (address, is_udp): PortKey) -> Option<Arc<Routes>> {
+        let (routes, every) = (lock(&self.routes), SocketAddr::new(address.ip(), EVERY_PORT));
+        routes.get(&(address, is_udp)).or_else(|| routes.get(&(every, is_udp))).cloned()
+    }
+
+    /// `receiver` is a raw socket, which is read like one of UDP.
+    async fn receive(self: Arc<Self>, receiver: UdpSocket) {
+        while receiver.readable().await.is_ok() {
+            // A flood must leave time for the others.
+            tokio::task::coop::consume_budget().await;
+            let packet = with_buffer(|buffer| {
+                let length = receiver.try_recv(buffer).ok()?;
+                DivertedPacket::parse(&buffer[..length])
+            });
+            let Some(packet) = packet else { continue };
+            let client = Client::container(packet.source.into(), packet.destination.into());
+            if packet.is_udp {
+                if self.open_port((client.destination, true)).await.is_ok() {
+                    self.send(&packet.restored(), *packet.destination.ip());
+                }
+            } else if !lock(&self.handshakes).contains_key(&client) {
+                let (sender, accepted) = oneshot::channel();
+                lock(&self.handshakes).insert(client, sender);
+                let guard = self.connections.admit(Transport::Tcp, client.source.ip());
+                let shared = Arc::clone(&self);
+                tokio::spawn(async move {
+                    guard.until_evicted(shared.serve(packet, client, accepted, &guard)).await;
+                    // Unless it belongs to the next connection from that port.
+                    let mut handshakes = lock(&shared.handshakes);
+                    if handshakes.get(&client).is_some_and(oneshot::Sender::is_closed) {
+                        handshakes.remove(&client);
+                    }
+                });
+            }
+        }
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        syn: DivertedPacket,
+        client: Client,
+        accepted: oneshot::Receiver<TcpStream>,
+        guard: &ConnectionGuard,
+    ) {
+        let key = (client.destination, false);
+        let connected = match self.find(key) {
+            Some(routes) => tcp::connect_client(&routes, &client).await,
+            None => None,
+        };
+        let Some((lease, backend)) = connected else {
+            return self.send(&syn.reset(), *syn.source.ip());
+        };
+        if let Err(error) = self.open_port(key).await {
+            // The client sends its SYN again.
+            return tracing::debug!(%error, "a port of a service does not open");
+        }
+        self.send(&syn.restored(), *syn.destination.ip());
+        if let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, accepted).await {
+            tcp::prepare(&stream);
+            tcp::join(Stream::Tcp(stream).into(), backend.into(), &lease, guard).await;
+        }
+    }
+
+    /// A full socket loses the packet, as a full network does.
+    fn send(&self, packet: &[u8], to: Ipv4Addr) {
+        let _ = self.sender.send_to(packet, &SocketAddr::new(IpAddr::V4(to), 0).into());
+    }
+
+    async fn open_port(self: &Arc<Self>, key: PortKey) -> io::Result<()> {
+        let _opening = self.opening.lock().await;
+        if lock(&self.ports).iter().any(|port| port.key == key) {
+            return Ok(());
+        }
+        let (address, is_udp) = key;
+        self.find(key).ok_or(io::ErrorKind::NotFound)?;
+        let socket: OwnedFd = inside(&self.namespace, move || bind(address, is_udp)).await?;
+        // The table may have changed meanwhile.
+        let routes = self.find(key).ok_or(io::ErrorKind::NotFound)?;
+        let mut serving = JoinSet::new();
+        if is_udp {
+            let listener = Arc::new(UdpListener::new(UdpSocket::from_std(socket.into())?, true)?);
+            serving.spawn(udp::serve(listener, Arc::clone(&routes), Arc::clone(&self.connections)));
+        } else {
+            let (listener, shared) = (TcpListener::from_std(socket.into())?, Arc::downgrade(self));
+            serving.spawn(accept(Arc::new(listener), move |stream, source| {
+                let client = Client::container(source, address);
+                let waiting = shared.upgrade().and_then(|it| lock(&it.handshakes).remove(&client));
+                // Otherwise the connection is closed.
+                let _ = waiting.map(|waiting| waiting.send(stream));
+            }));
+        }
+        let mut ports = lock(&self.ports);
+        if ports.len() >= PORTS_MAX {
+            ports.pop_front();
+        }
+        ports.push_back(OpenPort { key, routes, _serving: serving });
+        Ok(())
+    }
+}
+
+/// Sockets stay in the namespace in which they were made.
+async fn inside<T: Send + 'static>(
+    namespace: &Arc<File>,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let (namespace, (sender, done)) = (Arc::clone(namespace), oneshot::channel());
+    // Only this thread moves, and it ends here.
+    thread::Builder::new().spawn(move || {
+        let entered = enter_network_namespace(&namespace).map_err(io::Error::from);
+        let _ = sender.send(entered.and_then(|()| work()));
+    })?;
+    done.await.map_err(io::Error::other)?
+}
+
+/// Opens the namespace, and creates it if it is not on the bridge.
+fn connect(network: &ContainerNetwork) -> io::Result<File> {
+    let place = Path::new(NAMESPACES).join(namespace(network));
+    let is_connected = Path::new(DEVICES).join(device(network)).join("master").exists();
+    if !is_connected || !place.exists() {
+        remove_blocking(network);
+        create(network).inspect_err(|_| remove_blocking(network))?;
+    }
+    File::open(place)
+}
 
 fn namespace(network: &ContainerNetwork) -> String {
     format!("raptor-{}", network.bridge)
@@ -36,31 +273,10 @@ fn device(network: &ContainerNetwork) -> String {
     format!("rp-{}", id.chars().take(12).collect::<String>())
 }
 
-/// Listens on an address of the network.
-pub(crate) async fn bind(network: ContainerNetwork, address: SocketAddr) -> io::Result<OwnedFd> {
-    spawn_blocking(move || bind_blocking(&network, address)).await?
-}
-
 /// Removes the namespace, if there is one. It ends with its last socket.
 pub(crate) async fn remove(network: ContainerNetwork) {
     // It only fails when the gateway ends.
     let _ = spawn_blocking(move || remove_blocking(&network)).await;
-}
-
-fn bind_blocking(network: &ContainerNetwork, address: SocketAddr) -> io::Result<OwnedFd> {
-    let place = Path::new(NAMESPACES).join(namespace(network));
-    let is_connected = Path::new(DEVICES).join(device(network)).join("master").exists();
-    if !is_connected || !place.exists() {
-        remove_blocking(network);
-        create(network).inspect_err(|_| remove_blocking(network))?;
-    }
-    let namespace = File::open(place)?;
-    let binding = thread::spawn(move || {
-        // Only this thread moves, and it ends here. The socket stays in the namespace.
-        enter_network_namespace(&namespace)?;
-        listener::bind(address, false)
-    });
-    binding.join().unwrap_or_else(|_| Err(io::Error::other("the thread that listens ended")))
 }
 
 fn create(network: &ContainerNetwork) -> io::Result<()> {
@@ -99,9 +315,6 @@ fn ip(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-    use std::time::Duration;
-
-    use tokio::time::timeout;
 
     use super::*;
 
@@ -119,8 +332,9 @@ mod tests {
         };
         runtime.block_on(async {
             let moment = Duration::from_millis(20);
-            let address = SocketAddr::from(([192, 0, 2, 129], 80));
-            assert!(timeout(moment, bind(network.clone(), address)).await.is_err());
+            let connections = Connections::new(1);
+            let opening = NetworkListener::open(network.clone(), &connections);
+            assert!(timeout(moment, opening).await.is_err());
             assert!(timeout(moment, remove(network)).await.is_err());
         });
         // The thread stays busy until the process ends: the test must not change this machine's network.

@@ -81,6 +81,10 @@ async fn answer_all(gateway: &Gateway, stream: UnixStream) -> io::Result<()> {
         if gateway.has_left() && !is_successor {
             return write_message(&mut stream, GatewayAnswer::Moved).await;
         }
+        if let GatewayRequest::Peer { owner } = &request {
+            let Some(server) = gateway.peer_server(owner) else { return Ok(()) };
+            return server.serve_stream(stream).await;
+        }
         if request == GatewayRequest::TakeOver {
             hand_over(gateway, &mut stream).await?;
             is_successor = true;
@@ -102,9 +106,10 @@ async fn answer(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
             Err(why) => GatewayAnswer::Refused { why },
         },
         GatewayRequest::Status => GatewayAnswer::Status(gateway.status().await),
-        GatewayRequest::TakeOver | GatewayRequest::Sockets | GatewayRequest::Leave => {
-            GatewayAnswer::Refused { why: "nobody takes over".to_owned() }
-        }
+        GatewayRequest::Peer { .. }
+        | GatewayRequest::TakeOver
+        | GatewayRequest::Sockets
+        | GatewayRequest::Leave => GatewayAnswer::Refused { why: "nobody takes over".to_owned() },
     }
 }
 

@@ -65,14 +65,16 @@ pub(crate) mod tests {
     use super::*;
     use crate::picker::{ActiveHashing, ActiveReplica, Picker};
     use crate::route::Upstream;
-    use crate::target::Target;
+    use crate::target::{Dialer, Target};
 
     /// Its tasks are named after their slots. Nothing connects to them.
     pub(crate) fn upstream(slots: &[u32]) -> Upstream {
         let node = key(1).node_id();
         let replica = |slot: &u32| {
-            let address = BackendAddress::Task(([127, 0, 0, 1], 1).into());
-            let target = Arc::new(Target::new(slot.to_string(), address));
+            let address = ([127, 0, 0, 1], 1).into();
+            let dialer = Dialer::Task(Arc::default(), address);
+            let target =
+                Arc::new(Target::new(slot.to_string(), BackendAddress::Task(address), dialer));
             ActiveReplica { name: hash(target.task.as_bytes()), node, target }
         };
         let replicas: Vec<ActiveReplica> = slots.iter().map(replica).collect();

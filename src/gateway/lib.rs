@@ -7,12 +7,17 @@
 //! It must not know about apps, the document or the mesh, and nothing may block its one thread.
 
 pub mod client;
+mod client_address;
+mod connections;
 mod container_network;
 mod control;
+mod diverted_packet;
 mod hashing;
 mod http;
 mod listener;
+mod peer;
 mod picker;
+mod proxy_protocol;
 mod route;
 mod running;
 mod stream;
@@ -82,6 +87,7 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
         () = control::serve(control, Arc::clone(&gateway)) => true,
     };
     if !has_successor {
+        gateway.release();
         // It may be gone already.
         let _ = std::fs::remove_file(&socket);
     }

@@ -1,10 +1,8 @@
 //! Listening sockets, the connections that they accept, and who has a port that is taken.
 
-use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,101 +12,22 @@ use raptor_sys::{process, sockets};
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
-use tokio_rustls::TlsAcceptor;
 
+use crate::client_address::Client;
+use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::http::{self, HttpConnection, Visitor};
-use crate::route::{Clients, Routes};
-use crate::tcp;
-use crate::tls::{self, CertificateStore};
+use crate::route::Routes;
+use crate::stream::Stream;
 use crate::udp::{self, UdpListener};
-
-/// Limit of open connections of one listener. Others wait in the system's queue.
-const CONNECTIONS_MAX: usize = 8192;
+use crate::{tcp, tls};
 
 /// How many connections the system accepts for the gateway before it does.
-const BACKLOG: i32 = 1024;
+pub(crate) const BACKLOG: i32 = 4096;
 
 /// Pause after the system had no descriptor or memory for a connection.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
-
-/// Counts what is open, and notifies connections when a newer gateway has taken over.
-pub(crate) struct Connections {
-    open: AtomicUsize,
-    is_leaving: watch::Sender<bool>,
-    pub(crate) certificates: Arc<CertificateStore>,
-    /// None: this program cannot speak TLS.
-    tls: Option<TlsAcceptor>,
-}
-
-impl fmt::Debug for Connections {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Connections").field("open", &self.open).finish_non_exhaustive()
-    }
-}
-
-impl Connections {
-    pub(crate) fn new() -> Arc<Self> {
-        let certificates = Arc::<CertificateStore>::default();
-        let tls = tls::acceptor(Arc::clone(&certificates));
-        let tls = tls.inspect_err(|error| tracing::error!(%error, "there is no https"));
-        let (open, is_leaving) = (AtomicUsize::new(0), watch::Sender::new(false));
-        Arc::new(Self { open, is_leaving, certificates, tls: tls.ok() })
-    }
-
-    pub(crate) fn open(&self) -> usize {
-        self.open.load(Ordering::Relaxed)
-    }
-
-    /// From now on each connection ends as soon as nothing is lost by it.
-    pub(crate) fn leave(&self) {
-        self.is_leaving.send_replace(true);
-    }
-}
-
-/// Belongs to an open connection. The process does not end before the last of them.
-#[derive(Debug, Clone)]
-pub(crate) struct ConnectionGuard(Arc<Open>);
-
-#[derive(Debug)]
-struct Open {
-    connections: Arc<Connections>,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-impl ConnectionGuard {
-    pub(crate) fn new(
-        connections: &Arc<Connections>,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Self {
-        connections.open.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::new(Open { connections: Arc::clone(connections), _permit: permit }))
-    }
-
-    pub(crate) fn is_leaving(&self) -> bool {
-        *self.0.connections.is_leaving.borrow()
-    }
-
-    /// The hosts that are published as `https`.
-    pub(crate) fn certificates(&self) -> &CertificateStore {
-        &self.0.connections.certificates
-    }
-
-    /// Ends when a newer gateway has taken over.
-    pub(crate) async fn leaving(&self) {
-        let mut is_leaving = self.0.connections.is_leaving.subscribe();
-        // The sender lives as long as this guard.
-        let _ = is_leaving.wait_for(|is_leaving| *is_leaving).await;
-    }
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.connections.open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// A socket on which the gateway listens. Dropping it ends only that, not the open connections.
 #[derive(Debug)]
@@ -162,6 +81,7 @@ fn bind_exactly(address: SocketAddr, is_udp: bool) -> io::Result<OwnedFd> {
         // Connections of the last gateway that still close must not keep this one from listening.
         socket.set_reuse_address(true)?;
     }
+    socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     if !is_udp {
         socket.listen(BACKLOG)?;
@@ -176,34 +96,34 @@ impl Listening {
         connections: &Arc<Connections>,
     ) -> io::Result<Self> {
         let connections = Arc::clone(connections);
-        if routes.protocol() == Protocol::Udp && routes.clients() != Clients::Gateways {
+        if routes.protocol() == Protocol::Udp {
             let socket = std::net::UdpSocket::from(socket);
-            socket.set_nonblocking(true)?;
-            let listener = Arc::new(UdpListener::new(UdpSocket::from_std(socket)?)?);
+            let listener = Arc::new(UdpListener::new(UdpSocket::from_std(socket)?, false)?);
             let address = listener.socket.local_addr()?;
             let serving = udp::serve(Arc::clone(&listener), routes, connections);
             let task = tokio::spawn(serving).abort_handle();
             return Ok(Self { address, socket: ListeningSocket::Udp(listener), task });
         }
-        let socket = std::net::TcpListener::from(socket);
-        socket.set_nonblocking(true)?;
-        let listener = Arc::new(TcpListener::from_std(socket)?);
+        let listener = Arc::new(TcpListener::from_std(socket.into())?);
         let address = listener.local_addr()?;
-        let accepting = accept(Arc::clone(&listener), routes, connections);
+        let accepting = accept(Arc::clone(&listener), move |stream, source| {
+            let Ok(destination) = stream.local_addr() else { return };
+            let client = Client::visitor(source, destination);
+            let guard = connections.admit(Transport::Tcp, client.source.ip());
+            let routes = Arc::clone(&routes);
+            tokio::spawn(async move {
+                guard.until_evicted(serve(stream, client, routes, &guard)).await
+            });
+        });
         let task = tokio::spawn(accepting).abort_handle();
         Ok(Self { address, socket: ListeningSocket::Tcp(listener), task })
     }
 }
 
-async fn accept(listener: Arc<TcpListener>, routes: Arc<Routes>, connections: Arc<Connections>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+pub(crate) async fn accept(listener: Arc<TcpListener>, serve: impl Fn(TcpStream, SocketAddr)) {
     loop {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
         match listener.accept().await {
-            Ok((stream, client)) => {
-                let guard = ConnectionGuard::new(&connections, Some(place));
-                tokio::spawn(serve(stream, client, Arc::clone(&routes), guard));
-            }
+            Ok((stream, client)) => serve(stream, client),
             // The client went away before it was accepted.
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
             Err(error) => {
@@ -214,49 +134,32 @@ async fn accept(listener: Arc<TcpListener>, routes: Arc<Routes>, connections: Ar
     }
 }
 
-async fn serve(
-    mut stream: TcpStream,
-    client: SocketAddr,
+async fn serve(stream: TcpStream, client: Client, routes: Arc<Routes>, guard: &ConnectionGuard) {
+    tcp::prepare(&stream);
+    let protocol = routes.protocol();
+    if protocol == Protocol::Tcp {
+        return tcp::serve(stream, &client, &routes, guard).await;
+    }
+    // Its future is large, and an idle TCP connection must not pay for that.
+    Box::pin(serve_http(stream, client, routes, guard.clone())).await;
+}
+
+async fn serve_http(
+    stream: TcpStream,
+    client: Client,
     routes: Arc<Routes>,
     guard: ConnectionGuard,
 ) {
-    tcp::prepare(&stream);
-    let clients = routes.clients();
-    if clients == Clients::Gateways && routes.protocol() == Protocol::Udp {
-        let connections = Arc::clone(&guard.0.connections);
-        tokio::select! {
-            // An error means that one side went away.
-            _ = udp::serve_stream(stream, routes, connections) => {}
-            // The next datagram opens a stream to the newer gateway. A busy one would never end.
-            () = guard.leaving() => {}
-        }
-        return;
-    }
-    let mut first = None;
-    if clients == Clients::Gateways {
-        first = tcp::greet(&mut stream, &routes).await;
-        if first.is_none() {
-            return;
-        }
-    }
-    let protocol = routes.protocol();
-    let is_tcp = protocol == Protocol::Tcp;
-    let (stream, reserved) = if is_tcp {
-        let Some(stream) = tcp::serve(stream, &routes, first).await else { return };
-        (stream, Mutex::default())
-    } else {
-        (stream, Mutex::new(first.map(|(lease, _)| lease)))
-    };
-    let address = client.ip().to_canonical();
-    // A web server or a tunnel of this machine may be in front of the gateway. Behind a TCP port, the task
-    // decides whom it believes.
-    let is_trusted = is_tcp || address.is_loopback();
-    let is_direct = clients != Clients::Anybody;
-    if protocol != Protocol::Https {
+    let address = client.source.ip();
+    // A web server or a tunnel of this machine may be in front of the gateway.
+    let is_trusted = address.is_loopback();
+    let (is_direct, reserved) = (false, Mutex::default());
+    if routes.protocol() != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };
-        return http::serve(stream, HttpConnection { routes, visitor, guard, reserved }).await;
+        let connection = HttpConnection { routes, visitor, guard, reserved };
+        return http::serve(Stream::Tcp(stream), connection).await;
     }
-    let Some(acceptor) = guard.0.connections.tls.clone() else { return };
+    let Some(acceptor) = guard.connections().tls.clone() else { return };
     let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
         http::serve_tls(stream, HttpConnection { routes, visitor, guard, reserved }).await;

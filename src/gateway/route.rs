@@ -134,6 +134,9 @@ const WAITING_MAX: usize = 1024;
 /// How long they wait. An update that stops the old task first, or a restart, takes less.
 pub(crate) const WAITING_TIME: Duration = Duration::from_secs(10);
 
+/// How long slow members are given up for others. If all are slow, that would never end.
+const HURRY_TIME: Duration = Duration::from_secs(3);
+
 /// What an answer of another member is thought to take before the first one, in microseconds.
 const MEMBER_LATENCY: u64 = 1000;
 
@@ -194,6 +197,15 @@ impl Upstream {
         lock(&self.targets).iter().any(|target| !target.is_draining())
     }
 
+    /// Whether a backend other than `target` takes requests, and is not on its member.
+    pub(crate) fn has_other(&self, target: &Target) -> bool {
+        let now = Instant::now();
+        lock(&self.targets).iter().any(|other| {
+            matches!(other.state(now), TargetState::Healthy | TargetState::Recovering)
+                && !other.is_beside(target)
+        })
+    }
+
     /// Notes how long a successful answer took to begin.
     pub(crate) fn record_latency(&self, target: &Target, now: Instant, time: Duration) {
         let latency = if target.is_member() { &target.latency } else { &self.latency };
@@ -247,7 +259,10 @@ impl Upstream {
         avoid: Option<&Arc<Target>>,
         deadline: Instant,
     ) -> Result<Lease, NoneReady> {
-        if let Some(lease) = self.claim(kind, avoid) {
+        if let Some(mut lease) = self.claim(kind, avoid) {
+            if deadline < Instant::now() + (WAITING_TIME - HURRY_TIME) {
+                lease.be_patient();
+            }
             return Ok(lease);
         }
         let _slot = QueueSlot::take(&self.waiting).ok_or(NoneReady)?;
@@ -289,6 +304,7 @@ mod tests {
     use raptor_model::gateway::BackendAddress;
 
     use super::*;
+    use crate::target::Dialer;
 
     fn routes(places: &[(&str, &str)]) -> Routes {
         let route = |(host, path): &(&str, &str)| {
@@ -323,13 +339,14 @@ mod tests {
         assert!(routes(&[("a.b", "/"), ("c", "/x")]).find("c", "/y").is_none());
     }
 
-    fn address(port: u16) -> BackendAddress {
-        BackendAddress::Task(([127, 0, 0, 1], port).into())
+    fn target(name: String, port: u16) -> Arc<Target> {
+        let address = ([127, 0, 0, 1], port).into();
+        let dialer = Dialer::Task(Arc::default(), address);
+        Arc::new(Target::new(name, BackendAddress::Task(address), dialer))
     }
 
     fn upstream(count: u16) -> (Upstream, Vec<Arc<Target>>) {
-        let target = |port: u16| Arc::new(Target::new(port.to_string(), address(port)));
-        let targets: Vec<_> = (1..=count).map(target).collect();
+        let targets: Vec<_> = (1..=count).map(|port| target(port.to_string(), port)).collect();
         let upstream = Upstream::default();
         upstream.set(targets.clone());
         (upstream, targets)
@@ -398,7 +415,7 @@ mod tests {
         let waiting =
             tokio::spawn(async move { waiter.wait(LeaseKind::Request, None, deadline).await });
         tokio::time::advance(Duration::from_secs(1)).await;
-        let next = Arc::new(Target::new("next".to_owned(), address(9)));
+        let next = target("next".to_owned(), 9);
         upstream.set(vec![next]);
         assert_eq!(task(&waiting.await.unwrap().unwrap()), "next");
         assert!(Instant::now() < deadline);

@@ -10,25 +10,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raptor_model::BUILD;
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, GATEWAY_VERSION,
-    GatewayPart, GatewayStatus, GatewayTls, HandedSocket, Hashing, Listener, ListenerError,
-    ListenerReport, Protocol, Replica, RouteTotals,
+    Backend, BackendAddress, BackendCounts, BackendState, ContainerNetwork, EVERY_PORT,
+    GATEWAY_VERSION, GatewayPart, GatewayStatus, GatewayTls, HandedSocket, Hashing, Listener,
+    ListenerError, ListenerReport, MemberPort, Protocol, Replica, RouteTotals,
 };
 use raptor_model::identity::NodeId;
 use raptor_sys::files::{self, FileError};
 use raptor_sys::process::boot_id;
+use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 
-use crate::container_network;
+use crate::connections::{self, Connections};
+use crate::container_network::{self, NetworkListener};
 use crate::control::Predecessor;
 use crate::hashing::hash;
-use crate::listener::{Connections, Listening, bind, name_port_owners};
+use crate::listener::{Listening, bind, name_port_owners};
+use crate::peer::client::PeerLink;
+use crate::peer::server::PeerServer;
 use crate::picker::{ActiveHashing, ActiveReplica};
-use crate::route::{ActiveRoute, Routes, Totals};
+use crate::route::{ActiveRoute, Clients, Routes, Totals};
 use crate::table::{self, Merged, MergedSocket, PortKey, SocketKey};
-use crate::target::Target;
+use crate::target::{Dialer, Target};
 use crate::tls::{self, TlsParts, WebPorts};
 
 pub(crate) const TABLE_NAME: &str = "table.json";
@@ -40,11 +44,15 @@ pub(crate) type InheritedSocket = (HandedSocket, OwnedFd);
 
 type TargetKey = (String, BackendAddress);
 
+/// By owner. Other members' connections read it without waiting for a change of the table.
+type PeerServers = Arc<std::sync::Mutex<BTreeMap<String, Arc<PeerServer>>>>;
+
 #[derive(Debug)]
 pub(crate) struct Gateway {
     table_file: PathBuf,
     connections: Arc<Connections>,
     has_left: AtomicBool,
+    peer_servers: PeerServers,
     state: Mutex<State>,
 }
 
@@ -58,6 +66,10 @@ pub(crate) struct State {
     ports: BTreeMap<SocketKey, u16>,
     routes: BTreeMap<SocketKey, Arc<Routes>>,
     listening: BTreeMap<SocketKey, Listening>,
+    networks: BTreeMap<ContainerNetwork, NetworkListener>,
+    peer_servers: PeerServers,
+    /// By the socket of the agent that opens their streams, and the other member.
+    links: BTreeMap<(PathBuf, NodeId), Arc<PeerLink>>,
     errors: BTreeMap<SocketKey, ListenerError>,
     targets: BTreeMap<TargetKey, Arc<Target>>,
     inherited: Vec<InheritedSocket>,
@@ -93,12 +105,28 @@ impl Gateway {
         if !tls.is_empty() {
             state.tls = tls;
         }
-        let connections = Connections::new();
+        let connections = Connections::new(connections::capacity());
         connections.certificates.replace(&state.tls);
         state.apply(&connections, true).await;
         state.inherited.clear();
-        let has_left = AtomicBool::new(false);
-        Ok(Arc::new(Self { table_file, connections, has_left, state: Mutex::new(state) }))
+        let (has_left, peer_servers) = (AtomicBool::new(false), Arc::clone(&state.peer_servers));
+        Ok(Arc::new(Self {
+            table_file,
+            connections,
+            has_left,
+            peer_servers,
+            state: Mutex::new(state),
+        }))
+    }
+
+    /// None: that member has no tasks for others.
+    pub(crate) fn peer_server(&self, owner: &str) -> Option<Arc<PeerServer>> {
+        lock(&self.peer_servers).get(owner).cloned()
+    }
+
+    /// Takes back what it has changed in the machine's network.
+    pub(crate) fn release(&self) {
+        self.connections.task_sockets.release();
     }
 
     /// Replaces the part of an owner.
@@ -172,6 +200,7 @@ impl Gateway {
 
     /// Opens listeners again that failed. Returns whether the table has any part.
     pub(crate) async fn retry(&self) -> bool {
+        self.connections.task_sockets.repair();
         let mut state = self.state.lock().await;
         if !self.has_left() && !state.errors.is_empty() {
             state.apply(&self.connections, true).await;
@@ -188,6 +217,8 @@ impl Gateway {
     pub(crate) fn leave(&self, state: &mut State) {
         self.has_left.store(true, Ordering::Relaxed);
         state.listening.clear();
+        state.networks.clear();
+        state.update_peer_servers(&self.connections, false);
         self.connections.leave();
     }
 
@@ -238,11 +269,19 @@ impl State {
             let conflict = self.merged.errors.get(&(owner.to_owned(), listener.name.clone()));
             ListenerReport {
                 name: listener.name.clone(),
-                address: self.listening.get(&key).map(|listening| listening.address),
+                address: self.address(&key),
                 error: self.errors.get(&key).or(conflict).cloned(),
             }
         };
         part.listeners.iter().map(report).collect()
+    }
+
+    /// None if it does not listen, or only for other members.
+    fn address(&self, key: &SocketKey) -> Option<SocketAddr> {
+        match &key.network {
+            Some(network) => self.networks.contains_key(network).then(|| address_in_network(key)),
+            None => self.listening.get(key).map(|listening| listening.address),
+        }
     }
 
     /// What became of the ports for HTTP with and without TLS.
@@ -257,18 +296,24 @@ impl State {
 
     /// Makes routes, backends and sockets match the parts.
     async fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
-        self.update_routes();
+        self.update_routes(connections);
+        self.update_peer_servers(connections, may_listen);
         if may_listen {
-            self.update_sockets(connections).await;
+            self.update_sockets(connections);
+            self.update_networks(connections).await;
         }
     }
 
     /// Does not await, so that every request sees the table before or after.
-    fn update_routes(&mut self) {
+    fn update_routes(&mut self, connections: &Connections) {
+        let parts = self.parts.values();
+        let may_change_network = parts.clone().any(|part| part.machine.may_change_network);
+        let mesh = parts.flat_map(|part| part.machine.mesh_ranges.clone()).collect();
+        connections.task_sockets.configure(may_change_network, mesh);
         let web = WebPorts::of(&self.tls);
         self.merged = table::merge(&web.place(&self.parts), &self.merged);
         web.open(&self.tls, &mut self.merged);
-        let is_ready = self.ready_targets();
+        let is_ready = self.ready_targets(connections);
         self.route();
         let dead: BTreeSet<&NodeId> = self.parts.values().flat_map(|part| &part.dead).collect();
         for (key, target) in &self.targets {
@@ -276,24 +321,85 @@ impl State {
             target.set_dead(&dead);
         }
         self.targets.retain(|key, target| is_ready.contains_key(key) || target.open() != (0, 0));
+        self.links.retain(|_, link| Arc::strong_count(link) > 1);
+        for part in self.parts.values() {
+            let routes = part.listeners.iter().flat_map(|listener| &listener.routes);
+            for backend in routes.flat_map(|route| &route.backends) {
+                if let BackendAddress::Member(member) = &backend.address
+                    && let Some(link) = self.links.get(&(member.agent.clone(), member.node))
+                {
+                    link.set_own_addresses(&part.machine.mesh_addresses);
+                }
+            }
+        }
     }
 
-    /// Requests go on while this waits for a network of containers: they never lock the state.
-    async fn update_sockets(&mut self, connections: &Arc<Connections>) {
-        let before = networks(&self.listening);
-        self.listening.retain(|key, _| self.merged.sockets.contains_key(key));
-        let needed = networks(&self.merged.sockets);
-        for network in before.difference(&needed) {
-            container_network::remove(network.clone()).await;
+    fn update_peer_servers(&mut self, connections: &Arc<Connections>, may_listen: bool) {
+        let mut servers = lock(&self.peer_servers);
+        let mut before = std::mem::take(&mut *servers);
+        for (owner, part) in &self.parts {
+            let port = |listener: &Listener| {
+                let routes = self.routes.get(&SocketKey::of(&part.cluster, listener))?;
+                listener.is_internal.then(|| (listener.name.clone(), Arc::clone(routes)))
+            };
+            let Some(server) = before.remove(owner).or_else(|| PeerServer::new(connections)) else {
+                continue;
+            };
+            let ports: BTreeMap<_, _> = part.listeners.iter().filter_map(port).collect();
+            server.set_ports(ports);
+            server.listen(if may_listen { &part.machine.mesh_addresses } else { &[] });
+            servers.insert(owner.clone(), server);
         }
+        for server in before.into_values() {
+            server.listen(&[]);
+        }
+    }
+
+    /// Requests go on while this waits: they never lock the state.
+    async fn update_networks(&mut self, connections: &Arc<Connections>) {
+        let mut wanted: BTreeMap<&ContainerNetwork, Vec<_>> = BTreeMap::new();
+        for (key, routes) in &self.routes {
+            if let Some(network) = &key.network {
+                wanted.entry(network).or_default().push((key, routes));
+            }
+        }
+        let unwanted: Vec<_> =
+            self.networks.extract_if(.., |network, _| !wanted.contains_key(network)).collect();
+        for (network, _) in unwanted {
+            container_network::remove(network).await;
+        }
+        for (network, ports) in wanted {
+            if !self.networks.contains_key(network) {
+                match NetworkListener::open(network.clone(), connections).await {
+                    Ok(listener) => drop(self.networks.insert(network.clone(), listener)),
+                    Err(error) => {
+                        let error = ListenerError::Failed {
+                            address: network.gateway(),
+                            why: error.to_string(),
+                        };
+                        self.errors
+                            .extend(ports.iter().map(|(key, _)| ((*key).clone(), error.clone())));
+                        continue;
+                    }
+                }
+            }
+            let port = |(key, routes): (&SocketKey, _)| {
+                ((address_in_network(key), key.is_udp), Arc::clone(routes))
+            };
+            self.networks[network].set_routes(ports.into_iter().map(port).collect());
+        }
+    }
+
+    fn update_sockets(&mut self, connections: &Arc<Connections>) {
+        self.listening.retain(|key, _| self.merged.sockets.contains_key(key));
         self.ports.retain(|key, _| self.merged.sockets.contains_key(key));
         self.errors.clear();
         let missing: Vec<SocketKey> = self.merged.sockets.keys().cloned().collect();
         for key in missing {
-            if self.listening.contains_key(&key) {
+            if self.listening.contains_key(&key) || key.clients() != Clients::Anybody {
                 continue;
             }
-            match self.listen(&key, connections).await {
+            match self.listen(&key, connections) {
                 Ok(listening) => {
                     if matches!(key.port, PortKey::Any { .. }) {
                         self.ports.insert(key.clone(), listening.address.port());
@@ -308,14 +414,26 @@ impl State {
     }
 
     /// Every backend of the table, and whether it gets requests. Adds those that are new.
-    fn ready_targets(&mut self) -> BTreeMap<TargetKey, bool> {
+    fn ready_targets(&mut self, connections: &Connections) -> BTreeMap<TargetKey, bool> {
         let mut is_ready: BTreeMap<TargetKey, bool> = BTreeMap::new();
         for backend in self.merged.sockets.values().flat_map(MergedSocket::backends) {
             let key = (backend.task.clone(), backend.address.clone());
             *is_ready.entry(key).or_default() |= backend.state == BackendState::Ready;
         }
         for (key, is_ready) in &is_ready {
-            let new = || Arc::new(Target::new(key.0.clone(), key.1.clone()));
+            let new = || {
+                let dialer = match &key.1 {
+                    BackendAddress::Task(task) | BackendAddress::Proxied { proxied: task } => {
+                        Dialer::Task(Arc::clone(&connections.task_sockets), *task)
+                    }
+                    BackendAddress::Member(MemberPort { node, port, agent }) => {
+                        let link = self.links.entry((agent.clone(), *node));
+                        let link = link.or_insert_with(|| PeerLink::new(*node, agent.clone()));
+                        Dialer::Member(Arc::clone(link), port.clone())
+                    }
+                };
+                Arc::new(Target::new(key.0.clone(), key.1.clone(), dialer))
+            };
             let target = self.targets.entry(key.clone()).or_insert_with(new);
             if *is_ready {
                 target.set_draining(false);
@@ -353,7 +471,7 @@ impl State {
         }
     }
 
-    async fn listen(
+    fn listen(
         &mut self,
         key: &SocketKey,
         connections: &Arc<Connections>,
@@ -365,14 +483,11 @@ impl State {
         let address = SocketAddr::new(key.address, port);
         let socket = match self.inherit(address, key.is_udp) {
             Some(socket) => Ok(socket),
-            None => match &key.network {
-                Some(network) => container_network::bind(network.clone(), address).await,
-                None => bind(address, key.is_udp).or_else(|error| match &key.port {
-                    // Another program took the port meanwhile.
-                    PortKey::Any { .. } if port != 0 => bind((key.address, 0).into(), key.is_udp),
-                    _ => Err(error),
-                }),
-            },
+            None => bind(address, key.is_udp).or_else(|error| match &key.port {
+                // Another program took the port meanwhile.
+                PortKey::Any { .. } if port != 0 => bind((key.address, 0).into(), key.is_udp),
+                _ => Err(error),
+            }),
         };
         let routes = Arc::clone(&self.routes[key]);
         let listening = socket.and_then(|socket| Listening::start(socket, routes, connections));
@@ -411,11 +526,10 @@ impl State {
             BackendCounts { task, address, requests, connections }
         });
         // What other members ask for counts where it comes in.
-        let published = self.listening.iter().filter(|(key, _)| !key.is_internal);
-        let routes = published.flat_map(|(key, listening)| {
-            let routes = self.routes.get(key).map(|routes| routes.all().to_vec());
-            let totals = |route: Arc<ActiveRoute>| totals(&route, listening.address);
-            routes.unwrap_or_default().into_iter().map(totals)
+        let published =
+            self.routes.iter().filter_map(|(key, it)| Some((self.address(key)?, it.all())));
+        let routes = published.flat_map(|(address, routes)| {
+            routes.iter().map(|route| totals(route, address)).collect::<Vec<_>>()
         });
         GatewayStatus {
             build: BUILD.to_owned(),
@@ -426,8 +540,9 @@ impl State {
     }
 }
 
-fn networks<T>(sockets: &BTreeMap<SocketKey, T>) -> BTreeSet<ContainerNetwork> {
-    sockets.keys().filter_map(|key| key.network.clone()).collect()
+fn address_in_network(key: &SocketKey) -> SocketAddr {
+    let port = if let PortKey::Fixed(port) = key.port { port } else { EVERY_PORT };
+    SocketAddr::new(key.address, port)
 }
 
 fn targets_of(

@@ -1,85 +1,18 @@
-//! Connections to backends: to a task over TCP, or to another member through the agent's unix socket.
+//! A connection over TCP, or one that an agent carries to another member.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use raptor_model::gateway::{BackendAddress, MemberPort};
-use raptor_sys::files::SocketPath;
 use rustix::net::{RecvFlags, recv};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::time::{sleep, timeout};
-
-use crate::tcp;
-
-/// How long a task may take to accept a connection. It is on this machine.
-const TASK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long another member may take until one of its tasks has accepted, and the same if there are other
-/// backends to try.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-const MEMBER_TIMEOUT_SHORT: Duration = Duration::from_millis(400);
-
-const HEAD_SIZE_MAX: usize = 1024;
-
-/// Pause before another poll for the rest of the head.
-const HEAD_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
-}
-
-/// Connects to a backend. `is_hurried`: there are others to try.
-pub(crate) async fn connect(address: &BackendAddress, is_hurried: bool) -> io::Result<Stream> {
-    match address {
-        BackendAddress::Task(address) => {
-            let stream = timeout(TASK_TIMEOUT, TcpStream::connect(*address)).await??;
-            tcp::prepare(&stream);
-            Ok(Stream::Tcp(stream))
-        }
-        BackendAddress::Member(port) => {
-            let limit = if is_hurried { MEMBER_TIMEOUT_SHORT } else { MEMBER_TIMEOUT };
-            timeout(limit, connect_member(port)).await?.map(Stream::Unix)
-        }
-    }
-}
-
-/// Whether a member answers at all. The stream may well be refused.
-pub(crate) async fn does_answer(port: &MemberPort) -> bool {
-    timeout(MEMBER_TIMEOUT_SHORT, connect_member(port)).await.is_ok()
-}
-
-/// Asks the agent for a stream to another member. It exists as soon as a task there is ready for it.
-async fn connect_member(MemberPort { node, port, agent }: &MemberPort) -> io::Result<UnixStream> {
-    let socket = SocketPath::new(agent)?;
-    let mut stream = UnixStream::connect(socket.as_path()).await?;
-    let request = format!(
-        "GET /v1/service-ports/{node}/{port} HTTP/1.1\r\nhost: raptor\r\n\
-         connection: upgrade\r\nupgrade: raptor-stream\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut head = [0; HEAD_SIZE_MAX];
-    loop {
-        // What follows the head is the task's.
-        let peek = || -> io::Result<usize> { Ok(recv(&stream, &mut head, RecvFlags::PEEK)?.1) };
-        let length = stream.async_io(Interest::READABLE, peek).await?;
-        if length == 0 || !head.starts_with(&b"HTTP/1.1 101 "[..length.min(13)]) {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        if let Some(end) = head[..length].windows(4).position(|bytes| bytes == b"\r\n\r\n") {
-            stream.read_exact(&mut head[..end + 4]).await?;
-            return Ok(stream);
-        }
-        if length == head.len() {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        sleep(HEAD_INTERVAL).await;
-    }
 }
 
 impl Stream {
@@ -90,10 +23,9 @@ impl Stream {
         }
     }
 
-    /// Waits until the peer has sent something or ended, and leaves it in the socket. [`Self::readable`] also
-    /// returns when nothing has come since the last read.
-    pub(crate) async fn until_data_or_end(&self) -> io::Result<()> {
-        let peek = || -> io::Result<()> { Ok(recv(self, &mut [0], RecvFlags::PEEK).map(drop)?) };
+    /// Waits until the peer has sent something or ended, and leaves it in the socket.
+    pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        let peek = || -> io::Result<usize> { Ok(recv(self, &mut *buffer, RecvFlags::PEEK)?.0) };
         match self {
             Self::Tcp(stream) => stream.async_io(Interest::READABLE, peek).await,
             Self::Unix(stream) => stream.async_io(Interest::READABLE, peek).await,

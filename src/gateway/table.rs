@@ -73,8 +73,7 @@ impl SocketKey {
         let any = || PortKey::Any { cluster: cluster.to_owned(), name: listener.name.clone() };
         Self {
             address: listener.address,
-            // Other gateways bring datagrams in a stream.
-            is_udp: listener.protocol == Protocol::Udp && !listener.is_internal,
+            is_udp: listener.protocol == Protocol::Udp,
             is_internal: listener.is_internal,
             network: listener.network.clone(),
             port: listener.port.filter(|port| *port != 0).map_or_else(any, PortKey::Fixed),
@@ -172,7 +171,7 @@ fn is_host(host: &str) -> bool {
 pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &Merged) -> Merged {
     let mut merged = Merged::default();
     let is_here = |backend: &Backend| match &backend.address {
-        BackendAddress::Task(_) => false,
+        BackendAddress::Task(_) | BackendAddress::Proxied { .. } => false,
         BackendAddress::Member(member) => parts.contains_key(&member.node.to_string()),
     };
     let claims: Vec<Claim<'_>> =

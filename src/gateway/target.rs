@@ -2,19 +2,35 @@
 //! without a lock.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raptor_model::gateway::BackendAddress;
+use raptor_model::gateway::{BackendAddress, EVERY_PORT};
 use raptor_model::identity::NodeId;
+use socket2::Type;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::client_address::{Client, TaskSockets};
 use crate::http::BackendConnections;
-use crate::stream::{self, Stream};
+use crate::peer::client::PeerLink;
+use crate::peer::{PeerAnswer, PeerRequest};
+use crate::stream::Stream;
 use crate::udp::KnownLink;
+use crate::{proxy_protocol, tcp};
+
+/// How long a task may take to accept a connection. It is on this machine.
+const TASK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the only backend may take if it is another member, and the same if that has died. Slow is not
+/// dead: usually the wait ends because the members say that it is.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
+const DEAD_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long another member may be silent about a request before the gateway probes it. The
 /// time doubles up to the second value, because some answers do take long.
@@ -47,11 +63,31 @@ pub(crate) enum TargetState {
     Draining,
 }
 
+/// A task that is asked for any port does not listen on this one. Nothing is wrong with the task.
+#[derive(Debug, thiserror::Error)]
+#[error("the task does not listen on that port")]
+pub(crate) struct PortClosed;
+
+impl PortClosed {
+    pub(crate) fn is(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<Self>())
+    }
+}
+
+/// How a backend is reached.
+#[derive(Debug)]
+pub(crate) enum Dialer {
+    Task(Arc<TaskSockets>, SocketAddr),
+    /// With the name of its port.
+    Member(Arc<PeerLink>, String),
+}
+
 /// A backend, in all routes that lead to it.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) task: String,
     pub(crate) address: BackendAddress,
+    dialer: Dialer,
     is_draining: AtomicBool,
     /// Whether the members say that its machine has died. Only a death wakes the receivers.
     is_dead: watch::Sender<bool>,
@@ -61,17 +97,16 @@ pub(crate) struct Target {
     connections: AtomicU64,
     failed_at: AtomicTime,
     pub(crate) latency: Latency,
-    /// Time and result of the last probe of a member. Locked while one runs, so that all requests share it.
-    last_probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
     pub(crate) datagrams: KnownLink,
     pub(crate) http: BackendConnections,
 }
 
 impl Target {
-    pub(crate) fn new(task: String, address: BackendAddress) -> Self {
+    pub(crate) fn new(task: String, address: BackendAddress, dialer: Dialer) -> Self {
         Self {
             task,
             address,
+            dialer,
             is_draining: AtomicBool::new(false),
             is_dead: watch::Sender::new(false),
             drains: Notify::new(),
@@ -79,7 +114,6 @@ impl Target {
             connections: AtomicU64::new(0),
             failed_at: AtomicTime::never(),
             latency: Latency::unknown(),
-            last_probe: tokio::sync::Mutex::default(),
             datagrams: KnownLink::default(),
             http: BackendConnections::default(),
         }
@@ -145,14 +179,94 @@ impl Target {
         self.failed_at.clear();
     }
 
+    /// Whether it stands for all ports of a task, most of which are closed.
+    pub(crate) fn has_every_port(&self) -> bool {
+        matches!(self.dialer, Dialer::Task(_, address) if address.port() == EVERY_PORT)
+    }
+
+    /// Whether both would fall silent together.
+    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+        match (&self.dialer, &other.dialer) {
+            (Dialer::Member(one, _), Dialer::Member(other, _)) => Arc::ptr_eq(one, other),
+            _ => std::ptr::eq(self, other),
+        }
+    }
+
     /// Connects to it, and notes if it refuses. `is_hurried`: there are others to try.
-    pub(crate) async fn connect(&self, is_hurried: bool) -> io::Result<Stream> {
-        let connected = stream::connect(&self.address, is_hurried).await;
+    pub(crate) async fn connect(&self, client: &Client, is_hurried: bool) -> io::Result<Stream> {
+        let connected = match &self.dialer {
+            Dialer::Task(sockets, address) => self.connect_task(sockets, *address, client).await,
+            Dialer::Member(link, port) => self.connect_member(link, port, client, is_hurried).await,
+        };
         match &connected {
-            Ok(_) => self.mark_healthy(),
-            Err(_) => self.mark_failed(),
+            Err(error) if !PortClosed::is(error) => {
+                tracing::debug!(backend = %self.address, %error, "a backend does not accept");
+                self.mark_failed();
+            }
+            _ => self.mark_healthy(),
         }
         connected
+    }
+
+    async fn connect_task(
+        &self,
+        sockets: &TaskSockets,
+        address: SocketAddr,
+        client: &Client,
+    ) -> io::Result<Stream> {
+        let address = with_port_of(client, address);
+        let has_header = matches!(self.address, BackendAddress::Proxied { .. });
+        // A task believes the header only if the gateway sends it.
+        let shown = if has_header { &Client::GATEWAY } else { client };
+        let socket = TcpSocket::from_std_stream(sockets.open(Type::STREAM, shown, address)?.into());
+        let mut stream = match timeout(TASK_TIMEOUT, socket.connect(address)).await? {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused && self.has_every_port() => {
+                return Err(io::Error::other(PortClosed));
+            }
+            connected => connected?,
+        };
+        tcp::prepare(&stream);
+        if has_header {
+            stream.write_all(&proxy_protocol::header(client)).await?;
+        }
+        Ok(Stream::Tcp(stream))
+    }
+
+    async fn connect_member(
+        &self,
+        link: &Arc<PeerLink>,
+        port: &str,
+        client: &Client,
+        is_hurried: bool,
+    ) -> io::Result<Stream> {
+        let (mut deaths, drains) = (self.is_dead.subscribe(), self.drains.notified());
+        link.find_path().await;
+        let limit = match (is_hurried, *deaths.borrow()) {
+            (true, _) => link.patience(),
+            (false, true) => DEAD_MEMBER_TIMEOUT,
+            (false, false) => MEMBER_TIMEOUT,
+        };
+        let asking = link.ask(PeerRequest::Connect { port: port.to_owned(), client: *client });
+        let (stream, answer) = tokio::select! {
+            asked = timeout(limit, asking) => asked??,
+            _ = deaths.changed() => return Err(ErrorKind::TimedOut.into()),
+            () = drains => return Err(ErrorKind::TimedOut.into()),
+        };
+        match answer {
+            PeerAnswer::Ready => Ok(stream),
+            PeerAnswer::PortClosed => Err(io::Error::other(PortClosed)),
+            _ => Err(ErrorKind::ConnectionRefused.into()),
+        }
+    }
+
+    /// A socket for one client's datagrams to a task. None for a member.
+    pub(crate) fn connect_udp(&self, client: &Client) -> Option<io::Result<UdpSocket>> {
+        let Dialer::Task(sockets, address) = &self.dialer else { return None };
+        let address = with_port_of(client, *address);
+        Some(sockets.open(Type::DGRAM, client, address).and_then(|socket| {
+            socket.connect(&address.into())?;
+            UdpSocket::from_std(socket.into())
+        }))
     }
 
     fn counter(&self, kind: LeaseKind) -> &AtomicU64 {
@@ -165,28 +279,21 @@ impl Target {
     /// Ends when a member that owes an answer does not react any more. Tasks of this machine cannot fall
     /// silent like this: their system closes their connections.
     pub(crate) async fn until_unresponsive(&self) {
+        let Dialer::Member(link, _) = &self.dialer else { return std::future::pending().await };
         let mut silence = SILENCE_MIN;
         loop {
             sleep(silence).await;
-            if !self.probe().await {
+            if !link.probe().await {
                 return;
             }
             silence = SILENCE_MAX.min(silence * 2);
         }
     }
+}
 
-    async fn probe(&self) -> bool {
-        let BackendAddress::Member(port) = &self.address else { return true };
-        let mut last_probe = self.last_probe.lock().await;
-        match *last_probe {
-            Some((at, does_answer)) if at.elapsed() < SILENCE_MIN => does_answer,
-            _ => {
-                let does_answer = stream::does_answer(port).await;
-                *last_probe = Some((Instant::now(), does_answer));
-                does_answer
-            }
-        }
-    }
+fn with_port_of(client: &Client, task: SocketAddr) -> SocketAddr {
+    let port = if task.port() == EVERY_PORT { client.destination.port() } else { task.port() };
+    SocketAddr::new(task.ip(), port)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -219,8 +326,13 @@ impl Lease {
         &self.target
     }
 
-    pub(crate) async fn connect(&self) -> io::Result<Stream> {
-        self.target.connect(self.has_others).await
+    pub(crate) async fn connect(&self, client: &Client) -> io::Result<Stream> {
+        self.target.connect(client, self.has_others).await
+    }
+
+    /// Makes it wait for its backend, although there are others.
+    pub(crate) fn be_patient(&mut self) {
+        self.has_others = false;
     }
 
     /// A request that became a connection, such as a WebSocket.

@@ -2,29 +2,31 @@
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
+use std::mem::take;
 use std::net::Shutdown;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::Bytes;
-use raptor_model::gateway::{NOT_READY_BYTE, READY_BYTE};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::task::coop::consume_budget;
+use tokio::time::Instant;
 
-use crate::http;
-use crate::route::{ActiveRoute, NoneReady, Routes, WAITING_TIME};
+use crate::client_address::Client;
+use crate::connections::ConnectionGuard;
+use crate::route::{ActiveRoute, Routes, WAITING_TIME};
 use crate::stream::Stream;
-use crate::target::{Lease, LeaseKind};
+use crate::target::{Lease, LeaseKind, PortClosed};
 
 /// When and how often a silent peer is asked whether it is there.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 
-/// How long to wait for the client's first bytes before the backend is asked. Most clients send them at once.
-const FIRST_BYTES: Duration = Duration::from_millis(2);
+/// How many backends are asked for a port that is closed. One of them may be starting.
+const CLOSED_TRIES_MAX: usize = 3;
 
 /// How much is read at once, in bytes. The largest datagram fits.
 const BUFFER_SIZE: usize = 64 * 1024;
@@ -44,134 +46,125 @@ pub(crate) fn prepare(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// Passes on a client's connection until both sides have ended it. Gives it back if it brings HTTP/1.1
-/// requests: most published ports do, and such a connection outlives its task if each request is passed on
-/// by itself. `first`: a backend that has accepted already.
+/// Passes on a client's connection until both sides have ended it.
 pub(crate) async fn serve(
-    client: TcpStream,
+    stream: TcpStream,
+    client: &Client,
     routes: &Routes,
-    mut first: Option<Connected>,
-) -> Option<TcpStream> {
-    let mut started = Instant::now();
-    let is_early = timeout(FIRST_BYTES, http::is_http1(&client)).await;
-    if let Ok(Ok(true)) = is_early {
-        return Some(client);
-    }
-    let route = routes.only()?;
-    let (lease, backend) = loop {
-        let connected = match first.take() {
-            Some(first) => Ok(first),
-            None => connect_any(&route, started + WAITING_TIME).await,
-        };
-        let Ok((lease, backend)) = connected else {
-            route.totals.add(started.elapsed(), true);
-            abort(&client);
-            return None;
-        };
-        if is_early.is_ok() {
-            break (lease, backend);
+    guard: &ConnectionGuard,
+) {
+    match connect_client(routes, client).await {
+        Some((lease, backend)) => {
+            join(Stream::Tcp(stream).into(), backend.into(), &lease, guard).await
         }
-        match first_speaker(&client, &backend, &lease).await {
-            Ok(Speaker::Http) => return Some(client),
-            Ok(Speaker::Tcp) => break (lease, backend),
-            Ok(Speaker::Nobody) => started = Instant::now(),
-            Err(_) => {
-                abort(&client);
-                abort(&backend);
-                return None;
-            }
-        }
-    };
-    route.totals.add(started.elapsed(), false);
-    drop(route);
-    let client = (Stream::Tcp(client), Bytes::new());
-    join(client, (backend, Bytes::new()), lease.member_died()).await;
-    drop(lease);
-    None
-}
-
-enum Speaker {
-    /// The client, with an HTTP/1.1 request.
-    Http,
-    /// The backend, or the client with something else.
-    Tcp,
-    /// The backend drains, or its member has died. Nothing was sent, so another can take its place.
-    Nobody,
-}
-
-/// Fails if either side resets its connection.
-async fn first_speaker(client: &TcpStream, backend: &Stream, lease: &Lease) -> io::Result<Speaker> {
-    let drains = lease.target().drains.notified();
-    if lease.target().is_draining() {
-        return Ok(Speaker::Nobody);
-    }
-    tokio::select! {
-        biased;
-        is_http = http::is_http1(client) => Ok(if is_http? { Speaker::Http } else { Speaker::Tcp }),
-        () = drains => Ok(Speaker::Nobody),
-        () = lease.member_died() => Ok(Speaker::Nobody),
-        // In some protocols the server speaks first.
-        spoken = backend.until_data_or_end() => spoken.map(|()| Speaker::Tcp),
+        None => abort(&stream),
     }
 }
 
 pub(crate) type Connected = (Lease, Stream);
 
-async fn connect_any(route: &ActiveRoute, deadline: Instant) -> Result<Connected, NoneReady> {
+/// Waits for a backend that accepts, and counts the connection.
+pub(crate) async fn connect_client(routes: &Routes, client: &Client) -> Option<Connected> {
+    let (route, started) = (routes.only()?, Instant::now());
+    let connected = connect_any(&route, client, started + WAITING_TIME).await;
+    route.totals.add(started.elapsed(), matches!(connected, Err(Unreachable::NoneReady)));
+    connected.ok()
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Unreachable {
+    NoneReady,
+    /// See [`PortClosed`].
+    PortClosed,
+}
+
+pub(crate) async fn connect_any(
+    route: &ActiveRoute,
+    client: &Client,
+    deadline: Instant,
+) -> Result<Connected, Unreachable> {
+    let mut closed = Vec::new();
     loop {
-        let lease = route.upstream.wait(LeaseKind::Connection, None, deadline).await?;
-        if let Ok(backend) = lease.connect().await {
-            return Ok((lease, backend));
+        let lease = route.upstream.wait(LeaseKind::Connection, closed.last(), deadline).await;
+        let lease = lease.map_err(|_| Unreachable::NoneReady)?;
+        match lease.connect(client).await {
+            Ok(backend) => return Ok((lease, backend)),
+            Err(error) if PortClosed::is(&error) => {
+                let is_again = closed.iter().any(|other| Arc::ptr_eq(other, lease.target()));
+                closed.push(Arc::clone(lease.target()));
+                let has_other = route.upstream.has_other(lease.target());
+                if is_again || !has_other || closed.len() >= CLOSED_TRIES_MAX {
+                    return Err(Unreachable::PortClosed);
+                }
+            }
+            Err(_) => {}
         }
     }
 }
 
-/// Notifies another member's gateway that a task is ready, or ends the connection. Returns the task that has
-/// accepted.
-pub(crate) async fn greet(client: &mut TcpStream, routes: &Routes) -> Option<Connected> {
-    let route = routes.only()?;
-    let connected = connect_any(&route, Instant::now()).await.ok();
-    let answer = if connected.is_some() { READY_BYTE } else { NOT_READY_BYTE };
-    client.write_all(&[answer]).await.ok()?;
-    connected
+/// One side of a connection that is passed on. Unless all went well it is closed with a reset, so that a
+/// broken transfer does not look complete.
+pub(crate) struct Side {
+    stream: Stream,
+    /// What has been read from it already.
+    read: Bytes,
+    is_complete: bool,
 }
 
-/// Copies in both directions until both have ended, or the backend's member dies. The bytes were read from
-/// the stream beside them already.
+impl Side {
+    pub(crate) fn new(stream: Stream, read: Bytes) -> Self {
+        Self { stream, read, is_complete: false }
+    }
+}
+
+impl From<Stream> for Side {
+    fn from(stream: Stream) -> Self {
+        Self::new(stream, Bytes::new())
+    }
+}
+
+impl Drop for Side {
+    fn drop(&mut self) {
+        if !self.is_complete {
+            abort(&self.stream);
+        }
+    }
+}
+
+/// Copies in both directions until both have ended, or the backend's member dies.
 pub(crate) async fn join(
-    client: (Stream, Bytes),
-    backend: (Stream, Bytes),
-    member_died: impl Future<Output = ()>,
+    mut client: Side,
+    mut backend: Side,
+    lease: &Lease,
+    guard: &ConnectionGuard,
 ) {
-    let (client, from_client) = client;
-    let (backend, from_backend) = backend;
+    let (from_client, from_backend) = (take(&mut client.read), take(&mut backend.read));
     let copying = async {
         tokio::try_join!(
-            copy(&client, &backend, from_client),
-            copy(&backend, &client, from_backend)
+            copy(&client.stream, &backend.stream, from_client, guard),
+            copy(&backend.stream, &client.stream, from_backend, guard)
         )
     };
     let is_complete = tokio::select! {
         copied = copying => copied.is_ok(),
-        () = member_died => false,
+        () = lease.member_died() => false,
     };
-    if !is_complete {
-        abort(&client);
-        abort(&backend);
-    }
+    (client.is_complete, backend.is_complete) = (is_complete, is_complete);
 }
 
-/// Closes with a reset, so that a broken transfer does not look complete.
 fn abort(stream: &impl AsFd) {
     // If the option is refused, the connection is gone.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
-async fn copy(from: &Stream, to: &Stream, first: Bytes) -> io::Result<()> {
+async fn copy(from: &Stream, to: &Stream, first: Bytes, guard: &ConnectionGuard) -> io::Result<()> {
     write(to, &first).await?;
     drop(first);
     loop {
         from.readable().await?;
+        // A sender that never pauses must leave time for the others.
+        consume_budget().await;
+        guard.touch();
         match transfer(from, to) {
             Ok(Transfer::Done) => {}
             Ok(Transfer::Rest(rest)) => write(to, &rest).await?,

@@ -1,12 +1,13 @@
 //! Passes on datagrams. Those from one source go to one backend until the source is silent for a while.
 //!
-//! On their way to another member, all sources of a port share one stream to its gateway, with the number of
-//! the source in front of each datagram. A slow stream loses datagrams, as a slow network does.
+//! On their way to another member, all sources of a port share one connection to its gateway, with the number
+//! of the source in front of each datagram. Over the mesh they then travel as UDP, beside that connection. A
+//! slow stream loses datagrams, as a slow network does.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::io::{self, ErrorKind, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -14,16 +15,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use raptor_mesh::stream::frame::{read_frame, write_frame};
-use raptor_model::gateway::{BackendAddress, NOT_READY_BYTE, READY_BYTE};
 use raptor_sys::sync::lock;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, Interest, split};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, Interest, split};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::listener::{ConnectionGuard, Connections};
+use crate::client_address::Client;
+use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::route::Routes;
+use crate::stream::Stream;
 use crate::target::{Lease, LeaseKind, Target};
 use crate::tcp::with_buffer;
 
@@ -32,8 +34,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The same while the backend drains.
 const DRAINING_TIMEOUT: Duration = Duration::from_secs(1);
-
-const SOURCES_MAX: usize = 4096;
 
 /// Largest datagram, and how much the system joins to one read, in bytes.
 pub(crate) const BUFFER_SIZE: usize = 64 * 1024;
@@ -47,10 +47,16 @@ const STREAM_QUEUE: usize = 256;
 /// Answers that wait for one source.
 const SOURCE_QUEUE: usize = 64;
 
-const NUMBER_LENGTH: usize = 4;
+/// Most bytes in front of a datagram on its way to another member: its source's number and its client.
+const PREFIX_MAX: usize = 64;
+
+/// A longer message may not fit into one datagram.
+const DATAGRAM_MAX: usize = 65_000;
 
 pub(crate) trait Origin: Send + Sync + 'static {
     type Source: Copy + Eq + Hash + Send + Sync + 'static;
+
+    fn client(&self, source: Self::Source) -> Client;
 
     /// Sends an answer. A full socket loses it, as a full network does.
     fn answer(&self, source: Self::Source, contents: &[u8]);
@@ -74,6 +80,7 @@ struct Flow {
     refused: Notify,
     last_used: Mutex<Instant>,
     lease: Lease,
+    guard: ConnectionGuard,
 }
 
 enum FlowBackend {
@@ -103,6 +110,7 @@ impl<O: Origin> Flows<O> {
             },
         };
         *lock(&flow.last_used) = Instant::now();
+        flow.guard.touch();
         let mut rest = joined;
         loop {
             let (datagram, others) = rest.split_at(stride.min(rest.len()));
@@ -120,29 +128,33 @@ impl<O: Origin> Flows<O> {
     /// Chooses a backend for a new source.
     async fn open(self: &Arc<Self>, source: O::Source) -> Option<Arc<Flow>> {
         let route = self.routes.only()?;
-        if lock(&self.by_source).len() >= SOURCES_MAX {
-            route.totals.add(Duration::ZERO, true);
-            return None;
-        }
+        let client = self.origin.client(source);
         let flow = match route.upstream.claim(LeaseKind::Connection, None) {
-            Some(lease) => connect(lease).await.ok(),
+            Some(lease) => connect(lease, client, &self.connections).await.ok(),
             None => None,
         };
         route.totals.add(Duration::ZERO, flow.is_none());
         let flow = Arc::new(flow?);
         lock(&self.by_source).insert(source, Arc::clone(&flow));
         let (flows, answering) = (Arc::clone(self), Arc::clone(&flow));
-        let guard = ConnectionGuard::new(&self.connections, None);
         tokio::spawn(async move {
-            tokio::select! {
-                () = flows.pass_answers(source, &answering) => answering.lease.target().mark_failed(),
-                () = answering.refused.notified() => answering.lease.target().mark_failed(),
-                () = answering.expired() => {}
-                () = answering.lease.member_died() => {}
-                () = flows.origin.gone() => {}
-            }
+            let target = answering.lease.target();
+            let failing = async {
+                tokio::select! {
+                    () = flows.pass_answers(source, &answering) => {}
+                    () = answering.refused.notified() => {}
+                }
+            };
+            let serving = async {
+                tokio::select! {
+                    () = failing => if !target.has_every_port() { target.mark_failed() },
+                    () = answering.expired() => {}
+                    () = answering.lease.member_died() => {}
+                    () = flows.origin.gone() => {}
+                }
+            };
+            answering.guard.until_evicted(serving).await;
             lock(&flows.by_source).remove(&source);
-            drop(guard);
         });
         Some(flow)
     }
@@ -185,24 +197,24 @@ impl<O: Origin> Flows<O> {
     }
 }
 
-async fn connect(lease: Lease) -> io::Result<Flow> {
-    let backend = match lease.target().address {
-        BackendAddress::Task(address) => {
-            let any: IpAddr = if address.is_ipv4() {
-                Ipv4Addr::UNSPECIFIED.into()
-            } else {
-                Ipv6Addr::UNSPECIFIED.into()
-            };
-            let socket = UdpSocket::bind((any, 0)).await?;
-            socket.connect(address).await?;
+async fn connect(lease: Lease, client: Client, connections: &Arc<Connections>) -> io::Result<Flow> {
+    let backend = match lease.target().connect_udp(&client).transpose()? {
+        Some(socket) => {
             lease.target().mark_healthy();
             // The first datagram must not find the socket unready.
             socket.writable().await?;
             FlowBackend::Task(socket)
         }
-        BackendAddress::Member(_) => FlowBackend::Member(MemberFlow::open(lease.target())),
+        None => FlowBackend::Member(MemberFlow::open(lease.target(), &client)),
     };
-    Ok(Flow { backend, refused: Notify::new(), last_used: Mutex::new(Instant::now()), lease })
+    let guard = connections.admit(Transport::Udp, client.source.ip());
+    Ok(Flow {
+        backend,
+        refused: Notify::new(),
+        last_used: Mutex::new(Instant::now()),
+        lease,
+        guard,
+    })
 }
 
 impl FlowBackend {
@@ -242,12 +254,14 @@ impl Flow {
 pub(crate) struct UdpListener {
     pub(crate) socket: UdpSocket,
     state: UdpSocketState,
+    address: SocketAddr,
+    is_for_containers: bool,
 }
 
 impl UdpListener {
-    pub(crate) fn new(socket: UdpSocket) -> io::Result<Self> {
+    pub(crate) fn new(socket: UdpSocket, is_for_containers: bool) -> io::Result<Self> {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        Ok(Self { socket, state })
+        Ok(Self { address: socket.local_addr()?, socket, state, is_for_containers })
     }
 
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
@@ -262,9 +276,24 @@ impl UdpListener {
     }
 }
 
-impl Origin for Arc<UdpListener> {
+/// The clients of a listener.
+struct NearClients {
+    listener: Arc<UdpListener>,
+    /// Its sender is dropped when nobody reads the socket any more.
+    reading: watch::Receiver<()>,
+}
+
+impl Origin for NearClients {
     /// Where datagrams come from, and to which of this machine's addresses.
     type Source = (SocketAddr, Option<IpAddr>);
+
+    fn client(&self, (source, asked): Self::Source) -> Client {
+        let own = self.listener.address;
+        if self.listener.is_for_containers {
+            return Client::container(source, own);
+        }
+        Client::visitor(source, (asked.unwrap_or(own.ip()), own.port()).into())
+    }
 
     /// Answers from the address that was asked.
     fn answer(&self, (client, asked): Self::Source, contents: &[u8]) {
@@ -275,12 +304,14 @@ impl Origin for Arc<UdpListener> {
             segment_size: None,
             src_ip: asked,
         };
-        let send = || self.state.try_send(UdpSockRef::from(&self.socket), &transmit);
-        let _ = self.socket.try_io(Interest::WRITABLE, send);
+        let UdpListener { socket, state, .. } = &*self.listener;
+        let send = || state.try_send(UdpSockRef::from(socket), &transmit);
+        let _ = socket.try_io(Interest::WRITABLE, send);
     }
 
+    /// A flow that kept the socket would keep its port from being opened again.
     async fn gone(&self) {
-        std::future::pending::<()>().await;
+        let _ = self.reading.clone().changed().await;
     }
 }
 
@@ -289,7 +320,9 @@ pub(crate) async fn serve(
     routes: Arc<Routes>,
     connections: Arc<Connections>,
 ) {
-    let flows = Flows::new(Arc::clone(&listener), routes, connections);
+    let (_reading, reading) = watch::channel(());
+    let flows =
+        Flows::new(NearClients { listener: Arc::clone(&listener), reading }, routes, connections);
     let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let Ok(meta) = listener.receive(&mut buffer).await else {
@@ -316,6 +349,8 @@ pub(crate) struct DatagramLink {
 pub(crate) struct MemberFlow {
     link: Arc<DatagramLink>,
     number: u32,
+    /// What goes in front of each datagram.
+    prefix: Vec<u8>,
     answers: tokio::sync::Mutex<mpsc::Receiver<Bytes>>,
 }
 
@@ -349,24 +384,24 @@ async fn carry(
     queued: mpsc::Receiver<Vec<u8>>,
     sources: &Sources,
 ) -> io::Result<()> {
-    let (reader, writer) = split(target.connect(false).await?);
-    let mut reader = DatagramReader(BufReader::new(reader));
-    let reading = async {
-        while let Some((number, datagram)) = reader.next().await? {
-            let source = lock(sources).get(&number).cloned();
+    let stream = target.connect(&Client::GATEWAY, false).await?;
+    let (arrive, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
+    let sorting = async {
+        while let Some(message) = arrived.recv().await {
+            let Some(number) = message.first_chunk() else { continue };
+            let source = lock(sources).get(&u32::from_be_bytes(*number)).cloned();
             // A full queue loses it.
-            let _ = source.map(|source| source.try_send(datagram));
+            let _ = source.map(|source| source.try_send(message.slice(number.len()..)));
         }
-        Ok(())
     };
     tokio::select! {
-        ended = write_all(queued, writer) => ended,
-        ended = reading => ended,
+        ended = exchange(stream, queued, arrive) => ended,
+        () = sorting => Ok(()),
     }
 }
 
 impl MemberFlow {
-    pub(crate) fn open(target: &Arc<Target>) -> Self {
+    pub(crate) fn open(target: &Arc<Target>, client: &Client) -> Self {
         let link = DatagramLink::to(target);
         let number = link.next.fetch_add(1, Ordering::Relaxed);
         let (sender, answers) = mpsc::channel(SOURCE_QUEUE);
@@ -375,12 +410,14 @@ impl MemberFlow {
             // The stream has just ended, and nobody else would remove this.
             lock(&link.sources).clear();
         }
-        Self { link, number, answers: tokio::sync::Mutex::new(answers) }
+        // Numbers and addresses can always be encoded.
+        let prefix = postcard::to_allocvec(&(number, client)).unwrap_or_default();
+        Self { link, number, prefix, answers: tokio::sync::Mutex::new(answers) }
     }
 
     pub(crate) fn send(&self, datagram: &[u8]) {
         // A full queue loses it, and a closed one ends this flow.
-        let _ = self.link.queue.try_send(numbered(self.number, datagram));
+        let _ = self.link.queue.try_send([&self.prefix, datagram].concat());
     }
 
     /// None: the stream has ended.
@@ -396,13 +433,18 @@ impl Drop for MemberFlow {
 }
 
 /// The sources behind the gateway of another member.
-struct FarClients(mpsc::Sender<Vec<u8>>);
+struct FarClients(mpsc::Sender<Vec<u8>>, Arc<Connections>);
 
 impl Origin for FarClients {
-    type Source = u32;
+    type Source = (u32, Client);
 
-    fn answer(&self, source: u32, contents: &[u8]) {
-        if let Err(TrySendError::Full(_)) = self.0.try_send(numbered(source, contents)) {
+    fn client(&self, (_, client): Self::Source) -> Client {
+        self.1.task_sockets.claimed(client)
+    }
+
+    fn answer(&self, (number, _): Self::Source, contents: &[u8]) {
+        let message = [&number.to_be_bytes(), contents].concat();
+        if let Err(TrySendError::Full(_)) = self.0.try_send(message) {
             tracing::trace!("an answer is lost, because its stream is slow");
         }
     }
@@ -414,64 +456,92 @@ impl Origin for FarClients {
 
 /// Passes the datagrams of another member's gateway on to the tasks of this one. Ends the stream when none is
 /// ready, so that the other gateway looks elsewhere.
-pub(crate) async fn serve_stream(
-    mut stream: TcpStream,
+pub(crate) async fn serve_member(
+    stream: Stream,
     routes: Arc<Routes>,
     connections: Arc<Connections>,
 ) -> io::Result<()> {
     let is_ready = || routes.only().is_some_and(|route| route.upstream.has_ready());
-    if !is_ready() {
-        return stream.write_all(&[NOT_READY_BYTE]).await;
-    }
-    stream.write_all(&[READY_BYTE]).await?;
-    let (reader, writer) = stream.into_split();
     let (queue, queued) = mpsc::channel(STREAM_QUEUE);
-    let flows = Flows::new(FarClients(queue), Arc::clone(&routes), connections);
-    let mut reader = DatagramReader(BufReader::new(reader));
-    let reading = async {
-        while let Some((source, datagram)) = reader.next().await? {
-            if !flows.pass_on(source, &datagram, datagram.len()).await && !is_ready() {
+    let (arrive, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
+    let clients = FarClients(queue, Arc::clone(&connections));
+    let flows = Flows::new(clients, Arc::clone(&routes), connections);
+    let passing = async {
+        while let Some(message) = arrived.recv().await {
+            let Ok((source, datagram)) = postcard::take_from_bytes(&message) else { continue };
+            if !flows.pass_on(source, datagram, datagram.len()).await && !is_ready() {
                 break;
+            }
+        }
+    };
+    tokio::select! {
+        ended = exchange(stream, queued, arrive) => ended,
+        () = passing => Ok(()),
+    }
+}
+
+/// Sends the messages of `queued` to the other gateway, and gives its messages to `arrive`, until either side
+/// ends.
+async fn exchange(
+    mut stream: Stream,
+    mut queued: mpsc::Receiver<Vec<u8>>,
+    arrive: mpsc::Sender<Bytes>,
+) -> io::Result<()> {
+    let socket = match &mut stream {
+        Stream::Tcp(stream) => Some(socket_beside(stream).await?),
+        Stream::Unix(_) => None,
+    };
+    let (reader, writer) = split(stream);
+    let (mut reader, mut writer) = (BufReader::new(reader), BufWriter::new(writer));
+    let sending = async {
+        while let Some(message) = queued.recv().await {
+            match socket.as_ref().filter(|_| message.len() <= DATAGRAM_MAX) {
+                // It is lost, as any datagram may be.
+                Some(socket) => drop(socket.send(&message).await),
+                None => write_frame(&mut writer, &message).await.map_err(io::Error::other)?,
+            }
+            if queued.is_empty() || socket.is_some() {
+                writer.flush().await?;
             }
         }
         Ok(())
     };
-    tokio::select! {
-        ended = write_all(queued, writer) => ended,
-        ended = reading => ended,
-    }
-}
-
-fn numbered(number: u32, datagram: &[u8]) -> Vec<u8> {
-    [&number.to_be_bytes(), datagram].concat()
-}
-
-async fn write_all(
-    mut queued: mpsc::Receiver<Vec<u8>>,
-    writer: impl AsyncWrite + Unpin,
-) -> io::Result<()> {
-    let mut writer = BufWriter::new(writer);
-    while let Some(datagram) = queued.recv().await {
-        write_frame(&mut writer, &datagram).await.map_err(io::Error::other)?;
-        if queued.is_empty() {
-            writer.flush().await?;
+    let reading = async {
+        let limit = PREFIX_MAX + BUFFER_SIZE;
+        while let Some(message) = read_frame(&mut reader, limit).await.map_err(io::Error::other)? {
+            let _ = arrive.send(message).await;
         }
+        Ok(())
+    };
+    let receiving = async {
+        let Some(socket) = &socket else { return std::future::pending().await };
+        let (mut buffer, peer) = (vec![0; BUFFER_SIZE], socket.peer_addr()?);
+        loop {
+            // An error is about an earlier datagram. Strangers could send until the socket was connected.
+            match socket.recv_from(&mut buffer).await {
+                Ok((length, from)) if from == peer && length > 0 => {
+                    let _ = arrive.send(Bytes::copy_from_slice(&buffer[..length])).await;
+                }
+                _ => {}
+            }
+        }
+    };
+    tokio::select! {
+        ended = sending => ended,
+        ended = reading => ended,
+        ended = receiving => ended,
     }
-    Ok(())
 }
 
-struct DatagramReader<R>(BufReader<R>);
-
-impl<R: AsyncRead + Unpin> DatagramReader<R> {
-    /// None: the stream has ended.
-    async fn next(&mut self) -> io::Result<Option<(u32, Bytes)>> {
-        let limit = NUMBER_LENGTH + BUFFER_SIZE;
-        let frame = read_frame(&mut self.0, limit).await.map_err(io::Error::other)?;
-        Ok(frame.and_then(|frame| {
-            let number = u32::from_be_bytes(*frame.first_chunk()?);
-            Some((number, frame.slice(NUMBER_LENGTH..)))
-        }))
-    }
+/// A socket that is connected to that of the other gateway, which does the same.
+async fn socket_beside(stream: &mut TcpStream) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((stream.local_addr()?.ip(), 0)).await?;
+    stream.write_u16(socket.local_addr()?.port()).await?;
+    let peer: (IpAddr, u16) = (stream.peer_addr()?.ip(), stream.read_u16().await?);
+    socket.connect(peer).await?;
+    // A firewall that lets only answers in now takes the other's datagrams for answers.
+    socket.send(&[]).await?;
+    Ok(socket)
 }
 
 /// A target's stream for datagrams.

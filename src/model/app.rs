@@ -28,9 +28,6 @@ pub struct AppRecord {
     /// For services with `balance: hash`: the slot and the member of each task.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
-    /// The TCP ports that the tasks of each service have open. Files need not name them.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub ports: BTreeMap<String, BTreeSet<u16>>,
     /// By service, the hash of a command with which it has listened on a port that the file does not name.
     /// With that command it is a server, however it ends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,24 @@ pub struct GatewayPart {
     /// Members that have died. Everything that is open to them ends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dead: BTreeSet<NodeId>,
+    #[serde(default)]
+    pub machine: GatewayMachine,
 }
+
+/// What the gateway must know about its member's network.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GatewayMachine {
+    /// The member's addresses on the mesh's interface. Without any, it reaches others through streams.
+    pub mesh_addresses: Vec<IpAddr>,
+    /// Where the IPv4 addresses of all members are.
+    pub mesh_ranges: Vec<RangeInclusive<IpAddr>>,
+    /// Whether the gateway may add routes and firewall rules, to show tasks their clients' addresses.
+    pub may_change_network: bool,
+}
+
+/// In place of a port: the one that the client has asked for.
+pub const EVERY_PORT: u16 = 0;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
@@ -42,15 +60,15 @@ pub struct Listener {
     pub name: String,
     /// `::` stands for all addresses, also those of IPv4; `0.0.0.0` for all of IPv4.
     pub address: IpAddr,
-    /// None: any free port. The answer says which. The listener keeps it as long as it has this name.
+    /// None: any free port. The answer says which. The listener keeps it as long as it has this name. In a
+    /// network of containers, None stands for every port.
     #[serde(default)]
     pub port: Option<u16>,
     pub protocol: Protocol,
     /// For `tcp` and `udp`: exactly one, for every host and path.
     pub routes: Vec<Route>,
-    /// Whether other members' gateways connect here. Then nothing waits for a task: the caller knows other
-    /// members. Each connection begins with [`READY_BYTE`] if a task is ready, else with
-    /// [`NOT_READY_BYTE`], and ends.
+    /// Whether it is for other members' gateways, which ask for it by its name. It has no socket, and nothing
+    /// waits for a task there: the caller knows other members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
     /// The containers' network in which it listens, instead of the machine's networks.
@@ -58,17 +76,10 @@ pub struct Listener {
     pub network: Option<ContainerNetwork>,
 }
 
-/// What an internal listener says first if a task is ready.
-pub const READY_BYTE: u8 = b'+';
-
-/// What it says otherwise.
-pub const NOT_READY_BYTE: u8 = b'-';
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
-    /// Passes on connections as they are, except for those with HTTP/1.1 requests: these are passed on one
-    /// by one, as by `http`, because an update loses none so.
+    /// Passes on connections as they are.
     Tcp,
     /// Passes on datagrams; those from one source go to one backend.
     Udp,
@@ -136,8 +147,10 @@ pub struct Backend {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum BackendAddress {
-    /// A task of this computer.
+    /// A task of this computer. Its port may be [`EVERY_PORT`].
     Task(SocketAddr),
+    /// The same if each connection must begin with a header of the PROXY protocol.
+    Proxied { proxied: SocketAddr },
     /// The gateway of another member, which knows its ready tasks.
     Member(MemberPort),
 }
@@ -161,7 +174,7 @@ impl From<SocketAddr> for BackendAddress {
 impl fmt::Display for BackendAddress {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Task(address) => address.fmt(formatter),
+            Self::Task(address) | Self::Proxied { proxied: address } => address.fmt(formatter),
             Self::Member(MemberPort { node, port, .. }) => {
                 write!(formatter, "{port} of {}", node.short())
             }
@@ -221,6 +234,11 @@ pub enum GatewayRequest {
         tls: GatewayTls,
     },
     Status,
+    /// No answer follows: from here on, the gateway of another member talks on this connection.
+    Peer {
+        /// The id of the member whose tasks it wants.
+        owner: String,
+    },
     /// Asks for the list of listening sockets. Only a newer gateway does so, and the next two as well.
     TakeOver,
     /// Asks for the sockets themselves, one with each byte. No line follows.

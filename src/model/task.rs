@@ -156,7 +156,8 @@ pub struct TaskStatus {
     /// Whether it is ready, as its health check says; without one, whether its port accepts.
     #[serde(default)]
     pub health: Health,
-    /// Where the gateway reaches it, by the port that the service names.
+    /// Where the gateway reaches it, by the port that the service names. A container is also reached on
+    /// [`crate::gateway::EVERY_PORT`].
     #[serde(default)]
     pub addresses: BTreeMap<u16, SocketAddr>,
     /// Whether it is known to listen on a port.

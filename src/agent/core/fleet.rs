@@ -8,11 +8,13 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
+use raptor_model::gateway::GatewayMachine;
 use raptor_model::{
     Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status, Timestamp,
 };
 use raptor_planner::machines::SeenMember;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::os::has_cap_net_admin;
 use serde_json::{Value, json};
 
 use crate::controller::FleetObservation;
@@ -130,6 +132,19 @@ impl Core {
             }
         }
         send_if_changed(&self.parts.controller.apps.dead_members, &dead);
+    }
+
+    pub(super) fn publish_gateway_machine(&self) {
+        let is_on_loopback =
+            self.parts.socket.local_address().is_ok_and(|it| it.ip().to_canonical().is_loopback());
+        let shares_computer = self.parts.file.description.is_local() || is_on_loopback;
+        let own = self.parts.interface.is_up().then(|| self.me().address().into());
+        let machine = GatewayMachine {
+            mesh_addresses: own.into_iter().collect(),
+            mesh_ranges: Vec::new(),
+            may_change_network: !shares_computer && has_cap_net_admin(),
+        };
+        send_if_changed(&self.parts.controller.apps.machine, &machine);
     }
 
     /// The current problems with members, and what happens to members that do not answer.

@@ -64,6 +64,7 @@ impl Core {
 
     /// Routes all members' addresses into the interface, with the MTU of their paths.
     pub(super) fn refresh_interface(&mut self) {
+        self.publish_gateway_machine();
         if !self.parts.interface.is_up() {
             return;
         }

@@ -21,7 +21,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
     Evict, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh, GetMetrics,
-    GetSshInfo, GetStatus, ListMembers, ListTickets, OpenPort, OpenRelay, OpenServicePort,
+    GetSshInfo, GetStatus, ListMembers, ListTickets, OpenGateway, OpenPort, OpenRelay,
     OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
 use raptor_api::ring::OfferToken;
@@ -151,9 +151,7 @@ fn routes(routes: Routes) -> Routes {
             agent.terminal(node, terminal).await
         })
         .upgrade(|agent, OpenPort { node, port }| async move { agent.connect(node, port).await })
-        .upgrade(|agent, OpenServicePort { node, port }| async move {
-            agent.service_port(node, port).await
-        })
+        .upgrade(|agent, OpenGateway { node }| async move { agent.gateway(node).await })
         .upgrade(|agent, OpenRelay { node }| async move {
             let stream = udp_over_stream::open(agent.handle().clone(), node).await?;
             Ok(Box::new(stream) as UpgradedStream)

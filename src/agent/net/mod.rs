@@ -16,4 +16,4 @@ pub use peer::ConnectResult;
 pub use peer::client::{PeerClient, SyncResult};
 pub use peer::server::{PeerServer, PeerTable};
 pub use port_mapping::{MappingReport, PortMapping};
-pub use tcp_forward::{DialError, ServicePorts};
+pub use tcp_forward::DialError;

@@ -1,16 +1,14 @@
 //! TCP connections to this machine and to its services, and copying bytes between two connections.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
 
-use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 
-/// Buffer size for each direction, in bytes. When a slow reader fills it, the writer has to wait.
-const CARRY_SIZE: usize = 64 * 1024;
+/// Buffer size for each direction, in bytes. When a slow reader fills it, the writer has to wait. A busy
+/// service has thousands of connections, most of them idle.
+const CARRY_SIZE: usize = 16 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
@@ -65,21 +63,6 @@ pub async fn carry(
     mut right: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
     copy_bidirectional_with_sizes(&mut left, &mut right, CARRY_SIZE, CARRY_SIZE).await.map(drop)
-}
-
-/// Where the gateway of this computer accepts streams from other members, by the name of the service's port.
-#[derive(Debug, Clone, Default)]
-pub struct ServicePorts(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
-
-impl ServicePorts {
-    /// None: this member has no task of the service.
-    pub fn get(&self, port: &str) -> Option<SocketAddr> {
-        lock(&self.0).get(port).copied()
-    }
-
-    pub fn set(&self, ports: BTreeMap<String, SocketAddr>) {
-        *lock(&self.0) = ports;
-    }
 }
 
 #[cfg(test)]

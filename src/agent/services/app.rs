@@ -13,13 +13,12 @@ use raptor_model::{
     AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem,
     ProblemKind, Revision, ServiceSpec, Timestamp,
 };
-use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
 use raptor_sys::clock::wall_clock;
 
 use crate::secrets::Vault;
 use crate::services::jobs;
-use crate::services::publish::{OPEN_PORTS_MAX, published};
+use crate::services::publish::published;
 
 /// By name.
 pub(super) type KnownApps = BTreeMap<String, KnownApp>;
@@ -277,9 +276,6 @@ impl KnownApp {
 /// How long a server may run before it is odd that it does not listen.
 const LISTEN_TIME: Duration = Duration::from_secs(20);
 
-/// The first port that Linux gives to a program that asks for any.
-const FIRST_CHOSEN_PORT: u16 = 32_768;
-
 #[derive(Debug, Clone)]
 pub(super) struct KnownReport {
     pub(super) name: Name,
@@ -301,20 +297,6 @@ fn tasks_of<'a>(
         tasks.map(move |task| (*node, member, task))
     };
     members.iter().flat_map(of_member)
-}
-
-/// The TCP ports that the running tasks of each service have open, but for those that the system chose.
-pub(super) fn open_ports(app: &str, members: &KnownReports) -> BTreeMap<String, BTreeSet<u16>> {
-    let mut ports: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
-    for (.., task) in tasks_of(app, members) {
-        let is_running = task.program == ProgramState::Running && !task.report.id.is_one_off();
-        let fixed = task.ports.iter().filter(|port| is_running && **port < FIRST_CHOSEN_PORT);
-        let fixed: BTreeSet<u16> = fixed.take(OPEN_PORTS_MAX).copied().collect();
-        if !fixed.is_empty() {
-            ports.entry(task.report.id.service().to_owned()).or_default().extend(fixed);
-        }
-    }
-    ports
 }
 
 pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {

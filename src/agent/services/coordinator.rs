@@ -33,7 +33,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::secrets::Vault;
 use crate::services::app::{
-    KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, open_ports, removed_app,
+    KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
 };
 use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
@@ -279,8 +279,7 @@ impl Coordinator {
             (plan.is_complete, plan.is_settled) = (false, false);
         }
         let known = &term.known[app];
-        let mut placed =
-            placed(app, &known.record, &plan.volumes, &nodes(view), &open_ports(app, reports));
+        let mut placed = placed(app, &known.record, &plan.volumes, &nodes(view));
         placed.extend(changed_slots(known, view));
         placed.extend(changed_unready(&known.record, view));
         placed.extend(changed_data(app, known, reports));
@@ -633,29 +632,23 @@ fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
 /// Revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
 
-/// The changes for data that is created, and for services whose members or ports differ from those in the
+/// The changes for data that is created, and for services whose members differ from those in the
 /// document.
 pub(super) fn placed(
     app: &str,
     record: &AppRecord,
     volumes: &BTreeMap<String, NodeId>,
     nodes: &BTreeMap<String, BTreeSet<NodeId>>,
-    ports: &BTreeMap<String, BTreeSet<u16>>,
 ) -> Vec<DocumentChange> {
     let mut changes = Vec::new();
     for (key, node) in volumes {
         changes.push(set(app, &["volumes", key], json!(node)));
     }
-    // The last known members and ports stay while a service has no task: its requests wait there.
+    // The last known members stay while a service has no task: its requests wait there.
     for (service, nodes) in
         nodes.iter().filter(|(name, nodes)| record.nodes.get(*name) != Some(*nodes))
     {
         changes.push(set(app, &["nodes", service], json!(nodes)));
-    }
-    for (service, ports) in
-        ports.iter().filter(|(name, ports)| record.ports.get(*name) != Some(*ports))
-    {
-        changes.push(set(app, &["ports", service], json!(ports)));
     }
     changes
 }

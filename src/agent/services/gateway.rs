@@ -4,10 +4,9 @@
 //! The gateway is another process and may hang. So tables are numbered, a future of its own sends the latest
 //! one, and whoever depends on a table waits for its number.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
@@ -19,7 +18,7 @@ use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
-use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
+use raptor_model::gateway::{GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport};
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::systemd::SystemdRun;
@@ -28,7 +27,6 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::exec::is_systemd_unit;
-use crate::net::ServicePorts;
 
 /// How long a new gateway may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +59,7 @@ pub(super) struct Table {
     pub(super) listeners: Vec<Listener>,
     /// What is open to these members ends.
     pub(super) dead: BTreeSet<NodeId>,
+    pub(super) machine: GatewayMachine,
 }
 
 /// What became of a table.
@@ -112,8 +111,7 @@ impl GatewayLink {
     }
 
     /// Returns the table's number at once. An equal table keeps its number.
-    pub(super) fn publish(&self, listeners: Vec<Listener>, dead: BTreeSet<NodeId>) -> u64 {
-        let next = Table { listeners, dead };
+    pub(super) fn publish(&self, next: Table) -> u64 {
         self.wanted.send_if_modified(|(number, table)| {
             let is_new = *number == 0 || *table != next;
             if is_new {
@@ -229,27 +227,14 @@ pub(super) struct LocalGateway {
     home: Home,
     cluster: ClusterId,
     me: NodeId,
-    service_ports: ServicePorts,
     /// Whether this agent has checked that the gateway is not older than itself.
     is_checked: AtomicBool,
 }
 
 impl LocalGateway {
-    pub(super) fn new(
-        home: &Home,
-        cluster: ClusterId,
-        me: NodeId,
-        service_ports: ServicePorts,
-    ) -> Self {
+    pub(super) fn new(home: &Home, cluster: ClusterId, me: NodeId) -> Self {
         let client = GatewayClient::new(&home.gateway_folder());
-        Self {
-            client,
-            home: home.clone(),
-            cluster,
-            me,
-            service_ports,
-            is_checked: AtomicBool::new(false),
-        }
+        Self { client, home: home.clone(), cluster, me, is_checked: AtomicBool::new(false) }
     }
 }
 
@@ -262,7 +247,6 @@ impl Gateway for LocalGateway {
             && matches!(running, Err(GatewayClientError::Unreachable { .. }))
         {
             // Nothing to publish and nothing to take back.
-            self.service_ports.set(BTreeMap::new());
             return Ok(Vec::new());
         }
         if !running.is_ok_and(|status| is_checked || status.build == BUILD)
@@ -270,10 +254,10 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead } = table.clone();
+        let Table { listeners, dead, machine } = table.clone();
         let (owner, part) = (
             self.me.to_string(),
-            GatewayPart { cluster: self.cluster.to_string(), listeners, dead },
+            GatewayPart { cluster: self.cluster.to_string(), listeners, dead, machine },
         );
         let deadline = Instant::now() + START_TIMEOUT;
         let reports = loop {
@@ -284,7 +268,6 @@ impl Gateway for LocalGateway {
                 answer => break answer?,
             }
         };
-        self.service_ports.set(internal_ports(&part.listeners, &reports));
         warn_of_missing_names(&part.listeners, &reports);
         Ok(reports)
     }
@@ -296,14 +279,6 @@ impl Gateway for LocalGateway {
     async fn ended(&self) {
         self.client.ended().await;
     }
-}
-
-fn internal_ports(
-    listeners: &[Listener],
-    reports: &[ListenerReport],
-) -> BTreeMap<String, SocketAddr> {
-    let both = listeners.iter().zip(reports).filter(|(listener, _)| listener.is_internal);
-    both.filter_map(|(listener, report)| Some((listener.name.clone(), report.address?))).collect()
 }
 
 /// Containers then find only those services that run beside them, by Docker's own names.

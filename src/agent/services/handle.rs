@@ -12,6 +12,7 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
+use raptor_model::gateway::GatewayMachine;
 use raptor_model::gateway::GatewayStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
@@ -24,7 +25,6 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::controller::FleetObservation;
-use crate::net::ServicePorts;
 use crate::secrets::Vault;
 use crate::services::app::KnownApp;
 use crate::services::gateway::{Gateway, Table};
@@ -51,8 +51,8 @@ type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
 pub struct AppsHandle {
     /// The apps in the document. `None` until this machine has the document.
     pub records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
-    /// Where the gateway accepts streams from other members.
-    pub service_ports: ServicePorts,
+    /// Set by the event loop.
+    pub machine: Arc<watch::Sender<GatewayMachine>>,
     /// Notified by the event loop when the members change.
     pub changed: Arc<Notify>,
     /// Set by the event loop.

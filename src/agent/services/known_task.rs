@@ -17,6 +17,7 @@ use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::os::total_memory;
 
 use crate::services::restarts::Restarts;
 
@@ -356,7 +357,6 @@ impl KnownTask {
             age: now.since(self.created),
             traffic: self.traffic,
             failures: self.failures(),
-            ports: status.into_iter().flat_map(|status| status.addresses.keys().copied()).collect(),
             unnamed_volumes: status
                 .map(|status| status.unnamed_volumes.clone())
                 .unwrap_or_default(),
@@ -468,10 +468,7 @@ fn memory_bytes() -> u64 {
     if let Some(bytes) = KNOWN.get() {
         return *bytes;
     }
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kilobytes.map_or(0, |kilobytes| *KNOWN.get_or_init(|| kilobytes * 1024))
+    total_memory().map_or(0, |bytes| *KNOWN.get_or_init(|| bytes))
 }
 
 /// The highest serial of each slot, by app, service and slot, so that no id is used twice.

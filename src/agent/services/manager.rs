@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::services::app::{KnownApp, KnownApps};
 use crate::services::data_guard::DataGuard;
-use crate::services::gateway::GatewayLink;
+use crate::services::gateway::{GatewayLink, Table};
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
@@ -134,6 +134,7 @@ impl TaskManager {
     pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
+        let mut machine = self.apps.machine.subscribe();
         // Without the document, all tasks would seem to belong to removed apps.
         if records.wait_for(Option::is_some).await.is_err() {
             return;
@@ -149,6 +150,7 @@ impl TaskManager {
                 () = wake.notified() => {}
                 Ok(()) = records.changed() => self.read_apps(),
                 Ok(()) = deaths.changed() => {}
+                Ok(()) = machine.changed() => {}
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
@@ -469,7 +471,9 @@ impl TaskManager {
                 known.replaced_spec().map(|app| listeners_of(&Publisher { app, ..publisher }));
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
-        self.context.gateway.publish(table, self.apps.dead_members.borrow().clone())
+        let (dead, machine) =
+            (self.apps.dead_members.borrow().clone(), self.apps.machine.borrow().clone());
+        self.context.gateway.publish(Table { listeners: table, dead, machine })
     }
 
     /// Lets the tasks go on that depend on the gateway's table.

@@ -160,7 +160,7 @@ impl AppController {
                 *cluster,
             ),
         };
-        let gateway = Arc::new(LocalGateway::new(home, *cluster, *me, apps.service_ports.clone()));
+        let gateway = Arc::new(LocalGateway::new(home, *cluster, *me));
         let (orders, queue) = mpsc::channel(ORDER_QUEUE);
         let local = apps.local.get_or_init(|| LocalTasks {
             cluster: *cluster,

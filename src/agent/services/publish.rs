@@ -7,20 +7,18 @@ use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
+    Backend, BackendAddress, BackendState, EVERY_PORT, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
     ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
 };
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
 use raptor_planner::services::{TaskState, Traffic};
+use raptor_runtime::RuntimeKind;
 
 use crate::services::known_task::KnownTask;
 
 /// Ports on which programs usually speak HTTP.
 const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
-
-/// Most ports of a task that others reach without their being named in the file.
-pub(super) const OPEN_PORTS_MAX: usize = 32;
 
 /// What a listener is for. Its text is the listener's name, by which the gateway reports it and other members
 /// ask for it.
@@ -28,14 +26,14 @@ pub(super) const OPEN_PORTS_MAX: usize = 32;
 pub(super) enum ListenerKey<'a> {
     /// An entry of `ports`.
     Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
-    /// Takes streams from other members.
+    /// Takes connections from other members.
     Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
     /// The same for tasks that run, while none is ready.
     Running { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
     /// The same for one replica of a service with `balance: hash`.
     Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
     /// Answers containers under the service's name.
-    Named { app: &'a str, service: &'a str, network: &'a str, port: u16 },
+    Named { app: &'a str, service: &'a str, network: &'a str, port: u16, protocol: Protocol },
 }
 
 impl fmt::Display for ListenerKey<'_> {
@@ -65,8 +63,8 @@ impl fmt::Display for ListenerKey<'_> {
             Self::Slot { app, service, port, slot } => {
                 write!(formatter, "{}/{slot}", service_port(app, service, port, Protocol::Http))
             }
-            Self::Named { app, service, network, port } => {
-                write!(formatter, "{app}/{service} in {network}:{port}")
+            Self::Named { app, service, network, port, protocol } => {
+                write!(formatter, "{} in {network}", service_port(app, service, port, protocol))
             }
         }
     }
@@ -96,9 +94,7 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
             let mut asked_for: BTreeSet<_> =
                 service.ports.iter().map(|port| (port.target, protocol(port))).collect();
-            asked_for.extend(
-                publisher.name_ports(name, service).into_iter().map(|port| (port, Protocol::Tcp)),
-            );
+            asked_for.extend(name_ports(service));
             for (port, protocol) in asked_for {
                 let key = ListenerKey::Internal { app, service: name, port, protocol };
                 listeners.push(internal(key, protocol, publisher.own_route(name, port, false)));
@@ -171,29 +167,23 @@ pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
     new
 }
 
-/// Whether containers find the service at the gateway.
-pub(super) fn is_named_by_gateway(service: &ServiceSpec) -> bool {
-    let has_udp = service.ports.iter().any(|port| port.protocol == PortProtocol::Udp);
-    !has_udp && service.network_mode == NetworkMode::App
+/// The ports on which containers reach a service by its name. A process shares the machine's ports, and has
+/// only those in the file.
+pub(super) fn name_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
+    if service.network_mode != NetworkMode::App {
+        return BTreeSet::new();
+    }
+    if RuntimeKind::of(service) == RuntimeKind::Docker {
+        return [(EVERY_PORT, Protocol::Tcp), (EVERY_PORT, Protocol::Udp)].into();
+    }
+    let published = service.ports.iter().map(|port| match port.protocol {
+        PortProtocol::Tcp => (port.target, Protocol::Tcp),
+        PortProtocol::Udp => (port.target, Protocol::Udp),
+    });
+    published.chain(service.expose.iter().map(|port| (*port, Protocol::Tcp))).collect()
 }
 
 impl Publisher<'_> {
-    /// The TCP ports of a service that others reach by its name: those in the file, and those of its tasks.
-    pub(super) fn name_ports(&self, name: &str, service: &ServiceSpec) -> BTreeSet<u16> {
-        if !is_named_by_gateway(service) {
-            return BTreeSet::new();
-        }
-        let mut ports: BTreeSet<u16> = service.ports.iter().map(|port| port.target).collect();
-        ports.extend(&service.expose);
-        ports.extend(self.record.ports.get(name).into_iter().flatten());
-        for task in self.tasks.iter().filter(|task| task.id.service() == name) {
-            if let Some(status) = &task.status {
-                ports.extend(status.addresses.keys().take(OPEN_PORTS_MAX));
-            }
-        }
-        ports
-    }
-
     /// The way to the tasks of a service, wherever they are. With `or_running`, tasks that only run are
     /// taken while none is ready.
     pub(super) fn route(
@@ -453,6 +443,8 @@ mod tests {
             published(port.clone(), &[me, other], me),
             [
                 ("shop/web 80:8000/tcp".to_owned(), vec![task.clone(), far]),
+                ("shop/web:0/tcp".to_owned(), vec![]),
+                ("shop/web:0/udp".to_owned(), vec![]),
                 ("shop/web:8000/tcp".to_owned(), vec![task.clone()]),
             ]
         );
@@ -465,6 +457,8 @@ mod tests {
             published(udp, &[me, other], me),
             [
                 ("shop/web 80:8000/udp".to_owned(), vec![task.clone(), far]),
+                ("shop/web:0/tcp".to_owned(), vec![]),
+                ("shop/web:0/udp".to_owned(), vec![]),
                 ("shop/web:8000/udp".to_owned(), vec![task]),
             ]
         );

@@ -1,6 +1,6 @@
 //! The names of services inside containers. Many programs look a name up only once, so each service has an
 //! address that stays when its tasks are replaced or run elsewhere: the gateway answers there. Docker's own
-//! names remain for services with UDP ports, and where the agent does not run as root.
+//! names remain where the agent does not run as root.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raptor_api::error::chain;
-use raptor_model::gateway::{ContainerNetwork, Listener, Protocol};
+use raptor_model::gateway::{ContainerNetwork, EVERY_PORT, Listener};
 use raptor_model::{AppSpec, ClusterId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
@@ -17,7 +17,7 @@ use tokio::task::{self, JoinSet};
 
 use crate::exec::is_installed;
 use crate::services::gateway::Published;
-use crate::services::publish::{ListenerKey, Publisher, is_named_by_gateway};
+use crate::services::publish::{ListenerKey, Publisher, name_ports};
 
 /// The machine's network devices.
 const DEVICES: &str = "/sys/class/net";
@@ -160,12 +160,12 @@ impl ServiceNames {
         }
     }
 
-    /// A listener for each port of each service, in the networks of the app.
+    /// The listeners of each service, in the networks of the app.
     pub(super) fn listeners(&mut self, publisher: &Publisher<'_>) -> Vec<Listener> {
         let app = publisher.app;
         let mut listeners = Vec::new();
-        for (name, service) in app.services.iter().filter(|(_, it)| is_named_by_gateway(it)) {
-            let ports = publisher.name_ports(name, service);
+        for (name, service) in &app.services {
+            let ports = name_ports(service);
             for key in service.network_keys() {
                 let network = self.networks.get(&(app.name.clone(), key.to_owned())).cloned();
                 let Some(network) = network else { continue };
@@ -173,19 +173,20 @@ impl ServiceNames {
                 let Some(address) = number.and_then(|number| network.address(number)) else {
                     continue;
                 };
-                listeners.extend(ports.iter().map(|port| {
+                listeners.extend(ports.iter().map(|&(port, protocol)| {
                     Listener {
                         name: ListenerKey::Named {
                             app: &app.name,
                             service: name,
                             network: key,
-                            port: *port,
+                            port,
+                            protocol,
                         }
                         .to_string(),
                         address: address.into(),
-                        port: Some(*port),
-                        protocol: Protocol::Tcp,
-                        routes: vec![publisher.route(name, *port, Protocol::Tcp, true)],
+                        port: Some(port).filter(|port| *port != EVERY_PORT),
+                        protocol,
+                        routes: vec![publisher.route(name, port, protocol, true)],
                         is_internal: false,
                         network: Some(network.clone()),
                     }
@@ -195,7 +196,7 @@ impl ServiceNames {
         listeners
     }
 
-    /// The other services that a task of `service` finds at the gateway. It may not know their ports yet.
+    /// The other services that a task of `service` finds at the gateway.
     pub(super) fn hosts(
         &self,
         app: &AppSpec,
@@ -283,7 +284,7 @@ fn can_add_addresses() -> bool {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::gateway::ListenerReport;
+    use raptor_model::gateway::{ListenerReport, Protocol};
     use raptor_model::identity::testing::key;
     use raptor_model::{AppRecord, Moment, ServiceSpec};
 
@@ -356,7 +357,6 @@ mod tests {
             hosts.into_keys().collect::<Vec<String>>()
         };
         assert_eq!(found("web", &reports), ["api"]);
-        // Nobody knows the ports of `db` yet.
         assert_eq!(found("api", &reports), ["db", "other", "web"]);
         assert_eq!(found("db", &reports), ["api", "other"]);
         let reports = outcome("back", "");

@@ -18,24 +18,24 @@ use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use raptor_sys::sync::lock;
 use tokio::io::copy_bidirectional;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use crate::client_address::Client;
+use crate::connections::ConnectionGuard;
 use crate::hashing::hash_request;
 use crate::http::headers::{self, Refused};
 use crate::http::{HttpConnection, own_answer};
-use crate::listener::ConnectionGuard;
 use crate::picker::Picker;
-use crate::route::{ActiveRoute, Clients, WAITING_TIME};
+use crate::route::{ActiveRoute, Clients, Upstream, WAITING_TIME};
 use crate::stream::Stream;
 use crate::target::{Lease, Target};
-use crate::tcp;
+use crate::tcp::{self, Side};
 
 /// Further gRPC calls to one replica share a connection: all services share the streams between two members.
 const CHECKED_CALLS_MAX: u64 = 32;
 
-/// How often a request is sent again after a backend got it and closed the connection without an answer. A
-/// request that crashes its backend must not crash them all.
+/// How often a request is sent again after a backend got it. One that crashes or overloads its backend must
+/// not do that to them all.
 const REPEATS_MAX: u32 = 2;
 
 /// Distinguishes the answer [`NOT_HERE`] of a gateway from one of a task.
@@ -62,6 +62,7 @@ pub(super) async fn answer(
     request: Request<Incoming>,
 ) -> Response<AnswerBody> {
     let started = Instant::now();
+    connection.guard.touch();
     let version = request.version();
     let (parts, body) = request.into_parts();
     let own = own_answer(connection, &parts);
@@ -118,7 +119,8 @@ async fn pass_on(
     let client = parts.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
     parts.extensions.clear();
     let is_http2 = headers::is_grpc(&parts);
-    let is_repeatable = parts.method.is_idempotent();
+    // PUT and DELETE have an effect: a late copy could undo what their client did next.
+    let is_repeatable = parts.method.is_safe();
     headers::to_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
     let hashing = route.upstream.hashing();
     let hash = hashing.and_then(|it| hash_request(&it.key, &parts, connection.visitor.address));
@@ -175,7 +177,9 @@ async fn send(
             }
         };
         let started = upstream.has_members().then(Instant::now);
-        let mut failure = match send_watched(&mut sender, request, &lease, is_repeatable).await {
+        let may_move = is_repeatable && copy.is_some() && repeats < REPEATS_MAX;
+        let others = may_move.then_some(upstream);
+        let mut failure = match send_watched(&mut sender, request, &lease, others).await {
             Some(Ok(answer)) if !is_not_here(&answer, target) => {
                 target.mark_healthy();
                 if let Some(started) = started.filter(|_| !answer.status().is_server_error()) {
@@ -192,7 +196,8 @@ async fn send(
             // Its task may have begun with the request.
             None => {
                 picker.failed(target, true);
-                request = copy.filter(|_| is_repeatable).ok_or(MEMBER_DIED)?;
+                request = copy.filter(|_| may_move).ok_or(MEMBER_DIED)?;
+                repeats += 1;
                 continue;
             }
         };
@@ -214,22 +219,30 @@ async fn send(
     }
 }
 
-/// Sends a request. None: the member does not answer any more. A request that can go elsewhere is given up as
-/// soon as the member does not react to questions; any other only when the members agree that it has died.
+/// Sends a request. None: the member does not answer any more. A request that may go to one of `others` is
+/// given up when the member is slower than usual and another backend is there; any other only when the
+/// members agree that it has died.
 async fn send_watched(
     sender: &mut Sender,
     request: Request<RequestBody>,
     lease: &Lease,
-    is_repeatable: bool,
+    others: Option<&Upstream>,
 ) -> Option<Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
     let target = lease.target();
     if !target.is_member() {
         return Some(sender.send(request).await);
     }
-    let may_move = is_repeatable && request.body().is_buffered();
+    let moving = async {
+        loop {
+            target.until_unresponsive().await;
+            if others.is_some_and(|others| others.has_other(target)) {
+                return;
+            }
+        }
+    };
     tokio::select! {
         sent = sender.send(request) => Some(sent),
-        () = target.until_unresponsive(), if may_move => {
+        () = moving, if others.is_some() => {
             target.http.close_idle();
             None
         }
@@ -256,24 +269,26 @@ fn copy(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
 /// Connects client and backend after both changed their protocol.
 async fn join(client: OnUpgrade, backend: OnUpgrade, lease: Lease, guard: ConnectionGuard) {
     let Ok((client, backend)) = tokio::try_join!(client, backend) else { return };
-    match client.downcast::<TokioIo<TcpStream>>() {
-        Ok(client) => {
-            if let Ok(backend) = backend.downcast::<TokioIo<Stream>>() {
-                let client = (Stream::Tcp(client.io.into_inner()), client.read_buf);
-                let backend = (backend.io.into_inner(), backend.read_buf);
-                tcp::join(client, backend, lease.member_died()).await;
+    let copying = async {
+        match client.downcast::<TokioIo<Stream>>() {
+            Ok(client) => {
+                if let Ok(backend) = backend.downcast::<TokioIo<Stream>>() {
+                    let client = Side::new(client.io.into_inner(), client.read_buf);
+                    let backend = Side::new(backend.io.into_inner(), backend.read_buf);
+                    tcp::join(client, backend, &lease, &guard).await;
+                }
+            }
+            // TLS. An error means that one side went away.
+            Err(client) => {
+                let (mut client, mut backend) = (TokioIo::new(client), TokioIo::new(backend));
+                tokio::select! {
+                    _ = copy_bidirectional(&mut client, &mut backend) => {}
+                    () = lease.member_died() => {}
+                }
             }
         }
-        // TLS. An error means that one side went away.
-        Err(client) => {
-            let (mut client, mut backend) = (TokioIo::new(client), TokioIo::new(backend));
-            tokio::select! {
-                _ = copy_bidirectional(&mut client, &mut backend) => {}
-                () = lease.member_died() => {}
-            }
-        }
-    }
-    drop((lease, guard));
+    };
+    guard.until_evicted(copying).await;
 }
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -302,10 +317,6 @@ impl RequestBody {
             }
         }
         Ok(Self::Buffered(buffer.into()))
-    }
-
-    pub(super) fn is_buffered(&self) -> bool {
-        matches!(self, Self::Buffered(_))
     }
 
     /// The same body again, if all of it is here.
@@ -527,7 +538,7 @@ impl Lease {
                 return Ok((Sender::Http1(sender), false));
             }
         }
-        let stream = self.connect().await?;
+        let stream = self.connect(&Client::GATEWAY).await?;
         let mut builder = http1::Builder::new();
         builder.max_buf_size(BUFFER_MAX);
         let (sender, connection) =
@@ -543,7 +554,7 @@ impl Lease {
         if let Some(sender) = shared.filter(|_| may_reuse) {
             return Ok((Sender::Http2(sender), false));
         }
-        let stream = self.connect().await?;
+        let stream = self.connect(&Client::GATEWAY).await?;
         let builder = http2::Builder::new(TokioExecutor::new());
         let (sender, connection) =
             builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;

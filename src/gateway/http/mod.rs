@@ -24,9 +24,10 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
+use crate::connections::ConnectionGuard;
 use crate::http::forward::AnswerBody;
-use crate::listener::ConnectionGuard;
 use crate::route::{Clients, Routes};
+use crate::stream::Stream;
 use crate::target::Lease;
 use crate::tls;
 
@@ -55,10 +56,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// What the first bytes of an HTTP/2 connection are. No method of HTTP/1.1 begins so.
 const HTTP2_PREFACE: &[u8] = b"PRI ";
 
-/// What the first bytes of an HTTP/1.1 connection are.
-const METHODS: [&[u8]; 7] =
-    [b"GET /", b"HEAD /", b"POST /", b"PUT /", b"DELETE /", b"OPTIONS /", b"PATCH /"];
-
 /// How often to poll for more of the first bytes. Nearly all clients send them at once.
 const START_POLLS: usize = 100;
 
@@ -75,7 +72,7 @@ pub(crate) struct HttpConnection {
     pub(crate) reserved: Mutex<Option<Lease>>,
 }
 
-pub(crate) async fn serve(stream: TcpStream, connection: HttpConnection) {
+pub(crate) async fn serve(stream: Stream, connection: HttpConnection) {
     // Nothing is allocated for a client that sends nothing.
     let Ok(Ok(is_http2)) = timeout(HEADER_TIMEOUT, begins(&stream, is_preface)).await else {
         return;
@@ -103,13 +100,8 @@ pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, connection: HttpConn
     }
 }
 
-/// Whether the client speaks HTTP/1.1. Waits for its first bytes, and leaves them in the socket.
-pub(crate) async fn is_http1(stream: &TcpStream) -> io::Result<bool> {
-    begins(stream, is_request).await
-}
-
 /// Peeks at the first bytes of a connection until `is_it` knows.
-async fn begins(stream: &TcpStream, is_it: fn(&[u8]) -> Option<bool>) -> io::Result<bool> {
+async fn begins(stream: &Stream, is_it: fn(&[u8]) -> Option<bool>) -> io::Result<bool> {
     let mut start = [0; START_LENGTH];
     for _ in 0..START_POLLS {
         let length = stream.peek(&mut start).await?;
@@ -127,13 +119,6 @@ async fn begins(stream: &TcpStream, is_it: fn(&[u8]) -> Option<bool>) -> io::Res
 
 fn is_preface(start: &[u8]) -> Option<bool> {
     known_prefix(start, HTTP2_PREFACE)
-}
-
-/// A method and a path: other protocols have commands such as `GET`, too.
-fn is_request(start: &[u8]) -> Option<bool> {
-    let answers = METHODS.map(|method| known_prefix(start, method));
-    let is_one = answers.contains(&Some(true));
-    (is_one || !answers.contains(&None)).then_some(is_one)
 }
 
 /// None: `start` is too short to tell.
@@ -232,16 +217,6 @@ mod tests {
 
     #[test]
     fn first_bytes_tell_the_protocol() {
-        for (start, expected) in [
-            ("GET / HTTP/1.1", Some(true)),
-            ("PO", None),
-            ("POST /x", Some(true)),
-            ("GET key", Some(false)),
-            ("\x16\x03", Some(false)),
-            ("PRI * HTTP/2.0", Some(false)),
-        ] {
-            assert_eq!(is_request(start.as_bytes()), expected, "{start}");
-        }
         assert_eq!(
             [is_preface(b"PR"), is_preface(b"PRI * H"), is_preface(b"PUT")],
             [None, Some(true), Some(false)]

@@ -185,10 +185,6 @@ impl Browser {
         Self { address, connection: None }
     }
 
-    pub(super) fn on(stream: TcpStream) -> Self {
-        Self { address: stream.peer_addr().unwrap(), connection: Some(BufReader::new(stream)) }
-    }
-
     /// Sends a request and reads the whole answer: the status, and the body.
     pub(super) async fn ask(&mut self, request: &str) -> std::io::Result<(u16, String)> {
         let asked = timeout(TIMEOUT, self.ask_without_timeout(request)).await?;

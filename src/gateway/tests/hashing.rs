@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper::client::conn::http2 as client_http2;
+use hyper::client::conn::{http1, http2 as client_http2};
 use hyper::server::conn::http2 as server_http2;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, GatewayPart, Hashing, MemberPort, Protocol, READY_BYTE,
-    Replica,
+    Backend, BackendAddress, BackendState, GatewayPart, Hashing, MemberPort, Protocol, Replica,
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{HashKey, NodeId};
@@ -24,8 +23,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::client_address::Client;
 use crate::hashing::tests::upstream;
 use crate::hashing::{hash, rank};
+use crate::peer::{self, Greeting, Hello, PeerAnswer, PeerRequest};
 use crate::picker::Picker;
 use crate::tests::fixture::{Browser, Fixture, Task, part, until};
 use crate::tests::members::{Load, pass_on, requests};
@@ -62,27 +63,25 @@ impl Cluster {
             agents: JoinSet::new(),
         };
         for member in 0..2 {
-            let reports = cluster.gateways[member].put("me", cluster.part(member)).await;
+            let reports = cluster.gateways[member].put("member", cluster.part(member)).await;
             cluster.entries.push(reports[0].address.unwrap());
-            for report in &reports[1..] {
-                let socket = cluster.gateways[member].folder.path().join(&report.name);
-                let listener = UnixListener::bind(socket).unwrap();
-                let (address, is_cut) = (report.address.unwrap(), cluster.is_cut.subscribe());
-                cluster.agents.spawn(async move {
-                    let mut streams = JoinSet::new();
-                    loop {
-                        let (stream, _) = listener.accept().await.unwrap();
-                        streams.spawn(pass_on(stream, address, is_cut.clone()));
-                    }
-                });
-            }
+            let gateway = &cluster.gateways[member];
+            let listener = UnixListener::bind(gateway.folder.path().join("agent.sock")).unwrap();
+            let (client, is_cut) = (gateway.client.clone(), cluster.is_cut.subscribe());
+            cluster.agents.spawn(async move {
+                let mut streams = JoinSet::new();
+                loop {
+                    let (stream, _) = listener.accept().await.unwrap();
+                    streams.spawn(pass_on(stream, client.clone(), is_cut.clone()));
+                }
+            });
         }
         cluster
     }
 
     fn far(&self, member: usize, slot: u32) -> Backend {
         let (node, port) = (node(member), slot.to_string());
-        let agent = self.gateways[member].folder.path().join(&port);
+        let agent = self.gateways[member].folder.path().join("agent.sock");
         let address = BackendAddress::Member(MemberPort { node, port, agent });
         Backend { task: node.to_string(), address, state: BackendState::Ready }
     }
@@ -119,7 +118,7 @@ impl Cluster {
         let (member, backend) = self.slots.get_mut(&slot).unwrap();
         *backend = task.map(Task::ready);
         let member = *member;
-        self.gateways[member].put("me", self.part(member)).await;
+        self.gateways[member].put("member", self.part(member)).await;
     }
 
     /// Waits until both entries give each path to its first among `slots`. No request may fail meanwhile.
@@ -250,16 +249,26 @@ async fn member_that_said_ready_takes_one_request_and_then_sends_the_others_away
     let (task, gateway) = (task("1").await, Fixture::start().await);
     let mut internal = part(Protocol::Http, None, &[task.ready()]);
     internal.listeners[0].is_internal = true;
-    let address = gateway.put("me", internal.clone()).await[0].address.unwrap();
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    assert_eq!(stream.read_u8().await.unwrap(), READY_BYTE);
-    let mut browser = Browser::on(stream);
-    let mut ask = async || browser.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap().0;
+    gateway.put("member", internal.clone()).await;
+    let mut stream = gateway.client.connect_peer("member".to_owned()).await.unwrap();
+    let request = PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
+    peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
+    assert_eq!(peer::receive::<Greeting>(&mut stream).await.unwrap().answer, PeerAnswer::Ready);
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
+    let mut ask = async || {
+        sender.ready().await.unwrap();
+        let request = hyper::Request::get("/").header("host", "a").body(String::new()).unwrap();
+        let answer = sender.send_request(request).await.unwrap();
+        let status = answer.status().as_u16();
+        answer.into_body().collect().await.unwrap();
+        status
+    };
     internal.listeners[0].routes[0].backends = vec![task.draining()];
-    gateway.put("me", internal).await;
+    gateway.put("member", internal).await;
     assert_eq!(gateway.open("1").await, 1, "it must not be stopped yet");
     assert_eq!([ask().await, ask().await], [200, 421]);
-    gateway.put("me", GatewayPart::default()).await;
+    gateway.put("member", GatewayPart::default()).await;
     assert_eq!(ask().await, 421);
 }
 

@@ -4,23 +4,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raptor_model::gateway::{Backend, BackendAddress, BackendState, Protocol};
+use raptor_model::gateway::{Backend, BackendAddress, BackendState, GatewayPart, Protocol};
 use raptor_model::identity::testing::key;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, run, until};
-use crate::tests::members::Member;
+use crate::tests::members::{Member, part_on_mesh};
 
-/// Sends back each line. To a `GET` it gives half of an answer, and to a `POST` none. It counts both.
+/// It upgrades `/chat`, gives half of an answer to another `GET`, and none to a `POST`. It counts all.
 async fn slow_task(requests: Arc<AtomicUsize>) -> Task {
     Task::new("far", move |stream| {
         let requests = Arc::clone(&requests);
         async move {
             let (mut stream, mut line) = (BufReader::new(stream), String::new());
             while stream.read_line(&mut line).await.is_ok_and(|length| length > 0) {
-                if line.starts_with("GET") {
+                if line.starts_with("GET /chat") {
+                    let upgrade = b"HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n";
+                    stream.write_all(upgrade).await.unwrap();
+                } else if line.starts_with("GET") {
                     let half = b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf";
                     stream.write_all(half).await.unwrap();
                 }
@@ -28,7 +31,6 @@ async fn slow_task(requests: Arc<AtomicUsize>) -> Task {
                     requests.fetch_add(1, Ordering::Relaxed);
                     std::future::pending::<()>().await;
                 }
-                stream.write_all(line.as_bytes()).await.unwrap();
                 line.clear();
             }
         }
@@ -48,25 +50,29 @@ async fn hear(stream: &mut TcpStream, end: &str) {
 async fn everything_open_to_a_member_ends_when_it_has_died() {
     let requests = Arc::<AtomicUsize>::default();
     let task = slow_task(Arc::clone(&requests)).await;
-    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let far = Member::start(Protocol::Http, &[task.ready()]).await;
     let near = Fixture::start().await;
-    let address = near.publish(Protocol::Tcp, &[far.backend()]).await;
+    let address = near.publish(Protocol::Http, &[far.backend()]).await;
     let ask = async |text: &str, answer: &str| {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(text.as_bytes()).await.unwrap();
         hear(&mut stream, answer).await;
         stream
     };
-    let plain = ask("hello\n", "hello\n").await;
+    let plain = ask(
+        "GET /chat HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n",
+        "\r\n\r\n",
+    )
+    .await;
     let begun = ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half").await;
     let post = "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let post = ask(post, "").await;
     // A connection counts before its request is sent, and a request that is not sent waits for another task.
-    until(async || requests.load(Ordering::Relaxed) == 2).await;
+    until(async || requests.load(Ordering::Relaxed) == 3).await;
     until(async || far.gateway.open("far").await == 3).await;
 
     far.is_dead.send_replace(true);
-    let mut part = part(Protocol::Tcp, None, &[far.backend()]);
+    let mut part = part(Protocol::Http, None, &[far.backend()]);
     part.dead.insert(key(1).node_id());
     let died = Instant::now();
     near.put("member", part).await;
@@ -85,15 +91,20 @@ async fn everything_open_to_a_member_ends_when_it_has_died() {
 
 #[tokio::test]
 async fn datagrams_reach_the_tasks_of_another_member_and_the_answers_their_clients() {
+    exchange_datagrams(|backends| part(Protocol::Udp, None, backends)).await;
+    exchange_datagrams(|backends| part_on_mesh(Protocol::Udp, backends)).await;
+}
+
+async fn exchange_datagrams(part: fn(&[Backend]) -> GatewayPart) {
     let task = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = BackendAddress::Task(task.local_addr().unwrap());
     let backend = Backend { task: "far".to_owned(), address, state: BackendState::Ready };
     let far = Member::start(Protocol::Udp, std::slice::from_ref(&backend)).await;
     let near = Fixture::start().await;
-    let address = near.publish(Protocol::Udp, &[far.backend()]).await;
+    let address = near.put("member", part(&[far.backend()])).await[0].address.unwrap();
     let mut buffer = vec![0; 65_536];
     let (mut clients, mut sources) = (Vec::new(), Vec::new());
-    for length in [0, 1, 60_000] {
+    for length in [0, 1, 65_507] {
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.send_to(&vec![7; length], address).await.unwrap();
         let (received, source) =

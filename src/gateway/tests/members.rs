@@ -1,13 +1,15 @@
 //! Two gateways: requests to the one reach tasks behind the other.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, MemberPort, Protocol, READY_BYTE,
+    Backend, BackendAddress, BackendState, GatewayPart, MemberPort, Protocol,
 };
 use raptor_model::identity::testing::key;
 use tempfile::TempDir;
@@ -17,7 +19,10 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, until};
+use crate::client::GatewayClient;
+use crate::client_address::Client;
+use crate::peer::{self, Greeting, Hello, PeerAnswer, PeerRequest};
+use crate::tests::fixture::{Browser, Fixture, TIMEOUT, Task, part, run, until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
@@ -42,13 +47,13 @@ impl Member {
         let (gateway, folder) = (Fixture::start().await, tempfile::tempdir().unwrap());
         let is_dead = watch::Sender::new(false);
         let listener = UnixListener::bind(folder.path().join("agent.sock")).unwrap();
-        let address = publish(&gateway, protocol, tasks).await;
-        let dies = is_dead.subscribe();
+        publish(&gateway, protocol, tasks).await;
+        let (dies, client) = (is_dead.subscribe(), gateway.client.clone());
         let agent = tokio::spawn(async move {
             let mut streams = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                streams.spawn(pass_on(stream, address, dies.clone()));
+                streams.spawn(pass_on(stream, client.clone(), dies.clone()));
             }
         });
         Self { gateway, protocol, folder, is_dead, agent: agent.abort_handle() }
@@ -57,9 +62,14 @@ impl Member {
     /// How another gateway sees it.
     pub(super) fn backend(&self) -> Backend {
         let (node, agent) = (key(1).node_id(), self.folder.path().join("agent.sock"));
-        let port = MemberPort { node, port: "shop/web:80/http".to_owned(), agent };
+        let port = MemberPort { node, port: "shop/web:80".to_owned(), agent };
         let address = BackendAddress::Member(port);
         Backend { task: node.to_string(), address, state: BackendState::Ready }
+    }
+
+    /// Ends its streams, and takes no more.
+    pub(super) fn stop_agent(&self) {
+        self.agent.abort();
     }
 
     async fn set(&self, tasks: &[Backend]) {
@@ -68,16 +78,23 @@ impl Member {
 }
 
 /// Opens the internal listener.
-async fn publish(gateway: &Fixture, protocol: Protocol, tasks: &[Backend]) -> SocketAddr {
-    let mut part = part(protocol, None, tasks);
+async fn publish(gateway: &Fixture, protocol: Protocol, tasks: &[Backend]) {
+    let mut part = part_on_mesh(protocol, tasks);
     part.listeners[0].is_internal = true;
-    gateway.put("far", part).await[0].address.unwrap()
+    gateway.put("member", part).await;
+}
+
+/// The part of a member that has a network interface. Loopback stands for the mesh.
+pub(super) fn part_on_mesh(protocol: Protocol, backends: &[Backend]) -> GatewayPart {
+    let mut part = part(protocol, None, backends);
+    part.machine.mesh_addresses = vec![Ipv4Addr::LOCALHOST.into()];
+    part
 }
 
 /// Does what the agents do with a stream. A member that has died keeps its streams open and says nothing.
 pub(super) async fn pass_on(
     near: UnixStream,
-    address: SocketAddr,
+    gateway: GatewayClient,
     mut dies: watch::Receiver<bool>,
 ) {
     let passing = async {
@@ -87,20 +104,19 @@ pub(super) async fn pass_on(
             line.clear();
             near.read_line(&mut line).await?;
         }
-        let mut far = TcpStream::connect(address).await?;
-        let is_ready = far.read_u8().await.is_ok_and(|byte| byte == READY_BYTE);
-        let status = if is_ready { "101 Switching Protocols" } else { "502 Bad Gateway" };
-        near.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await?;
-        if is_ready {
-            copy_bidirectional(&mut near, &mut far).await?;
-        }
+        let mut far = gateway.connect_peer("member".to_owned()).await?;
+        near.write_all(b"HTTP/1.1 101 Switching Protocols\r\n\r\n").await?;
+        copy_bidirectional(&mut near, &mut far).await?;
         io::Result::Ok(())
     };
-    let dying = async { dies.wait_for(|is_dead| *is_dead).await.map(drop) };
     tokio::pin!(passing);
-    tokio::select! {
-        _ = &mut passing => {}
-        _ = dying => std::future::pending().await,
+    loop {
+        tokio::select! {
+            biased;
+            true = async { dies.wait_for(|is_dead| *is_dead).await.is_ok() } => {}
+            _ = &mut passing => return,
+        }
+        drop(dies.wait_for(|is_dead| !is_dead).await);
     }
 }
 
@@ -114,7 +130,7 @@ async fn task_of_another_member_answers_and_hears_of_the_client() {
         let client = request.headers().get("x-forwarded-for").unwrap();
         Response::new(client.to_str().unwrap().to_owned())
     };
-    for protocol in [Protocol::Http, Protocol::Tcp] {
+    for (protocol, seen) in [(Protocol::Http, "9.9.9.9, 127.0.0.1"), (Protocol::Tcp, "9.9.9.9")] {
         let task = Task::http("far", client_of).await;
         let far = Member::start(protocol, &[task.ready()]).await;
         let near = Fixture::start().await;
@@ -123,7 +139,7 @@ async fn task_of_another_member_answers_and_hears_of_the_client() {
         for _ in 0..3 {
             let request = "GET / HTTP/1.1\r\nhost: a\r\nx-forwarded-for: 9.9.9.9\r\n\r\n";
             let answer = browser.ask(request).await.unwrap();
-            assert_eq!(answer, (200, "9.9.9.9, 127.0.0.1".to_owned()));
+            assert_eq!(answer, (200, seen.to_owned()));
         }
     }
 }
@@ -150,44 +166,94 @@ async fn tcp_server_of_another_member_may_speak_first() {
     assert_eq!(rest, b"hello");
 }
 
-/// A client whose connection to a TCP port went to `far`, and which has sent nothing yet.
-async fn silent_client(near: &Fixture, far: &Member) -> TcpStream {
-    let address = near.publish(Protocol::Tcp, &[far.backend()]).await;
-    let client = TcpStream::connect(address).await.unwrap();
-    until(async || far.gateway.open("far").await == 1).await;
-    client
+#[tokio::test]
+async fn connections_over_the_mesh_need_no_agent_and_find_a_newer_gateway() {
+    let task = task("far").await;
+    let (far, near) = (Member::start(Protocol::Tcp, &[task.ready()]).await, Fixture::start().await);
+    let address =
+        near.put("member", part_on_mesh(Protocol::Tcp, &[far.backend()])).await[0].address;
+    let ask = async |browser: &mut Browser| assert_eq!(browser.ask(GET).await.unwrap().1, "far");
+    let browser = || Browser::new(address.unwrap());
+    ask(&mut browser()).await;
+    let newer = run(far.gateway.folder.path());
+    until(async || far.gateway.has_ended()).await;
+    // The first finds the old port closed, and takes a stream.
+    ask(&mut browser()).await;
+    let mut open = browser();
+    ask(&mut open).await;
+    far.stop_agent();
+    ask(&mut open).await;
+    ask(&mut browser()).await;
+    newer.abort();
 }
 
 #[tokio::test]
-async fn late_request_on_a_tcp_port_is_sent_again_when_its_member_falls_silent() {
-    let (own_task, far_task) = (task("own").await, task("far").await);
-    let far = Member::start(Protocol::Tcp, &[far_task.ready()]).await;
-    let near = Fixture::start().await;
-    let mut browser = Browser::on(silent_client(&near, &far).await);
-    assert_eq!(browser.ask(GET).await.unwrap(), (200, "far".to_owned()));
-    far.is_dead.send_replace(true);
-    near.publish(Protocol::Tcp, &[own_task.ready(), far.backend()]).await;
-    assert_eq!(browser.ask(GET).await.unwrap(), (200, "own".to_owned()));
-}
-
-#[tokio::test]
-async fn silent_connection_moves_when_its_member_drains_or_dies() {
-    for does_die in [false, true] {
-        let (own_task, far_task) = (task("own").await, task("far").await);
-        let far = Member::start(Protocol::Tcp, &[far_task.ready()]).await;
-        let near = Fixture::start().await;
-        let client = silent_client(&near, &far).await;
-        let state = if does_die { BackendState::Ready } else { BackendState::Draining };
-        let backends = [own_task.ready(), Backend { state, ..far.backend() }];
-        let mut part = part(Protocol::Tcp, None, &backends);
-        if does_die {
-            far.is_dead.send_replace(true);
-            part.dead.insert(key(1).node_id());
-        }
-        near.put("member", part).await;
-        until(async || near.open("own").await == 1).await;
-        assert_eq!(Browser::on(client).ask(POST).await.unwrap(), (200, "own".to_owned()));
+async fn program_on_the_mesh_reaches_no_task_without_the_token() {
+    let task = task("far").await;
+    let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
+    let mut stream = far.gateway.client.connect_peer("member".to_owned()).await.unwrap();
+    peer::send(&mut stream, &Hello { token: None, request: PeerRequest::Endpoints }).await.unwrap();
+    let Greeting { token: wrong, answer } = peer::receive(&mut stream).await.unwrap();
+    let PeerAnswer::Endpoints { addresses, token } = answer else { panic!("{answer:?}") };
+    for (token, is_answered) in [(None, false), (Some(wrong), false), (Some(token), true)] {
+        let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
+        let request =
+            PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
+        peer::send(&mut stream, &Hello { token, request }).await.unwrap();
+        assert_eq!(peer::receive::<Greeting>(&mut stream).await.is_ok(), is_answered);
     }
+}
+
+#[tokio::test]
+async fn process_does_not_take_a_client_of_another_member_for_a_local_one() {
+    let task = Task::new("far", |mut stream| async move {
+        let peer = stream.peer_addr().unwrap().ip().to_string();
+        stream.write_all(peer.as_bytes()).await.unwrap();
+    })
+    .await;
+    let (far, near) = (Member::start(Protocol::Tcp, &[task.ready()]).await, Fixture::start().await);
+    for (backend, is_local) in [(task.ready(), true), (far.backend(), false)] {
+        let mut client =
+            TcpStream::connect(near.publish(Protocol::Tcp, &[backend]).await).await.unwrap();
+        let mut seen = String::new();
+        timeout(TIMEOUT, client.read_to_string(&mut seen)).await.unwrap().unwrap();
+        assert_eq!(seen.parse::<Ipv4Addr>().unwrap() == Ipv4Addr::LOCALHOST, is_local, "{seen}");
+    }
+}
+
+/// The member is silent for longer than any time limit that is not the last resort.
+#[tokio::test]
+async fn slow_member_is_awaited_and_gets_each_request_once() {
+    let (seen, is_slow) = (Arc::new(AtomicUsize::new(0)), watch::Sender::new(true));
+    let (counter, slowness) = (Arc::clone(&seen), is_slow.subscribe());
+    let slow = Task::http("far", move |_| {
+        let (counter, mut slowness) = (Arc::clone(&counter), slowness.clone());
+        async move {
+            counter.fetch_add(1, Ordering::Relaxed);
+            drop(slowness.wait_for(|is_slow| !is_slow).await);
+            Response::new("far".to_owned())
+        }
+    });
+    let (slow, own) = (slow.await, task("own").await);
+    let far = Member::start(Protocol::Http, &[slow.ready()]).await;
+    let (alone, with_other) = (Fixture::start().await, Fixture::start().await);
+    let ask = async |near: &Fixture, request: &'static str| {
+        let address = near.publish(Protocol::Http, &[far.backend()]).await;
+        tokio::spawn(async move { Browser::new(address).ask(request).await.unwrap() })
+    };
+    let get = ask(&alone, GET).await;
+    let delete = ask(&with_other, "DELETE / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    until(async || seen.load(Ordering::Relaxed) == 2).await;
+    with_other.publish(Protocol::Http, &[far.backend(), own.ready()]).await;
+    far.is_dead.send_replace(true);
+    let started = Instant::now();
+    until(async || started.elapsed() > Duration::from_secs(3)).await;
+    far.is_dead.send_replace(false);
+    is_slow.send_replace(false);
+    for asked in [get, delete] {
+        assert_eq!(asked.await.unwrap(), (200, "far".to_owned()));
+    }
+    assert_eq!(seen.load(Ordering::Relaxed), 2);
 }
 
 /// Sends requests on many connections until it is told to stop. Returns the failures, and the longest time.

@@ -128,23 +128,25 @@ async fn server_that_speaks_first_is_heard() {
     assert_eq!(&text, b"welcome");
 }
 
+/// What `ports` once changed, because it looked like HTTP.
 #[tokio::test]
-async fn silent_connection_does_not_hold_a_task_that_drains() {
+async fn tcp_port_carries_http_unchanged() {
     let gateway = Fixture::start().await;
-    let old = Task::new("old", |mut stream| async move {
-        let _ = stream.read_u8().await;
-    });
-    let (old, new) = (old.await, reversing_task().await);
-    let address = gateway.publish(Protocol::Tcp, &[old.ready()]).await;
-    let mut client = TcpStream::connect(address).await.unwrap();
-    until(async || gateway.open("old").await == 1).await;
-    gateway.publish(Protocol::Tcp, &[new.ready(), old.draining()]).await;
-    until(async || gateway.open("old").await == 0).await;
-    client.write_all(b"ab").await.unwrap();
-    client.shutdown().await.unwrap();
-    let mut answer = Vec::new();
-    timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(answer, b"ba");
+    let task = reversing_task().await;
+    let address = gateway.publish(Protocol::Tcp, &[task.ready()]).await;
+    for text in [
+        &b"GET / HTTP/1.0\r\n\r\n"[..],
+        b"PUT /live HTTP/1.1\r\nHost: a\r\n\r\naudio",
+        b"GET /?q={\"a\":<\xe4} HTTP/1.1\r\nSOAPAction: x\r\nConnection: keep-alive\r\n\r\n",
+    ] {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(text).await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut answer = Vec::new();
+        timeout(TIMEOUT, client.read_to_end(&mut answer)).await.unwrap().unwrap();
+        answer.reverse();
+        assert_eq!(answer, text);
+    }
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinSet, yield_now};
 
 use crate::tests::fixture::{Browser, Fixture, Task, run, until};
+use crate::tests::members;
 
 const CONNECTIONS: usize = 50;
 const SWAPS: usize = 100;
@@ -80,20 +81,20 @@ async fn hammer(
 }
 
 /// Replaces the task again and again under load.
-async fn failures(protocol: Protocol, swaps: usize, requests: usize, drains: bool) -> usize {
+async fn failures(swaps: usize, requests: usize, drains: bool) -> usize {
     let gateway = Fixture::start().await;
     let mut old = slow_task(0).await;
-    let address = gateway.publish(protocol, &[old.ready()]).await;
+    let address = gateway.publish(Protocol::Http, &[old.ready()]).await;
     let load = Load::start(address, requests);
     for number in 1..=swaps {
         let new = slow_task(number).await;
         let before = load.sent.load(Ordering::Relaxed);
         until(async || load.sent.load(Ordering::Relaxed) > before + CONNECTIONS).await;
         if drains {
-            gateway.publish(protocol, &[new.ready(), old.draining()]).await;
+            gateway.publish(Protocol::Http, &[new.ready(), old.draining()]).await;
             until(async || gateway.open(&old.name).await == 0).await;
         } else {
-            gateway.publish(protocol, &[new.ready()]).await;
+            gateway.publish(Protocol::Http, &[new.ready()]).await;
         }
         old = new;
     }
@@ -104,22 +105,30 @@ async fn failures(protocol: Protocol, swaps: usize, requests: usize, drains: boo
 
 #[tokio::test]
 async fn updates_lose_no_request() {
-    assert_eq!(failures(Protocol::Http, SWAPS, REQUESTS, true).await, 0);
+    assert_eq!(failures(SWAPS, REQUESTS, true).await, 0);
 }
 
-/// `ports: ["8080:80"]` says nothing of HTTP.
+/// `ports: ["8080:80"]` says nothing of HTTP, so a task is busy until its connections end.
 #[tokio::test]
-async fn updates_behind_a_tcp_port_lose_no_request() {
-    assert_eq!(failures(Protocol::Tcp, SWAPS / 5, 0, true).await, 0);
+async fn updates_behind_a_tcp_port_refuse_no_connection() {
+    const CLOSING: &str = "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    let gateway = Fixture::start().await;
+    let mut old = slow_task(0).await;
+    let address = gateway.publish(Protocol::Tcp, &[old.ready()]).await;
+    let load = members::Load::start(address, &[CLOSING]);
+    for number in 1..=SWAPS / 5 {
+        let new = slow_task(number).await;
+        until(async || gateway.open(&old.name).await > 0).await;
+        gateway.publish(Protocol::Tcp, &[new.ready(), old.draining()]).await;
+        until(async || gateway.open(&old.name).await == 0).await;
+        old = new;
+    }
+    assert_eq!(load.finish().await.0, Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn tasks_that_are_killed_without_draining_lose_requests() {
-    assert_ne!(
-        failures(Protocol::Http, SWAPS / 5, 0, false).await,
-        0,
-        "the test above would find nothing"
-    );
+    assert_ne!(failures(SWAPS / 5, 0, false).await, 0, "the test above would find nothing");
 }
 
 #[tokio::test]

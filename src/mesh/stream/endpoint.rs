@@ -50,6 +50,14 @@ impl Default for StreamSettings {
     }
 }
 
+/// Each has a connection of its own, so that the visitors of services cannot use up the streams and windows
+/// that the cluster needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    Cluster,
+    Services,
+}
+
 /// This machine's QUIC endpoint. Clones share it, and it closes when the last clone is dropped.
 ///
 /// A connection to a machine is reused until it is idle for too long. After the peer has restarted, the old
@@ -69,7 +77,8 @@ struct Inner {
     identity: TlsIdentity,
     trust: Arc<dyn TrustPolicy>,
     handshake_limit: Duration,
-    dialler_transport: Arc<TransportConfig>,
+    /// By [`Lane`].
+    dialler_transports: [Arc<TransportConfig>; 2],
     connections: Arc<PeerConnections>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<(NodeId, Connection)>>,
 }
@@ -127,7 +136,10 @@ impl StreamEndpoint {
             identity,
             trust,
             handshake_limit: settings.handshake_limit,
-            dialler_transport: transport_of(Side::Dialler, settings.idle_limit)?,
+            dialler_transports: [
+                transport_of(Side::Dialler(Lane::Cluster), settings.idle_limit)?,
+                transport_of(Side::Dialler(Lane::Services), settings.idle_limit)?,
+            ],
             connections,
             accepted: tokio::sync::Mutex::new(accepted),
         };
@@ -137,13 +149,18 @@ impl StreamEndpoint {
     /// Returns the existing connection to `node`, or opens one and checks the key of `node`. Concurrent calls
     /// share one attempt.
     pub async fn connect(&self, node: NodeId) -> Result<Connection, StreamError> {
+        self.connect_on(node, Lane::Cluster).await
+    }
+
+    /// Like [`Self::connect`], for any lane.
+    pub async fn connect_on(&self, node: NodeId, lane: Lane) -> Result<Connection, StreamError> {
         if node == self.inner.local {
             return Err(StreamError::Itself(node));
         }
         if !self.inner.trust.is_trusted(node) {
             return Err(StreamError::Untrusted(node));
         }
-        self.inner.connections.dial(node, || self.begin_dial(node)).await
+        self.inner.connections.dial(node, lane, || self.begin_dial(node, lane)).await
     }
 
     /// Makes the next [`Self::connect`] to `node` open a new connection, while the streams of the old one go
@@ -175,15 +192,16 @@ impl StreamEndpoint {
     }
 
     /// Starts a connection attempt that continues even if all callers give up.
-    fn begin_dial(&self, node: NodeId) -> ConnectionAttempt {
+    fn begin_dial(&self, node: NodeId, lane: Lane) -> ConnectionAttempt {
         let (inner, limit) = (&self.inner, self.inner.handshake_limit);
         let connecting =
-            client_config(&inner.identity, node, &inner.dialler_transport).and_then(|config| {
-                inner
-                    .endpoint
-                    .connect_with(config, overlay_address(node.address()), SERVER_NAME)
-                    .map_err(|source| StreamError::from_dial(node, source))
-            });
+            client_config(&inner.identity, node, &inner.dialler_transports[lane as usize])
+                .and_then(|config| {
+                    inner
+                        .endpoint
+                        .connect_with(config, overlay_address(node.address()), SERVER_NAME)
+                        .map_err(|source| StreamError::from_dial(node, source))
+                });
         let dial = async move {
             match timeout(limit, connecting?).await {
                 Ok(Ok(connection)) => Ok(connection),
@@ -327,7 +345,7 @@ impl StreamEndpoint {
     }
 }
 
-/// Most connections that one machine can open to this one. It needs one; after a restart or an outage the old
+/// Most connections that one machine can open to this one. It needs two; after a restart or an outage the old
 /// ones stay until their streams end or time out.
 const ACCEPTED_MAX: usize = 16;
 
@@ -359,7 +377,8 @@ pub(super) struct PeerConnections {
 
 #[derive(Debug, Default)]
 struct Peer {
-    dial: Option<ConnectionAttempt>,
+    /// By [`Lane`].
+    dials: [Option<ConnectionAttempt>; 2],
     /// Connections whose streams go on, while new streams use a newer one.
     replaced: Vec<Connection>,
     accepted: Vec<Connection>,
@@ -367,16 +386,16 @@ struct Peer {
 
 impl Peer {
     fn prune(&mut self) {
-        if self.dial.as_ref().is_some_and(|dial| !is_usable(dial)) {
-            self.dial = None;
+        for dial in &mut self.dials {
+            dial.take_if(|dial| !is_usable(dial));
         }
         self.accepted.retain(|connection| connection.close_reason().is_none());
         self.replaced.retain(|connection| connection.close_reason().is_none());
     }
 
     fn close(&self, closing: CloseCode) {
-        let dialled = self.dial.as_ref().and_then(|dial| dial.peek()?.as_ref().ok());
-        for connection in dialled.into_iter().chain(&self.replaced).chain(&self.accepted) {
+        let dialled = self.dials.iter().flatten().filter_map(|dial| dial.peek()?.as_ref().ok());
+        for connection in dialled.chain(&self.replaced).chain(&self.accepted) {
             close(connection, closing);
         }
     }
@@ -401,13 +420,14 @@ impl PeerConnections {
     pub(super) fn dial(
         &self,
         node: NodeId,
+        lane: Lane,
         begin: impl FnOnce() -> ConnectionAttempt,
     ) -> ConnectionAttempt {
         let mut peers = self.lock();
-        let peer = peers.entry(node).or_default();
-        match &peer.dial {
+        let current = &mut peers.entry(node).or_default().dials[lane as usize];
+        match current {
             Some(dial) if is_usable(dial) => dial.clone(),
-            _ => peer.dial.insert(begin()).clone(),
+            _ => current.insert(begin()).clone(),
         }
     }
 
@@ -416,14 +436,16 @@ impl PeerConnections {
         let mut peers = self.lock();
         let Some(peer) = peers.get_mut(&node) else { return };
         peer.prune();
-        let Some(Ok(connection)) = peer.dial.as_ref().and_then(|dial| dial.peek().cloned()) else {
-            return;
-        };
-        peer.dial = None;
-        if peer.replaced.len() >= ACCEPTED_MAX {
-            close(&peer.replaced.remove(0), CloseCode::Dropped);
+        for dial in &mut peer.dials {
+            let Some(Ok(connection)) = dial.as_ref().and_then(|dial| dial.peek().cloned()) else {
+                continue;
+            };
+            *dial = None;
+            if peer.replaced.len() >= ACCEPTED_MAX {
+                close(&peer.replaced.remove(0), CloseCode::Dropped);
+            }
+            peer.replaced.push(connection);
         }
-        peer.replaced.push(connection);
     }
 
     /// Adds a connection that `node` has opened, if it is still a member. If there are too many, the oldest
@@ -453,7 +475,10 @@ impl PeerConnections {
         let mut peers = self.lock();
         if let Some(peer) = peers.get_mut(&node) {
             peer.prune();
-            if peer.dial.is_none() && peer.accepted.is_empty() && peer.replaced.is_empty() {
+            if peer.dials.iter().all(Option::is_none)
+                && peer.accepted.is_empty()
+                && peer.replaced.is_empty()
+            {
                 peers.remove(&node);
             }
         }
@@ -520,11 +545,21 @@ impl Drop for KeepAlive {
 /// Size of every full packet. If the path allows less, the mesh sends it in fragments.
 pub(super) const PACKET_BYTES: u16 = 1_300;
 
-/// Most open streams from one peer. A busy service has one for each request that waits for its answer.
+/// Most open streams of one connection, and the same for [`Lane::Services`].
 const STREAMS_MAX: u32 = 1024;
+const SERVICE_STREAMS_MAX: u32 = 16_384;
+
+/// Call it for a connection that turns out to be one of [`Lane::Services`]. Room for streams takes memory, so
+/// others do not get it.
+pub fn allow_service_streams(connection: &Connection) {
+    connection.set_max_concurrent_bi_streams(VarInt::from_u32(SERVICE_STREAMS_MAX));
+}
 
 /// Unread bytes of one stream: 100 ms at 80 Mbit/s.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+
+/// The same for the answers of services. Many of their visitors read slowly.
+const SERVICE_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// Unread bytes of one connection: those of many streams, so that a slow reader only delays its own stream.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
@@ -542,7 +577,7 @@ const RESET_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     /// Connects, and opens the streams.
-    Dialler,
+    Dialler(Lane),
     /// Accepts, and answers the streams.
     Listener,
 }
@@ -554,6 +589,8 @@ pub(super) fn transport(
 ) -> Result<Arc<TransportConfig>, VarIntBoundsExceeded> {
     let mut transport = TransportConfig::default();
     let streams = if side == Side::Listener { STREAMS_MAX } else { 0 };
+    let is_services = side == Side::Dialler(Lane::Services);
+    let window = if is_services { SERVICE_STREAM_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
@@ -563,7 +600,7 @@ pub(super) fn transport(
         .initial_mtu(PACKET_BYTES)
         .min_mtu(PACKET_BYTES)
         .mtu_discovery_config(None)
-        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
+        .stream_receive_window(VarInt::from_u32(window))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
         .send_window(SEND_WINDOW_BYTES)
         .datagram_receive_buffer_size(Some(PULSE_BUFFER_BYTES))

@@ -9,6 +9,7 @@ pub mod address_protection;
 pub mod ban_filter;
 pub mod device;
 pub mod dns_redirect;
+pub mod gateway_rules;
 mod offload;
 pub mod packet;
 pub mod packet_transport;

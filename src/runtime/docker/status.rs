@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use raptor_model::gateway::EVERY_PORT;
 use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
@@ -104,6 +105,8 @@ struct Network {
     ipv4: String,
     #[serde(rename = "GlobalIPv6Address", default)]
     ipv6: String,
+    #[serde(rename = "Gateway", default)]
+    gateway: String,
 }
 
 /// The engine writes `null` for empty lists.
@@ -162,7 +165,9 @@ impl Container {
         }
         let networks = &self.network_settings.networks;
         let addresses = |pick: fn(&Network) -> &String| {
-            networks.values().find_map(|network| pick(network).parse().ok())
+            // Its answers to clients leave through the first network that has a way out.
+            let routed = networks.values().filter(|network| !network.gateway.is_empty());
+            routed.chain(networks.values()).find_map(|network| pick(network).parse().ok())
         };
         addresses(|network| &network.ipv4).or_else(|| addresses(|network| &network.ipv6))
     }
@@ -175,6 +180,7 @@ impl Container {
         let named = named.filter_map(|port| port.split('/').next()?.parse().ok());
         named
             .chain(self.open_ports.iter().copied())
+            .chain((!address.is_loopback()).then_some(EVERY_PORT))
             .map(|port| (port, SocketAddr::new(address, port)))
             .collect()
     }

@@ -90,3 +90,15 @@ pub fn keep_only_file_capabilities() -> Result<()> {
 pub fn has_cap_net_admin() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
 }
+
+/// Lets a socket bind an address that no interface has. For IPv4 it needs `CAP_NET_ADMIN`.
+pub fn allow_foreign_address(socket: &socket2::Socket, is_ipv6: bool) -> io::Result<()> {
+    if is_ipv6 { socket.set_freebind_v6(true) } else { socket.set_ip_transparent_v4(true) }
+}
+
+/// In bytes. None if the system does not say.
+pub fn total_memory() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
+}

@@ -72,6 +72,14 @@ pub fn has_cap_net_admin() -> bool {
     false
 }
 
+pub fn allow_foreign_address(_socket: &socket2::Socket, _is_ipv6: bool) -> io::Result<()> {
+    Err(Errno::NOSYS.into())
+}
+
+pub fn total_memory() -> Option<u64> {
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::{UnixListener, UnixStream};

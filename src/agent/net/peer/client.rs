@@ -21,6 +21,7 @@ use raptor_api::{
     AgentError, ApiClient, ClientError, Duplex, MeshView, TerminalRequest, Transport,
 };
 use raptor_machines::config::{Artefact, ArtefactStore};
+use raptor_mesh::stream::endpoint::Lane;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{KeepAlive, StreamEndpoint};
 use raptor_model::NodeId;
@@ -132,14 +133,17 @@ impl PeerClient {
     ) -> Result<(SendStream, RecvStream, Connection), AgentError> {
         let header = serde_json::to_vec(request)
             .map_err(|error| AgentError::Bug(format!("a request cannot be encoded: {error}")))?;
-        let connection = self.endpoint.connect(node).await.map_err(|error| unavailable(&error))?;
+        let lane = if *request == PeerRequest::Gateway { Lane::Services } else { Lane::Cluster };
+        let connection =
+            self.endpoint.connect_on(node, lane).await.map_err(|error| unavailable(&error))?;
         // The connection may belong to the member's previous run, so try once more.
         let (mut send, receive, connection) = if let Ok((send, receive)) =
             connection.open_bi().await
         {
             (send, receive, connection)
         } else {
-            let again = self.endpoint.connect(node).await.map_err(|error| unavailable(&error))?;
+            let again =
+                self.endpoint.connect_on(node, lane).await.map_err(|error| unavailable(&error))?;
             let (send, receive) = again.open_bi().await.map_err(|error| unavailable(&error))?;
             (send, receive, again)
         };
@@ -302,6 +306,11 @@ impl PeerClient {
         self.open_duplex(node, &PeerRequest::Terminal(request)).await
     }
 
+    /// Opens a stream to the gateway of `node`. It ends at once if there is none.
+    pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
+        within(EXCHANGE_TIMEOUT, self.open_duplex(node, &PeerRequest::Gateway)).await
+    }
+
     pub fn api(&self, node: NodeId) -> ApiClient {
         ApiClient::over(Arc::new(MeshTransport { client: self.clone(), node }))
     }
@@ -312,26 +321,8 @@ impl PeerClient {
         node: NodeId,
         port: u16,
     ) -> Result<(ConnectResult, Box<dyn Duplex>), AgentError> {
-        self.open_connection(node, &PeerRequest::Connect { port }).await
-    }
-
-    /// Opens a connection to a ready task of a service on `node`. The stream is only there for
-    /// [`ConnectResult::Open`].
-    pub async fn service_port(
-        &self,
-        node: NodeId,
-        port: String,
-    ) -> Result<(ConnectResult, Box<dyn Duplex>), AgentError> {
-        self.open_connection(node, &PeerRequest::ServicePort { port }).await
-    }
-
-    async fn open_connection(
-        &self,
-        node: NodeId,
-        request: &PeerRequest,
-    ) -> Result<(ConnectResult, Box<dyn Duplex>), AgentError> {
         within(EXCHANGE_TIMEOUT, async {
-            let mut stream = self.open_duplex(node, request).await?;
+            let mut stream = self.open_duplex(node, &PeerRequest::Connect { port }).await?;
             let answer = read(&mut stream).await?;
             let answer = serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?;
             Ok((answer, stream))

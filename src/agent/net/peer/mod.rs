@@ -75,12 +75,9 @@ pub enum PeerRequest {
         /// The port, on the machine's loopback or mesh address.
         port: u16,
     },
-    /// Opens a connection to a ready task of a service on the server's machine, for the gateway of the
-    /// client's. The answer is as for `connect`.
-    ServicePort {
-        /// The port's name ([`raptor_model::gateway::service_port`]).
-        port: String,
-    },
+    /// Opens a connection to the gateway of the server's machine, for that of the client's. Its bytes follow
+    /// in both directions.
+    Gateway,
     /// Opens a connection to the API of the server's agent. Its bytes follow in both directions.
     Api,
 }
@@ -116,7 +113,7 @@ impl PeerRequest {
             | Self::Exec { .. }
             | Self::Terminal(_)
             | Self::Connect { .. }
-            | Self::ServicePort { .. } => true,
+            | Self::Gateway => true,
         }
     }
 }

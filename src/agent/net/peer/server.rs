@@ -1,8 +1,8 @@
 //! Answers requests of other members, and connects their gateways with the tasks of this member.
 
 use std::collections::BTreeMap;
-use std::io::{self, SeekFrom};
-use std::net::{Ipv6Addr, SocketAddr};
+use std::io::SeekFrom;
+use std::net::Ipv6Addr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -12,17 +12,18 @@ use quinn::{Connection, RecvStream, SendStream};
 use raptor_api::AgentError;
 use raptor_api::compression::compress_next;
 use raptor_api::error::chain;
-use raptor_machines::config::ArtefactStore;
+use raptor_gateway::client::GatewayClient;
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_mesh::stream::endpoint::allow_service_streams;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{StreamEndpoint, TrustPolicy};
-use raptor_model::gateway::READY_BYTE;
 use raptor_model::{NodeId, Role};
 use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
 use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt, join};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
@@ -35,7 +36,7 @@ use crate::net::peer::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, COMPRESSED, ConnectResult, HEADER_SIZE_MAX, PeerRequest,
     encode_event,
 };
-use crate::net::tcp_forward::{DialError, ServicePorts, carry, dial};
+use crate::net::tcp_forward::{DialError, carry, dial};
 
 const REQUESTS_MAX: usize = 512;
 
@@ -46,10 +47,6 @@ const REQUESTS_OF_ONE_MAX: usize = 128;
 /// requests.
 const CONNECTS_OF_ONE_MAX: usize = 96;
 
-/// Limit of open streams from one member's gateway to tasks. They do not count as requests, because a busy
-/// service has one for each request that waits for its answer.
-const SERVICE_STREAMS_OF_ONE_MAX: usize = 512;
-
 /// Limit of parallel pulls of events by one member. Each has a list of them in memory.
 const PULLS_OF_ONE_MAX: usize = 2;
 
@@ -59,7 +56,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub struct PeerServer {
-    own: Ipv6Addr,
+    me: NodeId,
     handle: AgentHandle,
     directory: Arc<PeerTable>,
     /// Artefacts, and the files of images and of project folders.
@@ -70,10 +67,7 @@ pub struct PeerServer {
     counts: Arc<Mutex<BTreeMap<NodeId, usize>>>,
     /// Number of open connections to services, by member.
     connects: Arc<Mutex<BTreeMap<NodeId, usize>>>,
-    /// Number of open streams to tasks, by member.
-    service_streams: Arc<Mutex<BTreeMap<NodeId, usize>>>,
-    /// Where the gateway accepts such streams.
-    service_ports: ServicePorts,
+    gateway: GatewayClient,
     journal: JournalHandle,
     /// Number of open pulls of events, by member.
     pulls: Arc<Mutex<BTreeMap<NodeId, usize>>>,
@@ -115,28 +109,26 @@ impl Drop for RequestPermit {
 }
 
 impl PeerServer {
-    /// Creates a server for the machine at `own`. It only answers members in `directory`.
+    /// Creates a server for the machine `me`. It only answers members in `directory`.
     pub fn new(
-        own: Ipv6Addr,
+        me: NodeId,
         handle: AgentHandle,
         directory: Arc<PeerTable>,
         stores: [ArtefactStore; 3],
-        api: &Path,
-        service_ports: ServicePorts,
+        home: &Home,
         journal: JournalHandle,
     ) -> Self {
         let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
         Self {
-            own,
+            me,
             handle,
             directory,
             stores,
-            api: api.into(),
+            api: home.socket_file().into(),
             requests,
             counts: Arc::default(),
             connects: Arc::default(),
-            service_streams: Arc::default(),
-            service_ports,
+            gateway: GatewayClient::new(&home.gateway_folder()),
             journal,
             pulls: Arc::default(),
         }
@@ -150,14 +142,16 @@ impl PeerServer {
 
     async fn serve_connection(self, node: NodeId, connection: Connection) {
         while let Ok((send, receive)) = connection.accept_bi().await {
+            // A burst of streams for the gateway must not use up the share: those before go on first.
+            tokio::task::yield_now().await;
             // Without a share the stream is dropped, which refuses it.
             let share = RequestPermit::take(&self.counts, node, REQUESTS_OF_ONE_MAX);
             let Some(share) = share else { continue };
             // The semaphore is never closed.
             let Ok(permit) = Arc::clone(&self.requests).acquire_owned().await else { return };
-            let server = self.clone();
+            let (server, connection) = (self.clone(), connection.clone());
             tokio::spawn(async move {
-                if let Err(error) = server.serve_request(node, send, receive).await {
+                if let Err(error) = server.serve_request(node, &connection, send, receive).await {
                     tracing::debug!(node = %node.short(), %error, "a request failed");
                 }
                 drop((share, permit));
@@ -168,6 +162,7 @@ impl PeerServer {
     async fn serve_request(
         &self,
         node: NodeId,
+        connection: &Connection,
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), AgentError> {
@@ -224,11 +219,14 @@ impl PeerServer {
             PeerRequest::Connect { port } => {
                 let stream = join(receive, send);
                 match RequestPermit::take(&self.connects, node, CONNECTS_OF_ONE_MAX) {
-                    Some(_share) => connect(self.own, port, stream).await,
+                    Some(_share) => connect(self.me.address(), port, stream).await,
                     None => refuse_connect(stream, CONNECTS_OF_ONE_MAX).await,
                 }
             }
-            PeerRequest::ServicePort { port } => self.serve_port(node, &port, send, receive).await,
+            PeerRequest::Gateway => {
+                allow_service_streams(connection);
+                self.serve_gateway(send, receive).await
+            }
         }
     }
 
@@ -240,7 +238,7 @@ impl PeerServer {
                 let failed = ProcessEvent::Failed(reason + "run programs on others");
                 write(send, &encode_event(&failed)).await
             }
-            PeerRequest::Connect { .. } | PeerRequest::ServicePort { .. } => {
+            PeerRequest::Connect { .. } => {
                 let failed = ConnectResult::Failed { reason: reason + "use services of others" };
                 write(send, &failed.encode()).await
             }
@@ -249,25 +247,13 @@ impl PeerServer {
         }
     }
 
-    /// Begins to serve a stream to a task. The request ends here, and leaves its place to others.
-    async fn serve_port(
-        &self,
-        node: NodeId,
-        port: &str,
-        send: SendStream,
-        receive: RecvStream,
-    ) -> Result<(), AgentError> {
-        let stream = join(receive, send);
-        let limit = SERVICE_STREAMS_OF_ONE_MAX;
-        let Some(share) = RequestPermit::take(&self.service_streams, node, limit) else {
-            return refuse_connect(stream, limit).await;
-        };
-        let address = self.service_ports.get(port);
-        tokio::spawn(async move {
-            // Either end may close at any time.
-            let _ = serve_task(address, stream).await;
-            drop(share);
-        });
+    /// Begins to carry a stream to the gateway. The request ends here, and leaves its place to others: the
+    /// gateway limits its connections itself.
+    async fn serve_gateway(&self, send: SendStream, receive: RecvStream) -> Result<(), AgentError> {
+        let gateway = self.gateway.connect_peer(self.me.to_string()).await;
+        let gateway = gateway.map_err(|error| unavailable(&error))?;
+        // Either end may close at any time.
+        tokio::spawn(async move { carry(join(receive, send), gateway).await.ok() });
         Ok(())
     }
 
@@ -472,39 +458,6 @@ async fn read(receive: &mut RecvStream, limit: usize) -> Result<Bytes, AgentErro
         .ok_or_else(|| AgentError::Unavailable("the stream ended early".to_owned()))
 }
 
-/// How long the gateway may take to find a task that accepts.
-const READY_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Connects a stream to a ready task behind the gateway's internal listener at `address`. Refuses it if there
-/// is no listener or no ready task.
-async fn serve_task(
-    address: Option<SocketAddr>,
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-) -> Result<(), AgentError> {
-    let (answer, socket) = match address {
-        None => (ConnectResult::Refused, None),
-        Some(address) => match timeout(READY_TIMEOUT, connect_to_task(address)).await {
-            Ok(Ok(Some(socket))) => (ConnectResult::Open, Some(socket)),
-            Ok(Ok(None)) | Err(_) => (ConnectResult::Refused, None),
-            Ok(Err(error)) => (ConnectResult::Failed { reason: chain(&error) }, None),
-        },
-    };
-    write_frame(&mut stream, &answer.encode()).await.map_err(|error| unavailable(&error))?;
-    match socket {
-        Some(socket) => carry(stream, socket).await.map_err(|error| unavailable(&error)),
-        None => stream.shutdown().await.map_err(|error| unavailable(&error)),
-    }
-}
-
-/// None: no task is ready.
-async fn connect_to_task(address: SocketAddr) -> io::Result<Option<TcpStream>> {
-    let mut socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
-    let mut first = [0];
-    let length = socket.read(&mut first).await?;
-    Ok(Some(socket).filter(|_| length == 1 && first == [READY_BYTE]))
-}
-
 /// The members and their roles. The event loop writes it, handshakes read it.
 #[derive(Debug, Default)]
 pub struct PeerTable {
@@ -543,37 +496,5 @@ impl TrustPolicy for PeerTable {
     fn node_at(&self, address: Ipv6Addr) -> Option<NodeId> {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         members.addresses.get(&address).copied()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raptor_mesh::stream::frame::read_frame;
-    use tokio::io::duplex;
-    use tokio::net::TcpListener;
-
-    use super::*;
-
-    /// What the caller hears if the gateway begins with `greeting`.
-    async fn answer(greeting: &'static [u8]) -> (ConnectResult, Vec<u8>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        tokio::spawn(async move {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            stream.write_all(greeting).await.unwrap();
-        });
-        let (mut near, far) = duplex(1024);
-        tokio::spawn(serve_task(Some(address), far));
-        let result = read_frame(&mut near, 1024).await.unwrap().unwrap();
-        let mut rest = Vec::new();
-        near.shutdown().await.unwrap();
-        near.read_to_end(&mut rest).await.unwrap();
-        (serde_json::from_slice(&result).unwrap(), rest)
-    }
-
-    #[tokio::test]
-    async fn stream_opens_only_if_the_gateway_has_a_ready_task() {
-        assert_eq!(answer(b"+hello").await, (ConnectResult::Open, b"hello".to_vec()));
-        assert_eq!(answer(b"").await, (ConnectResult::Refused, Vec::new()));
     }
 }

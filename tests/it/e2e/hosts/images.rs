@@ -46,13 +46,13 @@ pub(super) const PACKAGES: &str = "RUN export DEBIAN_FRONTEND=noninteractive && 
 ";
 
 /// A user, and hosts that start an engine when they are added.
-fn site() -> Site {
+pub(super) fn site() -> Site {
     let site = Site::new();
     configure(&site.sandbox, &json!({"server_types": {"engine": {"modules": ["docker"]}}}));
     site
 }
 
-fn host(site: &Site, name: &str) -> Container {
+pub(super) fn host(site: &Site, name: &str) -> Container {
     let host = Container::start_from(
         &image_with(PACKAGES),
         name,
@@ -71,7 +71,7 @@ fn allow_containers(host: &Container) {
              done");
 }
 
-fn add(site: &Site, hosts: &[&Container]) {
+pub(super) fn add(site: &Site, hosts: &[&Container]) {
     let destinations: Vec<String> = hosts.iter().map(|host| site.destination(host)).collect();
     let words = ["--server-type", "engine"].into_iter();
     let words: Vec<&str> = words.chain(destinations.iter().map(String::as_str)).collect();

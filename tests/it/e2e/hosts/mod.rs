@@ -36,6 +36,7 @@ pub(crate) mod slave_failures;
 mod slow_engine;
 mod systemd;
 mod takeover;
+mod traffic;
 mod unnamed_volumes;
 mod vagrant;
 

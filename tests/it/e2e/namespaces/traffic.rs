@@ -1,9 +1,12 @@
-//! Traffic from the published port of one machine to a task of another: what a death does to it, and UDP.
+//! Traffic from the published port of one machine to a task of another: what a death, a restart, a slow
+//! link and many connections do to it, and UDP.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::support::overlay::{Member, Overlay, may_enter};
 use crate::support::process::MARK;
@@ -12,8 +15,20 @@ use crate::support::wait::wait_until;
 
 /// Where the service of `b` is published, on both members.
 const PORT: u16 = 8001;
+const HTTP_PORT: u16 = 8002;
+const MANY_PORT: u16 = 8003;
 
-/// Answers `POST` never and `GET` by half. Everything else it sends back, also datagrams.
+/// Tells each client its address, and keeps the connection.
+const MANY: &str = r#"use IO::Socket::INET;
+$SIG{PIPE} = 'IGNORE';
+my $server = IO::Socket::INET->new(Listen => 1024, LocalAddr => '127.0.0.1', LocalPort => $ARGV[0]) or die $!;
+while (my $client = $server->accept) {
+    print $client $client->peerhost, "\n";
+    push @kept, $client;
+}
+"#;
+
+/// Answers `POST` never, `GET /` by half, `GET /large` for ever, and `/slow` after 0.3 s. Everything else it sends back, also datagrams.
 const SERVER: &str = r#"use IO::Socket::INET;
 $SIG{CHLD} = 'IGNORE';
 $| = 1;
@@ -28,6 +43,17 @@ if (!fork) {
 while (my $client = $server->accept) {
     next if fork;
     while (my $line = <$client>) {
+        if ($line =~ m{^GET /large}) {
+            print $client "HTTP/1.1 200 OK\r\n\r\n";
+            1 while print $client 'x' x 65536;
+        }
+        if ($line =~ m{^(\w+) /slow}) {
+            print "$1 is here\n";
+            1 while <$client> =~ /\S/;
+            select undef, undef, undef, 0.3;
+            print $client "HTTP/1.1 200 OK\r\nContent-Length: 4\r\nConnection: close\r\n\r\ndone";
+            exit;
+        }
         if ($line =~ /^(POST|GET)/) {
             print "$1 is here\n";
             print $client "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf" if $1 eq 'GET';
@@ -54,6 +80,7 @@ impl Pair {
         let folder = pair.sandbox.path().join("shop");
         fs::create_dir(&folder).unwrap();
         fs::write(folder.join("server.pl"), SERVER).unwrap();
+        fs::write(folder.join("many.pl"), MANY).unwrap();
         let file = folder.join("compose.yaml");
         let text = format!(
             "services:
@@ -63,6 +90,14 @@ impl Pair {
       options: {{command: perl server.pl $$PORT, files: [server.pl]}}
     environment: {{{MARK}: '${{{MARK}}}'}}
     ports: ['{PORT}:8000', '{PORT}:8000/udp']
+    x-ports: ['{HTTP_PORT}:8000/http']
+    x-machines: [b]
+  many:
+    provider:
+      type: process
+      options: {{command: perl many.pl $$PORT, files: [many.pl]}}
+    environment: {{{MARK}: '${{{MARK}}}'}}
+    ports: ['{MANY_PORT}:8000']
     x-machines: [b]
 "
         );
@@ -75,10 +110,10 @@ impl Pair {
         &self.row.members[0]
     }
 
-    /// Connects to the port of `a` and says something, until `answer` comes.
-    fn ask(&self, text: &str, answer: &str) -> TcpStream {
+    /// Connects to a port of `a` and says something, until `answer` comes.
+    fn ask(&self, port: u16, text: &str, answer: &str) -> TcpStream {
         wait_until(CONVERGENCE_LIMIT, &format!("{answer:?}"), || {
-            let stream = self.a().inside(|| TcpStream::connect(("127.0.0.1", PORT)));
+            let stream = self.a().inside(|| TcpStream::connect(("127.0.0.1", port)));
             let mut stream = stream.map_err(|error| error.to_string())?;
             say(&mut stream, text, answer).map(|()| stream)
         })
@@ -108,10 +143,10 @@ fn requests_to_a_machine_that_dies_end_within_seconds() {
     }
     for has_interface in [true, false] {
         let pair = Pair::new(has_interface);
-        let plain = pair.ask("hello\n", "hello\n");
-        let begun = pair.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half");
+        let plain = pair.ask(PORT, "hello\n", "hello\n");
+        let begun = pair.ask(HTTP_PORT, "GET / HTTP/1.1\r\nhost: a\r\n\r\n", "half");
         let post = "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 2\r\n\r\nhi";
-        let post = pair.ask(post, "");
+        let post = pair.ask(HTTP_PORT, post, "");
         wait_until(CONVERGENCE_LIMIT, "the POST at its task", || {
             let logs = pair.a().raptor(&pair.sandbox).args(["logs", "shop/far"]).run();
             if logs.stdout.contains("POST is here") { Ok(()) } else { Err(format!("{logs:?}")) }
@@ -145,7 +180,10 @@ fn published_udp_port_answers_on_other_members() {
     if !may_enter() {
         return;
     }
-    let pair = Pair::new(false);
+    exchange_datagrams(&Pair::new(false));
+}
+
+fn exchange_datagrams(pair: &Pair) {
     let client = || pair.a().inside(|| UdpSocket::bind("127.0.0.1:0").unwrap());
     for (client, text) in [(client(), "one"), (client(), "two")] {
         client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -157,4 +195,83 @@ fn published_udp_port_answers_on_other_members() {
             std::io::Result::Ok(())
         });
     }
+}
+
+/// Opens `count` connections through `a`. Then a new one, and the cluster's own requests, are still answered.
+fn hold_connections(pair: &Pair, count: usize, peer: &str) {
+    let limit = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
+    let open = || {
+        let (started, mut stream) =
+            (Instant::now(), TcpStream::connect(("127.0.0.1", MANY_PORT)).unwrap());
+        say(&mut stream, "", peer).unwrap();
+        (stream, started.elapsed())
+    };
+    drop(pair.ask(MANY_PORT, "", peer));
+    let held: Vec<_> = pair.a().inside(|| (0..count).map(|_| open()).collect());
+    let mut last: Vec<Duration> = held[count - 101..].iter().map(|(_, took)| *took).collect();
+    last.sort();
+    println!("beside {count} connections a new one takes {:?}", last[50]);
+    pair.a().raptor(&pair.sandbox).args(["logs", "shop/far"]).success();
+    let first = &held[0].0;
+    first.set_nonblocking(true).unwrap();
+    assert_eq!(first.peek(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn thousands_of_streams_leave_room_for_the_cluster() {
+    if may_enter() {
+        hold_connections(&Pair::new(false), 1_500, "192.0.0.8\n");
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn connections_over_the_mesh_outlive_the_agents_and_are_many() {
+    if !may_enter() {
+        return;
+    }
+    let mut pair = Pair::new(true);
+    exchange_datagrams(&pair);
+    let mut open = pair.ask(PORT, "hello\n", "hello\n");
+    for member in &mut pair.row.members {
+        member.raptor(&pair.sandbox).args(["agent", "stop"]).success();
+        member.agent = None;
+        member.run(&pair.sandbox, false);
+        say(&mut open, "still here\n", "still here\n").unwrap();
+        member.wait_for(&pair.sandbox, 2);
+    }
+    hold_connections(&pair, 3_000, "192.0.0.8\n");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn download_on_a_slow_link_fails_no_request_and_repeats_none() {
+    if !may_enter() {
+        return;
+    }
+    let pair = Pair::new(true);
+    let shaping = "qdisc add dev to0 root tbf rate 4mbit burst 16k limit 400k";
+    pair.row.members[1].namespace.enter(&pair.sandbox, "tc").args(shaping.split(' ')).success();
+    let mut download = pair.ask(HTTP_PORT, "GET /large HTTP/1.1\r\nhost: a\r\n\r\n", "x");
+    let reader = download.try_clone().unwrap();
+    // Until the link's queue is full.
+    std::io::copy(&mut (&mut download).take(1_500_000), &mut std::io::sink()).unwrap();
+    thread::scope(|scope| {
+        scope.spawn(move || std::io::copy(&mut { reader }, &mut std::io::sink()));
+        let ask = |method: &str| {
+            let (started, port) = (Instant::now(), ("127.0.0.1", HTTP_PORT));
+            let mut stream = pair.a().inside(|| TcpStream::connect(port)).unwrap();
+            let request =
+                format!("{method} /slow HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
+            say(&mut stream, &request, "done").map(|()| started.elapsed())
+        };
+        let answers = ["GET", "DELETE", "GET", "DELETE"].map(ask);
+        download.shutdown(std::net::Shutdown::Both).unwrap();
+        println!("{answers:?}");
+        assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    });
+    let logs = pair.a().raptor(&pair.sandbox).args(["logs", "shop/far"]).success().stdout;
+    assert_eq!(["GET", "DELETE"].map(|it| logs.matches(&format!("{it} is here")).count()), [2, 2]);
 }

@@ -1,0 +1,188 @@
+//! The routes and nftables rules that the gateway needs: to connect to a task from a client's address, and
+//! to answer on every port in a network of containers. Constants are from the kernel's `include/uapi/linux`.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use rustix::io::Errno;
+
+use crate::tun::netfilter::{
+    APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, number,
+    rules_in_force,
+};
+use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest};
+
+/// The addresses that stand for a host without one (RFC 7600, RFC 9780). No default rule trusts them.
+pub const DUMMY_ADDRESSES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8)),
+    IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 8)),
+];
+
+/// The IP protocol that [`divert_new_flows`] gives to TCP, and to UDP. Both are for local use (RFC 3692).
+pub const DIVERTED_TCP: u8 = 253;
+pub const DIVERTED_UDP: u8 = 254;
+
+/// `struct nfgenmsg`: `AF_INET`, version 0.
+const IPV4: [u8; 4] = [2, 0, 0, 0];
+const TABLE: &[u8] = b"raptor_gateway\0";
+const CHAIN: &[u8] = b"gateway\0";
+
+/// Marks the answers of containers to clients. Its bits are none that Kubernetes or Tailscale test.
+const MARK: u32 = 0x79;
+/// The routing table in which every address is local.
+const ROUTING_TABLE: u32 = 4863;
+
+/// `NF_INET_PRE_ROUTING`, `NF_INET_LOCAL_IN`.
+const PREROUTING: u32 = 0;
+const INPUT: u32 = 1;
+/// `NF_IP_PRI_MANGLE`.
+const PRIORITY: i32 = -150;
+
+/// `NFT_META_MARK`, `NFT_META_IIF`, `NFT_META_L4PROTO`, `NFT_META_IIFKIND`.
+const META_MARK: u32 = 3;
+const META_INTERFACE: u32 = 4;
+const META_PROTOCOL: u32 = 16;
+const META_INTERFACE_KIND: u32 = 26;
+
+/// `RTM_NEWROUTE`, `RTM_NEWRULE`. The next number deletes.
+const NEW_ROUTE: u16 = 24;
+const NEW_ROUTING_RULE: u16 = 32;
+/// `RT_TABLE_MAIN`, `RT_TABLE_LOCAL`.
+const MAIN_TABLE: u32 = 254;
+const LOCAL_TABLE: u32 = 255;
+const LOOPBACK_INDEX: u32 = 1;
+
+/// Makes what containers send to the address of a transparent socket arrive at that socket (the kernel's
+/// `Documentation/networking/tproxy.rst`). Restores what others have removed. Needs Linux 5.1.
+pub fn catch_answers() -> io::Result<()> {
+    Netlink::open()?.ask_each(&answer_routes(false), Errno::EXIST)?;
+    if !rules_in_force(IPV4, TABLE)?.is_empty() {
+        return Ok(());
+    }
+    let set_mark = [attribute(2, &number(META_MARK)), attribute(3, &number(1))];
+    let rule = vec![
+        meta(META_INTERFACE_KIND),
+        equals(b"bridge\0"),
+        socket_is_transparent(),
+        equals(&[1]),
+        immediate(&MARK.to_ne_bytes()),
+        expression(b"meta\0", &set_mark),
+    ];
+    replace_table(PREROUTING, &[rule])
+}
+
+/// Lets sockets of this machine have one of [`DUMMY_ADDRESSES`]. No interface gets it, so programs that trust
+/// the machine's own addresses do not find it.
+pub fn add_dummy_address(address: IpAddr) -> io::Result<()> {
+    Netlink::open()?.ask_each(&[local_route(false, Some(address), LOCAL_TABLE)], Errno::EXIST)
+}
+
+/// Removes what [`catch_answers`] and [`add_dummy_address`] have made. Most of it is usually missing.
+pub fn release() {
+    let dummies = DUMMY_ADDRESSES.map(|address| local_route(true, Some(address), LOCAL_TABLE));
+    let routes = [&answer_routes(true)[..], &dummies].concat();
+    let _ = Netlink::open().and_then(|mut netlink| netlink.ask_each(&routes, Errno::SRCH));
+    let _ = Netlink::open_filter().and_then(|mut filter| filter.exchange(&batch(vec![delete()])));
+}
+
+/// In the network namespace of the calling thread, gives each TCP SYN and each datagram for a closed port
+/// another IP protocol. So a raw socket gets them in place of TCP and UDP, which would refuse them at once.
+/// What comes through loopback stays as it is.
+pub fn divert_new_flows() -> io::Result<()> {
+    const TCP: u8 = 6;
+    const UDP: u8 = 17;
+    const SYN: u8 = 0x02;
+    const SYN_RST_ACK: u8 = 0x16;
+    let fields = |fields: &[(u16, u32)]| -> Vec<_> {
+        fields.iter().map(|(kind, value)| attribute(*kind, &number(*value))).collect()
+    };
+    let verdict = nest(2, &[nest(2, &[attribute(1, &number(1))])]);
+    let accept = expression(b"immediate\0", &[attribute(1, &number(0)), verdict]);
+    // From register 1 to byte 9 of the IP header, whose checksum has been checked by now.
+    let set_protocol = expression(b"payload\0", &fields(&[(5, 1), (2, 1), (3, 9), (4, 1)]));
+    // Byte 13 of the TCP header.
+    let flags = expression(b"payload\0", &fields(&[(1, 1), (2, 2), (3, 13), (4, 1)]));
+    let mask = [nest(4, &[attribute(1, &[SYN_RST_ACK])]), nest(5, &[attribute(1, &[0])])];
+    let masked =
+        expression(b"bitwise\0", &[&fields(&[(1, 1), (2, 1), (3, 1)]), &mask[..]].concat());
+    let is = |protocol: u8| vec![meta(META_PROTOCOL), equals(&[protocol])];
+    let divert = |protocol: u8| vec![immediate(&[protocol]), set_protocol.clone()];
+    let mut rules = vec![
+        vec![meta(META_INTERFACE), equals(&LOOPBACK_INDEX.to_ne_bytes()), accept.clone()],
+        [is(TCP), vec![flags, masked, equals(&[SYN])], divert(DIVERTED_TCP)].concat(),
+        [is(UDP), vec![socket_is_transparent(), equals(&[0]), accept]].concat(),
+        [is(UDP), divert(DIVERTED_UDP)].concat(),
+    ];
+    replace_table(INPUT, &rules).or_else(|_| {
+        // Without the module `nft_socket`, every datagram takes the slow way.
+        rules.remove(2);
+        replace_table(INPUT, &rules)
+    })
+}
+
+fn answer_routes(is_removal: bool) -> [NetlinkRequest; 3] {
+    // `struct fib_rule_hdr`: `AF_INET`, `FR_ACT_TO_TBL`. Then its priority, mark and table.
+    let rule = |priority: u32, table: u32| {
+        change(NEW_ROUTING_RULE, is_removal, &[2, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0])
+            .with(6, &priority.to_ne_bytes())
+            .with(10, &MARK.to_ne_bytes())
+            .with(15, &table.to_ne_bytes())
+    };
+    [
+        local_route(is_removal, None, ROUTING_TABLE),
+        // With `src_valid_mark`, the kernel checks a packet's source with its mark, as if it came from `lo`.
+        rule(88, MAIN_TABLE).with(3, b"lo\0"),
+        rule(89, ROUTING_TABLE),
+    ]
+}
+
+/// `ip route add local ADDRESS dev lo table TABLE`; without an address, for all of IPv4.
+fn local_route(is_removal: bool, address: Option<IpAddr>, table: u32) -> NetlinkRequest {
+    let (family, length, octets) = match address {
+        None => (2, 0, vec![0; 4]),
+        Some(IpAddr::V4(address)) => (2, 32, address.octets().to_vec()),
+        Some(IpAddr::V6(address)) => (10, 128, address.octets().to_vec()),
+    };
+    // `struct rtmsg`: `RTPROT_STATIC`, `RT_SCOPE_HOST`, `RTN_LOCAL`. Then destination, interface and table.
+    change(NEW_ROUTE, is_removal, &[family, length, 0, 0, 0, 4, 254, 2, 0, 0, 0, 0])
+        .with(1, &octets)
+        .with(4, &LOOPBACK_INDEX.to_ne_bytes())
+        .with(15, &table.to_ne_bytes())
+}
+
+fn change(kind: u16, is_removal: bool, header: &[u8]) -> NetlinkRequest {
+    let flags = if is_removal { 0 } else { CREATE | EXCLUSIVE };
+    NetlinkRequest::new(kind + u16::from(is_removal), flags, header)
+}
+
+fn replace_table(hook: u32, rules: &[Vec<Vec<u8>>]) -> io::Result<()> {
+    let request = |kind, flags| NetlinkRequest::new(kind, flags, &IPV4).with(1, TABLE);
+    let place = [attribute(1, &number(hook)), attribute(2, &PRIORITY.to_be_bytes())];
+    let chain =
+        request(NEW_CHAIN, CREATE).with(3, CHAIN).and(&nest(4, &place)).with(7, b"filter\0");
+    // Create the table first: deleting a missing one is an error.
+    let mut messages =
+        vec![request(NEW_TABLE, CREATE), delete(), request(NEW_TABLE, CREATE), chain];
+    let rule =
+        |rule: &Vec<_>| request(NEW_RULE, CREATE | APPEND).with(2, CHAIN).and(&nest(4, rule));
+    messages.extend(rules.iter().map(rule));
+    Netlink::open_filter()?.exchange(&batch(messages)).map(drop)
+}
+
+fn delete() -> NetlinkRequest {
+    NetlinkRequest::new(DELETE_TABLE, 0, &IPV4).with(1, TABLE)
+}
+
+/// Loads a property of the packet into register 1.
+fn meta(key: u32) -> Vec<u8> {
+    expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(key))])
+}
+
+/// Loads 0 or 1 into register 1. If no socket takes the packet, the rule ends.
+fn socket_is_transparent() -> Vec<u8> {
+    expression(b"socket\0", &[attribute(1, &number(0)), attribute(2, &number(1))])
+}
+
+fn immediate(value: &[u8]) -> Vec<u8> {
+    expression(b"immediate\0", &[attribute(1, &number(1)), nest(2, &[attribute(1, value)])])
+}

@@ -1,0 +1,106 @@
+//! Containers on two machines with an engine each: what they see of their clients, and how they reach each
+//! other.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpStream, UdpSocket};
+use std::time::Duration;
+
+use crate::e2e::hosts::images::{add, host, site};
+use crate::e2e::hosts::{Site, WORK_LIMIT};
+use crate::support::container::Container;
+use crate::support::docker::image;
+use crate::support::sandbox::CONVERGENCE_LIMIT;
+use crate::support::wait::wait_until;
+
+/// The server and the client of the comparison with Compose.
+const NET: &str = include_str!("../../../compose/net.pl");
+
+/// `far` is first in a network without a way out, and has ports that the file does not name.
+fn deploy(site: &Site) {
+    let folder = site.sandbox.path().join("net");
+    fs::create_dir(&folder).unwrap();
+    fs::write(folder.join("net.pl"), NET).unwrap();
+    let file = format!(
+        "x-base: &base
+  image: {}
+  command: perl /net.pl serve 8000 40000 8000/udp 8125/udp
+  volumes: ['./net.pl:/net.pl:ro']
+  stop_grace_period: 0s
+services:
+  far:
+    <<: *base
+    environment: {{WORD: far}}
+    ports: ['8080:8000', '8080:8000/udp']
+    networks: [back, default]
+    x-machines: [two]
+  near: {{<<: *base, environment: {{WORD: near}}, x-machines: [one]}}
+  apart: {{<<: *base, networks: [back], x-machines: [one]}}
+networks: {{back: {{internal: true}}}}
+",
+        image()
+    );
+    fs::write(folder.join("compose.yaml"), file).unwrap();
+    let deploy = site.sandbox.raptor(["deploy", "--yes"]).arg(folder.join("compose.yaml"));
+    deploy.limit(WORK_LIMIT).success();
+}
+
+/// This computer's address towards the host, and the one that the task has seen, for TCP and for UDP.
+fn addresses(host: &str) -> Result<[(String, String); 2], std::io::Error> {
+    let mut stream = TcpStream::connect((host, 8080))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.write_all(b"peer\n")?;
+    let mut seen = String::new();
+    stream.read_to_string(&mut seen)?;
+    let (socket, mut buffer) = (UdpSocket::bind("0.0.0.0:0")?, [0; 100]);
+    socket.connect((host, 8080))?;
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    socket.send(b"peer\n")?;
+    let length = socket.recv(&mut buffer)?;
+    let both = [
+        (stream.local_addr()?, seen),
+        (socket.local_addr()?, String::from_utf8_lossy(&buffer[..length]).into()),
+    ];
+    Ok(both.map(|(own, seen)| (own.ip().to_string(), seen.trim().to_owned())))
+}
+
+fn check_client_addresses(site: &Site, hosts: [&Container; 2]) {
+    for host in hosts {
+        let address = host.address(&site.network);
+        for (own, seen) in wait_until(CONVERGENCE_LIMIT, "both answers", || addresses(&address)) {
+            assert_eq!(seen, own, "through {}", host.name);
+        }
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn containers_see_their_clients_and_reach_every_port_of_each_other() {
+    let site = site();
+    let (one, two) = (host(&site, "one"), host(&site, "two"));
+    add(&site, &[&one, &two]);
+    deploy(&site);
+    check_client_addresses(&site, [&two, &one]);
+    // As a reload of the firewall does.
+    two.nft("delete table ip raptor_gateway");
+    two.sh("ip rule delete priority 89");
+    check_client_addresses(&site, [&two, &one]);
+
+    let perl = |service: &str, arguments: &[&str]| {
+        let exec =
+            site.sandbox.raptor(["service", "exec", &format!("net/{service}"), "--", "perl"]);
+        exec.args(arguments).success().stdout.trim().to_owned()
+    };
+    for (from, name, port, answer) in [
+        ("near", "far", "40000", "far 40000"),
+        ("near", "far", "8125/udp", "far 8125"),
+        ("far", "near", "8000/udp", "near 8000"),
+        ("apart", "far", "8000", "far 8000"),
+        ("apart", "near", "8000", "no answer"),
+    ] {
+        assert_eq!(perl(from, &["/net.pl", "ask", name, port]), answer, "{from} to {name}:{port}");
+    }
+    // Scripts wait for a database in this way.
+    let knock = "IO::Socket::INET->new(PeerAddr => 'far:5432', Timeout => 5) or print $!";
+    assert_eq!(perl("near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
+}
