@@ -135,6 +135,11 @@ pub trait TaskRuntime: Send + Sync {
         Ok(None)
     }
 
+    /// The file of this machine that is a task's `/etc/hosts`.
+    async fn hosts_file(&self, _id: &TaskId) -> Result<Option<std::path::PathBuf>, TaskError> {
+        Ok(None)
+    }
+
     /// Removes the networks of an app that has no tasks left here. Those that other members on this computer
     /// use stay.
     async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {

@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use crate::disks;
 use crate::exec::{is_systemd_unit, process};
 use crate::services::project_folder::{ProjectFolders, remove_copies};
-use crate::services::{boot_marker, data_guard, task_spec, volumes};
+use crate::services::{boot_marker, data_guard, hosts_file, task_spec, volumes};
 
 /// Time limits for work that grows with the data, and for the rest.
 const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -59,6 +59,10 @@ pub(crate) enum FileWork {
     },
     Sizes(Vec<String>),
     Space(PathBuf),
+    SetHosts {
+        path: PathBuf,
+        hosts: hosts_file::Hosts,
+    },
 }
 
 impl FileWork {
@@ -126,6 +130,7 @@ impl FileWork {
                 answer(folders.iter().map(|it| volumes::size(Path::new(it))).collect::<Vec<_>>())
             }
             Self::Space(path) => answer(disks::read_space(&path)),
+            Self::SetHosts { path, hosts } => outcome(hosts_file::write(&path, &hosts)),
         }
     }
 }

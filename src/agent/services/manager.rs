@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use raptor_api::TaskAction;
 use raptor_model::{
-    AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, TaskId, TaskStatus,
+    AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, TaskId, TaskPhase, TaskStatus,
+    Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
@@ -26,6 +27,7 @@ use crate::services::data_guard::DataGuard;
 use crate::services::gateway::{GatewayLink, Table};
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
+use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
 use crate::services::publish::{Publisher, listeners, merge_listeners};
@@ -94,6 +96,14 @@ struct ManagedTask {
     ready_table: Option<u64>,
     /// See [`TaskRunner::run_premature`].
     is_premature: bool,
+    hosts: Option<GivenHosts>,
+}
+
+/// The names that a container has since it was started last, as of a table.
+struct GivenHosts {
+    table: u64,
+    started_at: Option<Timestamp>,
+    hosts: Hosts,
 }
 
 impl TaskManager {
@@ -195,6 +205,7 @@ impl TaskManager {
         }
         let table = self.publish();
         self.note_table(table);
+        self.update_hosts(table);
         if !self.is_starting_up() || self.context.gateway.published().table >= table {
             self.report();
         }
@@ -291,8 +302,10 @@ impl TaskManager {
         let (known, context) = (watch::Sender::new(task), Arc::clone(&self.context));
         let runner = TaskRunner { id: id.clone(), task: known.clone(), watch, context };
         let runner = self.runners.spawn(run(runner)).id();
-        self.tasks
-            .insert(id, ManagedTask { known, runner, ready_table: None, is_premature: false });
+        self.tasks.insert(
+            id,
+            ManagedTask { known, runner, ready_table: None, is_premature: false, hosts: None },
+        );
         self.names.check_networks();
     }
 
@@ -460,10 +473,7 @@ impl TaskManager {
             let publisher = Publisher { app, tasks, now, record, me, socket };
             let mut listeners_of = |publisher: &Publisher<'_>| {
                 let mut found = listeners(publisher);
-                // Containers look for names only where they run.
-                if has_tasks(&self.tasks, name) {
-                    found.extend(self.names.listeners(publisher));
-                }
+                found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));
                 found
             };
             let new = listeners_of(&publisher);
@@ -479,6 +489,8 @@ impl TaskManager {
     /// Lets the tasks go on that depend on the gateway's table.
     fn note_table(&mut self, table: u64) {
         let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        let apps: Vec<&AppSpec> =
+            self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
         for (id, task) in &mut self.tasks {
             let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
             task.ready_table = is_ready.then(|| task.ready_table.unwrap_or(table));
@@ -490,12 +502,43 @@ impl TaskManager {
                 // The gateway must answer under the names that a container gets.
                 let are_names_open = published.table >= table && !self.names.is_busy_with(id.app());
                 if task.is_starting && task.hosts.is_none() && are_names_open {
-                    task.hosts =
-                        task.app().map(|app| self.names.hosts(app, id.service(), &published));
+                    task.hosts = task
+                        .app()
+                        .map(|app| self.names.hosts(app, id.service(), &apps, &published));
                     return true;
                 }
                 false
             });
+        }
+    }
+
+    /// Gives running containers the names of services that are newer than they are.
+    fn update_hosts(&mut self, table: u64) {
+        let published = self.context.gateway.published();
+        if published.table < table || self.names.is_busy() {
+            return;
+        }
+        let apps: Vec<&AppSpec> =
+            self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
+        for (id, task) in &mut self.tasks {
+            let known = task.known.borrow();
+            let is_running = known.runtime == RuntimeKind::Docker
+                && known.phase() == Some(&TaskPhase::Running)
+                && known.service().is_some_and(|service| service.network_of.is_none());
+            let app = apps.iter().find(|app| app.name == id.app()).filter(|_| is_running);
+            let Some(app) = app else { continue };
+            let started_at = known.status.as_ref().and_then(|status| status.started_at);
+            let last = task.hosts.as_ref().filter(|last| last.started_at == started_at);
+            if last.is_some_and(|last| last.table == table) {
+                continue;
+            }
+            let hosts = self.names.hosts(app, id.service(), &apps, &published);
+            if !hosts.is_empty()
+                && last.map(|last| &last.hosts).or(known.hosts.as_ref()) != Some(&hosts)
+            {
+                self.names.update_hosts(id.clone(), hosts.clone());
+            }
+            task.hosts = Some(GivenHosts { table, started_at, hosts });
         }
     }
 

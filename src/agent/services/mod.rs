@@ -14,6 +14,7 @@ mod foreign_containers;
 mod gateway;
 mod handle;
 mod hooks;
+mod hosts_file;
 mod jobs;
 mod known_task;
 mod logs;

@@ -10,13 +10,14 @@ use std::sync::Arc;
 
 use raptor_api::error::chain;
 use raptor_model::gateway::{ContainerNetwork, EVERY_PORT, Listener};
-use raptor_model::{AppSpec, ClusterId};
+use raptor_model::{AppSpec, ClusterId, TaskId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
 use tokio::task::{self, JoinSet};
 
 use crate::exec::is_installed;
 use crate::services::gateway::Published;
+use crate::services::hosts_file::{self, Hosts};
 use crate::services::publish::{ListenerKey, Publisher, name_ports};
 
 /// The machine's network devices.
@@ -35,7 +36,7 @@ pub(super) struct ServiceNames {
     /// Where the numbers are kept. All members of a computer share it, as they share the networks.
     file: PathBuf,
     numbers: Numbers,
-    /// By app and key.
+    /// By app and [`network_id`].
     networks: BTreeMap<(String, String), ContainerNetwork>,
     docker: Arc<dyn TaskRuntime>,
     cluster: ClusterId,
@@ -46,6 +47,9 @@ pub(super) struct ServiceNames {
     busy: BTreeMap<String, task::Id>,
     /// The apps whose networks were checked since the last reason to do so.
     checked: BTreeSet<String>,
+    hosts_updates: JoinSet<()>,
+    /// They take turns in the order of their start, so that the latest names stay.
+    hosts_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ServiceNames {
@@ -60,6 +64,8 @@ impl ServiceNames {
             calls: JoinSet::new(),
             busy: BTreeMap::new(),
             checked: BTreeSet::new(),
+            hosts_updates: JoinSet::new(),
+            hosts_turn: Arc::default(),
         }
     }
 
@@ -97,7 +103,9 @@ impl ServiceNames {
                 let mut found = Vec::new();
                 for key in missing {
                     match docker.shared_network(cluster, &spec, &key).await {
-                        Ok(network) => found.extend(network.map(|network| (key, network))),
+                        Ok(network) => {
+                            found.extend(network.map(|it| (network_id(&spec, &key), it)))
+                        }
                         Err(error) => {
                             tracing::debug!(error = %chain(&error), "no names for services");
                         }
@@ -121,9 +129,11 @@ impl ServiceNames {
         }
         let mut missing = Vec::new();
         for (key, services) in members {
-            let needs_names = services.len() > 1 && services.contains(&RuntimeKind::Docker);
+            let id = network_id(app, key);
+            let needs_names =
+                (services.len() > 1 || id != key) && services.contains(&RuntimeKind::Docker);
             if needs_names
-                && !self.networks.contains_key(&(app.name.clone(), key.to_owned()))
+                && !self.networks.contains_key(&(app.name.clone(), id))
                 && can_add_addresses()
             {
                 missing.push(key.to_owned());
@@ -160,15 +170,32 @@ impl ServiceNames {
         }
     }
 
-    /// The listeners of each service, in the networks of the app.
-    pub(super) fn listeners(&mut self, publisher: &Publisher<'_>) -> Vec<Listener> {
+    /// The network `key` of an app on this machine. One that apps share may have been found for another.
+    fn network(&self, app: &AppSpec, key: &str) -> Option<&ContainerNetwork> {
+        let id = network_id(app, key);
+        let own = self.networks.get(&(app.name.clone(), id.clone()));
+        own.or_else(|| {
+            let mut shared =
+                self.networks.iter().filter(|((_, other), _)| id != key && *other == id);
+            shared.next().map(|(_, network)| network)
+        })
+    }
+
+    /// The listeners of each service, in the networks of the app. Containers look for names only where they
+    /// run, so an app without tasks here gets them only in networks that it shares with others.
+    pub(super) fn listeners(
+        &mut self,
+        publisher: &Publisher<'_>,
+        has_tasks: bool,
+    ) -> Vec<Listener> {
         let app = publisher.app;
         let mut listeners = Vec::new();
         for (name, service) in &app.services {
             let ports = name_ports(service);
             for key in service.network_keys() {
-                let network = self.networks.get(&(app.name.clone(), key.to_owned())).cloned();
-                let Some(network) = network else { continue };
+                let network =
+                    self.network(app, key).filter(|_| has_tasks || network_id(app, key) != key);
+                let Some(network) = network.cloned() else { continue };
                 let number = self.number(&network.bridge, &service_key(app, name));
                 let Some(address) = number.and_then(|number| network.address(number)) else {
                     continue;
@@ -196,33 +223,40 @@ impl ServiceNames {
         listeners
     }
 
-    /// The other services that a task of `service` finds at the gateway.
+    /// The other services that a task of `service` finds at the gateway: those of its app, and of the `others`
+    /// in networks that they share. If two have one name, that of its own app counts.
     pub(super) fn hosts(
         &self,
         app: &AppSpec,
         service: &str,
+        others: &[&AppSpec],
         published: &Published,
-    ) -> BTreeMap<String, IpAddr> {
-        let mut hosts = BTreeMap::new();
+    ) -> Hosts {
+        let mut hosts = Hosts::new();
         let Some(own) = app.services.get(service) else { return hosts };
-        for key in own.network_keys() {
-            let Some(network) = self.networks.get(&(app.name.clone(), key.to_owned())) else {
-                continue;
-            };
-            // If the gateway cannot have addresses there, Docker's own names remain.
-            let mut outcomes = published.outcomes();
-            if outcomes.any(|(listener, report)| {
-                listener.network.as_ref() == Some(network) && report.address.is_none()
-            }) {
-                continue;
-            }
-            for (name, other) in &app.services {
-                // A task that listens on its own name needs an address of its own.
-                if name == service || !other.network_keys().any(|other| other == key) {
+        // If the gateway cannot have addresses there, Docker's own names remain.
+        let is_open = |network: &&ContainerNetwork| {
+            !published.outcomes().any(|(listener, report)| {
+                listener.network.as_ref() == Some(*network) && report.address.is_none()
+            })
+        };
+        let networks: Vec<_> =
+            own.network_keys().filter_map(|key| self.network(app, key)).filter(is_open).collect();
+        let others = others.iter().copied().filter(|other| other.name != app.name);
+        for owner in std::iter::once(app).chain(others) {
+            for (name, other) in &owner.services {
+                let mut theirs = other.network_keys().filter_map(|key| self.network(owner, key));
+                let common = theirs.find(|network| networks.contains(network));
+                let Some(address) = common.and_then(|it| self.address(owner, name, it)) else {
+                    continue;
+                };
+                if owner.name == app.name && name == service {
                     continue;
                 }
-                let Some(address) = self.address(app, name, network) else { continue };
-                for name in std::iter::once(name).chain(&other.aliases) {
+                // A task that listens on its own name needs an address of its own.
+                for name in
+                    std::iter::once(name).chain(&other.aliases).filter(|name| *name != service)
+                {
                     let given = format!("--add-host={name}:");
                     if !own.engine_options.iter().any(|option| option.starts_with(&given)) {
                         hosts.entry(name.clone()).or_insert(address);
@@ -231,6 +265,16 @@ impl ServiceNames {
             }
         }
         hosts
+    }
+
+    /// Begins to add the names that a running container lacks.
+    pub(super) fn update_hosts(&mut self, task: TaskId, hosts: Hosts) {
+        while self.hosts_updates.try_join_next().is_some() {}
+        let (docker, turn) = (Arc::clone(&self.docker), Arc::clone(&self.hosts_turn));
+        self.hosts_updates.spawn(async move {
+            let _turn = turn.lock().await;
+            hosts_file::update(docker, task, hosts).await;
+        });
     }
 
     /// The address of a service in one of its networks.
@@ -272,6 +316,12 @@ impl ServiceNames {
         files::write_atomic(&self.file, &text)?;
         Ok(number)
     }
+}
+
+/// Its key; for a network that other apps may use, too, its name after a `/`.
+fn network_id(app: &AppSpec, key: &str) -> String {
+    let name = app.networks.get(key).and_then(|network| network.name.as_ref());
+    name.map_or_else(|| key.to_owned(), |name| format!("/{name}"))
 }
 
 fn service_key(app: &AppSpec, service: &str) -> String {
@@ -330,7 +380,7 @@ mod tests {
         let record = &AppRecord::default();
         let (me, socket) = (key(1).node_id(), Path::new("/agent.sock"));
         let publisher = Publisher { app: &app, tasks: &[], now: Moment::START, record, me, socket };
-        names.listeners(&publisher);
+        names.listeners(&publisher, true);
         let outcome = |key: &str, address: &str| {
             let network = names.networks.get(&("shop".to_owned(), key.to_owned())).cloned();
             let listener = Listener {
@@ -353,7 +403,7 @@ mod tests {
         };
         let reports = outcome("front", "172.18.128.2:80");
         let found = |name, reports| {
-            let hosts = names.hosts(&app, name, reports);
+            let hosts = names.hosts(&app, name, &[], reports);
             hosts.into_keys().collect::<Vec<String>>()
         };
         assert_eq!(found("web", &reports), ["api"]);

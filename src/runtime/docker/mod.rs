@@ -385,6 +385,11 @@ impl TaskRuntime for DockerRuntime {
         found.map_err(TaskError::new(None, "create the app's networks"))
     }
 
+    async fn hosts_file(&self, id: &TaskId) -> Result<Option<std::path::PathBuf>, TaskError> {
+        let found = self.find_hosts_file(&self.container(id)).await;
+        found.map_err(TaskError::new(None, "find a container's /etc/hosts"))
+    }
+
     async fn remove_networks(&self, cluster: ClusterId, app: &str) -> Result<(), TaskError> {
         let removed = self.remove_app_networks(cluster, app).await;
         removed.map_err(TaskError::new(None, "remove the app's networks"))

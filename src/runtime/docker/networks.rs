@@ -1,6 +1,7 @@
 //! The networks of an app. Half of the addresses belongs to the gateway, which answers there for services.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use hyper::{Method, StatusCode};
 use raptor_model::ClusterId;
@@ -18,6 +19,10 @@ const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
 /// The engine names bridges after this many characters of the network's id.
 const BRIDGE_ID_LENGTH: usize = 12;
+
+/// The engine gives out the lowest free address, and 2,000 containers fit into half of such a network. So it
+/// needs no range, and may have been made by hand.
+const LARGE_PREFIX_LENGTH: u32 = 20;
 
 /// The subnet that [`share`] frees for a moment is the one that the engine gives to the next network.
 const SHARE_ATTEMPTS: usize = 5;
@@ -62,7 +67,8 @@ impl Network {
     /// None: containers may get any of its addresses.
     fn shared(&self) -> Option<ContainerNetwork> {
         let (network, subnet) = self.shareable()?;
-        (subnet.range == network.containers()).then_some(network)
+        let is_large = subnet.range.is_empty() && network.prefix_length <= LARGE_PREFIX_LENGTH;
+        (is_large || subnet.range == network.containers()).then_some(network)
     }
 }
 
@@ -76,6 +82,23 @@ impl DockerRuntime {
         let path = format!("/networks/{}", encode(&network.name));
         let found: Option<Network> = self.engine().await?.get(&path).await?;
         Ok(found.and_then(|found| found.shared()))
+    }
+
+    /// None if the container is gone, or has a file of its own mounted there.
+    pub(super) async fn find_hosts_file(
+        &self,
+        container: &str,
+    ) -> Result<Option<PathBuf>, DockerError> {
+        let path = format!("/containers/{}/json", encode(container));
+        let found: Option<Value> = self.engine().await?.get(&path).await?;
+        Ok(found.and_then(|found| {
+            let mounts = found["Mounts"].as_array().map_or(&[][..], Vec::as_slice);
+            let is_mounted = mounts.iter().any(|mount| mount["Destination"] == "/etc/hosts");
+            found["HostsPath"]
+                .as_str()
+                .filter(|path| !is_mounted && !path.is_empty())
+                .map(PathBuf::from)
+        }))
     }
 
     pub(super) async fn create_networks(
@@ -150,12 +173,12 @@ async fn share(engine: &Engine, name: &str, body: &Value) -> Result<bool, Docker
 mod tests {
     use super::*;
 
-    fn network(range: &str) -> Network {
+    fn network(subnet: &str, range: &str) -> Network {
         serde_json::from_value(json!({
             "Name": "shop_default", "Id": "af05e4d07a3a0011223344", "Options": null,
             "IPAM": {"Driver": "default", "Config": [
                 {"Subnet": "fd00::/64"},
-                {"Subnet": "172.18.0.0/16", "IPRange": range, "Gateway": "172.18.0.1"},
+                {"Subnet": subnet, "IPRange": range, "Gateway": "172.18.0.1"},
             ]},
         }))
         .unwrap()
@@ -163,10 +186,12 @@ mod tests {
 
     #[test]
     fn gateway_has_addresses_only_where_containers_have_the_other_half() {
-        let shared = network("172.18.0.0/17").shared().unwrap();
+        let shared = network("172.18.0.0/16", "172.18.0.0/17").shared().unwrap();
         assert_eq!(shared.bridge, "br-af05e4d07a3a");
         assert_eq!(shared.address(2).unwrap().to_string(), "172.18.128.2");
-        assert_eq!(network("").shared(), None);
-        assert!(network("").shareable().is_some());
+        assert_eq!(network("172.18.0.0/16", "").shared(), Some(shared));
+        assert_eq!(network("172.18.0.0/16", "172.18.128.0/24").shared(), None);
+        assert_eq!(network("172.18.0.0/24", "").shared(), None);
+        assert!(network("172.18.0.0/24", "").shareable().is_some());
     }
 }

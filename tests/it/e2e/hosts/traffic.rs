@@ -17,8 +17,26 @@ use crate::support::wait::wait_until;
 const NET: &str = include_str!("../../../compose/net.pl");
 
 /// `far` is first in a network without a way out, and has ports that the file does not name.
-fn deploy(site: &Site) {
-    let folder = site.sandbox.path().join("net");
+const APP: &str = "
+  far:
+    <<: *base
+    environment: {WORD: far}
+    ports: ['8080:8000', '8080:8000/udp']
+    networks: [back, default]
+    x-machines: [two]
+  near: {<<: *base, environment: {WORD: near}, networks: [default, front], x-machines: [one]}
+  apart: {<<: *base, networks: [back], x-machines: [one]}
+networks: {back: {internal: true}, front: {name: front}}
+";
+
+/// Comes when `near` runs already.
+const LATER_APP: &str = "
+  wiki: {<<: *base, environment: {WORD: wiki}, networks: [front], x-machines: [two]}
+networks: {front: {external: true}}
+";
+
+fn deploy(site: &Site, name: &str, services: &str) {
+    let folder = site.sandbox.path().join(name);
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join("net.pl"), NET).unwrap();
     let file = format!(
@@ -27,17 +45,8 @@ fn deploy(site: &Site) {
   command: perl /net.pl serve 8000 40000 8000/udp 8125/udp
   volumes: ['./net.pl:/net.pl:ro']
   stop_grace_period: 0s
-services:
-  far:
-    <<: *base
-    environment: {{WORD: far}}
-    ports: ['8080:8000', '8080:8000/udp']
-    networks: [back, default]
-    x-machines: [two]
-  near: {{<<: *base, environment: {{WORD: near}}, x-machines: [one]}}
-  apart: {{<<: *base, networks: [back], x-machines: [one]}}
-networks: {{back: {{internal: true}}}}
-",
+  dns: 127.0.0.1
+services:{services}",
         image()
     );
     fs::write(folder.join("compose.yaml"), file).unwrap();
@@ -79,7 +88,8 @@ fn containers_see_their_clients_and_reach_every_port_of_each_other() {
     let site = site();
     let (one, two) = (host(&site, "one"), host(&site, "two"));
     add(&site, &[&one, &two]);
-    deploy(&site);
+    deploy(&site, "net", APP);
+    deploy(&site, "later", LATER_APP);
     check_client_addresses(&site, [&two, &one]);
     // As a reload of the firewall does.
     two.nft("delete table ip raptor_gateway");
@@ -87,20 +97,22 @@ fn containers_see_their_clients_and_reach_every_port_of_each_other() {
     check_client_addresses(&site, [&two, &one]);
 
     let perl = |service: &str, arguments: &[&str]| {
-        let exec =
-            site.sandbox.raptor(["service", "exec", &format!("net/{service}"), "--", "perl"]);
+        let exec = site.sandbox.raptor(["service", "exec", service, "--", "perl"]);
         exec.args(arguments).success().stdout.trim().to_owned()
     };
     for (from, name, port, answer) in [
-        ("near", "far", "40000", "far 40000"),
-        ("near", "far", "8125/udp", "far 8125"),
-        ("far", "near", "8000/udp", "near 8000"),
-        ("apart", "far", "8000", "far 8000"),
-        ("apart", "near", "8000", "no answer"),
+        ("net/near", "far", "40000", "far 40000"),
+        ("net/near", "far", "8125/udp", "far 8125"),
+        ("net/far", "near", "8000/udp", "near 8000"),
+        ("net/apart", "far", "8000", "far 8000"),
+        ("net/apart", "near", "8000", "no answer"),
+        ("later/wiki", "near", "8000", "near 8000"),
+        ("later/wiki", "far", "8000", "no answer"),
+        ("net/near", "wiki", "8000", "wiki 8000"),
     ] {
         assert_eq!(perl(from, &["/net.pl", "ask", name, port]), answer, "{from} to {name}:{port}");
     }
     // Scripts wait for a database in this way.
     let knock = "IO::Socket::INET->new(PeerAddr => 'far:5432', Timeout => 5) or print $!";
-    assert_eq!(perl("near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
+    assert_eq!(perl("net/near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
 }
