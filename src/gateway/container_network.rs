@@ -4,7 +4,7 @@
 //! reach it, and the machine's firewall does not stop them. The kernel removes everything with the namespace.
 //!
 //! A port must be closed for the caller if it is closed in the task: scripts wait for a database like that.
-//! So the kernel hands each SYN to a raw socket first. The gateway connects to a task, and only then opens
+//! So the kernel hands each SYN to the gateway first. The gateway connects to a task, and only then opens
 //! the port and gives the SYN back; otherwise it answers with a reset. The first datagram for a port opens
 //! that port in the same way.
 
@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use raptor_mesh::tun::gateway_rules::{DIVERTED_TCP, DIVERTED_UDP, divert_new_flows};
+use raptor_mesh::tun::gateway_rules::{divert_new_flows, diverted_packet};
 use raptor_model::gateway::{ContainerNetwork, EVERY_PORT};
 use raptor_sys::os::enter_network_namespace;
 use raptor_sys::sync::lock;
@@ -52,11 +52,8 @@ const PORTS_MAX: usize = 1024;
 /// How long a container may take to complete a handshake. It has usually given up by then.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Room for the first packets of a burst, in bytes. A SYN that is lost costs its client a second.
-const RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
-
 /// `IPPROTO_RAW`: the socket sends whole IP packets.
-const RAW: u8 = 255;
+const RAW: i32 = 255;
 
 /// An address and port, and whether it is one of UDP.
 pub(crate) type PortKey = (SocketAddr, bool);
@@ -95,17 +92,11 @@ impl NetworkListener {
     ) -> io::Result<Self> {
         // `ip` runs up to nine times, and the gateway has only one thread for all requests.
         let namespace = Arc::new(spawn_blocking(move || connect(&network)).await??);
-        let raw = |protocol: u8| {
-            let socket = Socket::new(Domain::IPV4, Type::RAW, Some(i32::from(protocol).into()))?;
-            socket.set_nonblocking(true)?;
-            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
-            io::Result::Ok(socket)
-        };
-        let (receivers, sender) = inside(&namespace, move || {
-            divert_new_flows()?;
-            Ok(([raw(DIVERTED_TCP)?, raw(DIVERTED_UDP)?], raw(RAW)?))
+        let (receiver, sender) = inside(&namespace, || {
+            Ok((divert_new_flows()?, Socket::new(Domain::IPV4, Type::RAW, Some(RAW.into()))?))
         })
         .await?;
+        sender.set_nonblocking(true)?;
         let shared = Arc::new(Shared {
             namespace,
             sender,
@@ -116,9 +107,7 @@ impl NetworkListener {
             handshakes: Mutex::default(),
         });
         let mut receiving = JoinSet::new();
-        for receiver in receivers {
-            receiving.spawn(Arc::clone(&shared).receive(UdpSocket::from_std(receiver.into())?));
-        }
+        receiving.spawn(Arc::clone(&shared).receive(UdpSocket::from_std(receiver)?));
         Ok(Self { shared, _receiving: receiving })
     }
 
@@ -143,14 +132,14 @@ impl Shared {
         routes.get(&(address, is_udp)).or_else(|| routes.get(&(every, is_udp))).cloned()
     }
 
-    /// `receiver` is a raw socket, which is read like one of UDP.
+    /// `receiver` is a netlink socket, which is read like one of UDP.
     async fn receive(self: Arc<Self>, receiver: UdpSocket) {
         while receiver.readable().await.is_ok() {
             // A flood must leave time for the others.
             tokio::task::coop::consume_budget().await;
             let packet = with_buffer(|buffer| {
                 let length = receiver.try_recv(buffer).ok()?;
-                DivertedPacket::parse(&buffer[..length])
+                DivertedPacket::parse(diverted_packet(&buffer[..length])?)
             });
             let Some(packet) = packet else { continue };
             let client = Client::container(packet.source.into(), packet.destination.into());

@@ -1,8 +1,6 @@
-//! The first packet of a connection or of a port's datagrams, as a raw socket gets it. Pure.
+//! The first packet of a connection or of a port's datagrams. Pure.
 
 use std::net::SocketAddrV4;
-
-use raptor_mesh::tun::gateway_rules::DIVERTED_UDP;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -24,7 +22,7 @@ pub(crate) struct DivertedPacket {
 impl DivertedPacket {
     pub(crate) fn parse(packet: &[u8]) -> Option<Self> {
         let header: &[u8; IP_HEADER] = packet.first_chunk()?;
-        let is_udp = header[9] == DIVERTED_UDP;
+        let is_udp = header[9] == UDP;
         let segment = packet.get(usize::from(header[0] & 0x0f) * 4..)?;
         let address = |ip: usize, port: usize| {
             let port = u16::from_be_bytes(*segment.get(port..)?.first_chunk()?);

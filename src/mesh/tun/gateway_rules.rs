@@ -2,15 +2,16 @@
 //! to answer on every port in a network of containers. Constants are from the kernel's `include/uapi/linux`.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use rustix::io::Errno;
 
+use crate::socket::os::force_buffer_sizes;
 use crate::tun::netfilter::{
     APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, number,
     rules_in_force,
 };
-use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest};
+use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest, values};
 
 /// The addresses that stand for a host without one (RFC 7600, RFC 9780). No default rule trusts them.
 pub const DUMMY_ADDRESSES: [IpAddr; 2] = [
@@ -18,9 +19,8 @@ pub const DUMMY_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 8)),
 ];
 
-/// The IP protocol that [`divert_new_flows`] gives to TCP, and to UDP. Both are for local use (RFC 3692).
-pub const DIVERTED_TCP: u8 = 253;
-pub const DIVERTED_UDP: u8 = 254;
+/// Room for a burst of diverted packets, in bytes. A SYN that is lost costs its client a second.
+const DIVERTED_BYTES: usize = 4 << 20;
 
 /// `struct nfgenmsg`: `AF_INET`, version 0.
 const IPV4: [u8; 4] = [2, 0, 0, 0];
@@ -85,10 +85,10 @@ pub fn release() {
     let _ = Netlink::open_filter().and_then(|mut filter| filter.exchange(&batch(vec![delete()])));
 }
 
-/// In the network namespace of the calling thread, gives each TCP SYN and each datagram for a closed port
-/// another IP protocol. So a raw socket gets them in place of TCP and UDP, which would refuse them at once.
-/// What comes through loopback stays as it is.
-pub fn divert_new_flows() -> io::Result<()> {
+/// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a closed port, and
+/// gives a copy to the returned socket (`nfnetlink_log`; see [`diverted_packet`]). What comes through loopback
+/// passes. A later call takes over.
+pub fn divert_new_flows() -> io::Result<UdpSocket> {
     const TCP: u8 = 6;
     const UDP: u8 = 17;
     const SYN: u8 = 0x02;
@@ -96,28 +96,60 @@ pub fn divert_new_flows() -> io::Result<()> {
     let fields = |fields: &[(u16, u32)]| -> Vec<_> {
         fields.iter().map(|(kind, value)| attribute(*kind, &number(*value))).collect()
     };
-    let verdict = nest(2, &[nest(2, &[attribute(1, &number(1))])]);
-    let accept = expression(b"immediate\0", &[attribute(1, &number(0)), verdict]);
-    // From register 1 to byte 9 of the IP header, whose checksum has been checked by now.
-    let set_protocol = expression(b"payload\0", &fields(&[(5, 1), (2, 1), (3, 9), (4, 1)]));
+    let [drop, accept] = [0, 1].map(|code| {
+        let verdict = nest(2, &[nest(2, &[attribute(1, &number(code))])]);
+        expression(b"immediate\0", &[attribute(1, &number(0)), verdict])
+    });
+    let (socket, group) = bind_log_group()?;
+    let divert = vec![expression(b"log\0", &[attribute(1, &group.to_be_bytes())]), drop];
     // Byte 13 of the TCP header.
     let flags = expression(b"payload\0", &fields(&[(1, 1), (2, 2), (3, 13), (4, 1)]));
     let mask = [nest(4, &[attribute(1, &[SYN_RST_ACK])]), nest(5, &[attribute(1, &[0])])];
     let masked =
         expression(b"bitwise\0", &[&fields(&[(1, 1), (2, 1), (3, 1)]), &mask[..]].concat());
     let is = |protocol: u8| vec![meta(META_PROTOCOL), equals(&[protocol])];
-    let divert = |protocol: u8| vec![immediate(&[protocol]), set_protocol.clone()];
     let mut rules = vec![
         vec![meta(META_INTERFACE), equals(&LOOPBACK_INDEX.to_ne_bytes()), accept.clone()],
-        [is(TCP), vec![flags, masked, equals(&[SYN])], divert(DIVERTED_TCP)].concat(),
+        [is(TCP), vec![flags, masked, equals(&[SYN])], divert.clone()].concat(),
         [is(UDP), vec![socket_is_transparent(), equals(&[0]), accept]].concat(),
-        [is(UDP), divert(DIVERTED_UDP)].concat(),
+        [is(UDP), divert].concat(),
     ];
     replace_table(INPUT, &rules).or_else(|_| {
         // Without the module `nft_socket`, every datagram takes the slow way.
         rules.remove(2);
         replace_table(INPUT, &rules)
-    })
+    })?;
+    Ok(socket)
+}
+
+/// The IP packet in what the socket of [`divert_new_flows`] has received.
+pub fn diverted_packet(message: &[u8]) -> Option<&[u8]> {
+    // `NFULA_PAYLOAD`, after `struct nlmsghdr` and `struct nfgenmsg`.
+    values(message.get(20..)?, 9).next()
+}
+
+/// A group has one listener, and older gateways may still have theirs.
+fn bind_log_group() -> io::Result<(UdpSocket, u16)> {
+    /// `NFULNL_MSG_CONFIG` of `NFNL_SUBSYS_ULOG`.
+    const CONFIGURE: u16 = 0x401;
+    let (mut netlink, mut group) = (Netlink::open_filter()?, 1u16);
+    loop {
+        let [high, low] = group.to_be_bytes();
+        // Bind; copy whole packets; send each at once.
+        let request = NetlinkRequest::new(CONFIGURE, 0, &[0, 0, high, low])
+            .with(1, &[1])
+            .with(2, &[0, 0, 0xff, 0xff, 2, 0])
+            .with(5, &number(1));
+        match netlink.ask(request) {
+            Ok(()) => break,
+            Err(_) if group < 16 => group += 1,
+            Err(error) => return Err(error),
+        }
+    }
+    let socket = UdpSocket::from(netlink.into_socket());
+    force_buffer_sizes(&socket, DIVERTED_BYTES);
+    socket.set_nonblocking(true)?;
+    Ok((socket, group))
 }
 
 fn answer_routes(is_removal: bool) -> [NetlinkRequest; 3] {

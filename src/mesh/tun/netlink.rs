@@ -146,6 +146,10 @@ impl Netlink {
         Ok(Self { socket: netlink_socket(true, 0)?, sequence: 0 })
     }
 
+    pub(super) fn into_socket(self) -> OwnedFd {
+        self.socket
+    }
+
     pub fn ask(&mut self, message: NetlinkRequest) -> io::Result<()> {
         self.exchange(&[message]).map(drop)
     }
