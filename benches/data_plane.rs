@@ -140,7 +140,7 @@ fn run(
         timed(Stage::Seal, &mut || {
             let sender = planes[0].sender(now, address(3)).unwrap();
             for datagram in &mut *datagrams {
-                sender.seal(PayloadType::Ipv6, datagram).unwrap();
+                sender.seal(PayloadType::Ip, datagram).unwrap();
             }
         });
         timed(Stage::PassOn, &mut || {

@@ -33,6 +33,7 @@ pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<
     let mut interrupt = signal(SignalKind::interrupt())?;
     let watch = AddressWatch::open();
     core.watch_addresses(watch.is_open());
+    let mut ports = core.published_ports();
     let mut commands = Vec::with_capacity(COMMAND_BATCH);
     loop {
         if let Some(why) = core.stopping() {
@@ -64,6 +65,7 @@ pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<
             Some(outcome) = sources.stored.recv() => core.stored(outcome),
             Some(message) = sources.inbox.recv() => core.handle_inbox(message),
             Some(report) = sources.mapped.recv() => core.port_mapped(report),
+            Ok(()) = ports.changed() => core.refresh_soon(),
             () = watch.changed() => core.addresses_changed(),
             () = ended(&mut terminate, &mut interrupt) => core.end(),
         }

@@ -4,6 +4,8 @@
 //! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in memory, and a
 //! cluster whose agents all stopped at once could not reconnect.
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -12,7 +14,7 @@ use std::thread::JoinHandle;
 use raptor_api::BootstrapPeer;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
-use raptor_model::{Json, Timestamp};
+use raptor_model::{Ipv4Range, Json, Timestamp};
 use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
 use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
 use raptor_sys::clock::wall_clock;
@@ -27,27 +29,45 @@ pub(crate) const PEERS_MAX: usize = 1_000;
 
 const SIZE_MAX: u64 = 4 * 1024 * 1024;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct PeersFile {
     version: u32,
     peers: Vec<BootstrapPeer>,
+    #[serde(default)]
+    ipv4: ProtectedIpv4,
+}
+
+/// The IPv4 addresses to protect at the next boot. Unlike those of IPv6 they do not follow from the keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProtectedIpv4 {
+    pub range: Ipv4Range,
+    pub own: Option<Ipv4Addr>,
+    pub addresses: BTreeSet<Ipv4Addr>,
 }
 
 /// Loads the saved members. The file is optional: if it is missing, damaged or newer than this version, the
 /// result is empty.
 pub(crate) fn load_peers(home: &Home) -> Vec<BootstrapPeer> {
+    load(home).peers
+}
+
+pub(crate) fn load_ipv4(home: &Home) -> ProtectedIpv4 {
+    load(home).ipv4
+}
+
+fn load(home: &Home) -> PeersFile {
     let path = home.peers_file();
     if !path.exists() {
-        return Vec::new();
+        return PeersFile::default();
     }
     let read = read_bounded(&path, SIZE_MAX).ok();
     let file = read.and_then(|text| serde_json::from_slice::<PeersFile>(&text).ok());
     let Some(mut file) = file.filter(|file| file.version == VERSION) else {
         tracing::warn!(path = %path.display(), "file ignored, because it is not valid");
-        return Vec::new();
+        return PeersFile::default();
     };
     file.peers.truncate(PEERS_MAX);
-    file.peers
+    file
 }
 
 pub(crate) fn peers_written_at(home: &Home) -> Option<Timestamp> {
@@ -55,9 +75,13 @@ pub(crate) fn peers_written_at(home: &Home) -> Option<Timestamp> {
     written.ok().map(Timestamp::from)
 }
 
-pub(crate) fn save_peers(home: &Home, peers: Vec<BootstrapPeer>) -> Result<(), FileError> {
+pub(crate) fn save_peers(
+    home: &Home,
+    peers: Vec<BootstrapPeer>,
+    ipv4: ProtectedIpv4,
+) -> Result<(), FileError> {
     // Encoding cannot fail; an empty file would be ignored.
-    let file = PeersFile { version: VERSION, peers };
+    let file = PeersFile { version: VERSION, peers, ipv4 };
     write_atomic(&home.peers_file(), &serde_json::to_vec(&file).unwrap_or_default())
 }
 
@@ -80,7 +104,7 @@ enum StorageJob {
     /// Tell a reader of the history that the jobs before this one are done.
     Confirm(oneshot::Sender<()>),
     Export(Json),
-    Peers(Vec<BootstrapPeer>),
+    Peers((Vec<BootstrapPeer>, ProtectedIpv4)),
     /// Another member has the same document, so damaged files are not needed.
     ForgetDamage,
 }
@@ -180,7 +204,7 @@ impl Storage {
     }
 
     /// Saves the endpoints of the other members. Returns false if an earlier list is still queued.
-    pub fn remember(&self, peers: impl FnOnce() -> Vec<BootstrapPeer>) -> bool {
+    pub fn remember(&self, peers: impl FnOnce() -> (Vec<BootstrapPeer>, ProtectedIpv4)) -> bool {
         !self.waiting.peers.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Peers(peers()))
     }
 
@@ -253,9 +277,9 @@ impl StorageWorker {
                 let written = store::export(&json, &self.home.export_file());
                 tidied("readable export", written.map_err(|error| chain(&error)));
             }
-            StorageJob::Peers(peers) => {
+            StorageJob::Peers((peers, ipv4)) => {
                 self.waiting.peers.store(false, Ordering::Release);
-                let saved = save_peers(&self.home, peers);
+                let saved = save_peers(&self.home, peers, ipv4);
                 tidied("list of members' endpoints", saved.map_err(|error| chain(&error)));
             }
             StorageJob::ForgetDamage => self.store.forget_damage(),

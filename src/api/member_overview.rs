@@ -53,6 +53,7 @@ pub fn member(
         id,
         name: admitted.name.clone(),
         address: id.address(),
+        ipv4: None,
         // It said goodbye, so it has not failed.
         status: match status {
             Status::Failed if restarting_for.is_some() => Status::Left,
@@ -87,6 +88,7 @@ pub fn find<'a>(members: &'a [Member], word: &str) -> Result<&'a Member, AgentEr
         .filter(|member| {
             !word.is_empty()
                 && (member.address.to_string() == word
+                    || member.ipv4.is_some_and(|address| address.to_string() == word)
                     || member.attribute("id").is_some_and(|id| id.starts_with(word)))
         })
         .collect();
@@ -332,6 +334,8 @@ mod tests {
             role: Role::Full,
             endpoints: Vec::new(),
             added_at: Timestamp::from_millis(added_at),
+            ipv4: None,
+            former_ipv4: BTreeSet::new(),
             evicted: false,
             rest: serde_json::Map::default(),
         };

@@ -13,7 +13,7 @@ use raptor_model::{
     BUILD, ClusterId, FieldChange, FieldPath, Genesis, Name, NodeId, Role, SecretKey, Timestamp,
 };
 use raptor_store::document::{
-    Batch, DocumentStore, DocumentStoreError, MEMBERS, OpenedStore, RECOVERY,
+    Batch, DocumentStore, DocumentStoreError, Ipv4Addresses, MEMBERS, OpenedStore, RECOVERY,
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
@@ -314,6 +314,7 @@ fn first_changes(
         "role": Role::Full,
         "endpoints": endpoints(file),
         "added_at": now,
+        "ipv4": Ipv4Addresses::default().free_address(key.node_id()),
         "added_by": key.node_id(),
     });
     let cluster = json!({

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use tokio::net::UnixDatagram;
 
 use crate::socket::without_mapping;
+use crate::tun::address_protection;
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list the network addresses of this machine")]
@@ -41,7 +42,10 @@ pub fn local_endpoints(
 ) -> Result<LocalEndpoints, InterfacesError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|source| InterfacesError { source })?;
     let default_sources = default_sources();
-    let own = interfaces.iter().filter(|one| one.is_oper_up()).map(|one| InterfaceAddress {
+    // A link to a mesh address would run inside itself.
+    let in_mesh = address_protection::protected().unwrap_or_default();
+    let outer = interfaces.iter().filter(|one| one.is_oper_up() && !in_mesh.contains(&one.ip()));
+    let own = outer.map(|one| InterfaceAddress {
         interface: one.name.clone(),
         address: one.ip(),
         prefix: prefix(one),
@@ -64,6 +68,13 @@ pub fn own_networks() -> Result<Vec<RangeInclusive<IpAddr>>, InterfacesError> {
         }
     };
     Ok(interfaces.iter().map(network).collect())
+}
+
+/// The bridges that Docker has created. Their whole name counts: `br-lan` is a router's network.
+pub fn docker_bridges() -> BTreeSet<String> {
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let names = if_addrs::get_if_addrs().unwrap_or_default().into_iter().map(|one| one.name);
+    names.filter(|name| name == "docker0" || name.strip_prefix("br-").is_some_and(is_id)).collect()
 }
 
 struct InterfaceAddress {

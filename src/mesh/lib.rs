@@ -64,11 +64,11 @@ pub use socket::{MeshSocket, SocketError};
 pub use stream::endpoint::{KeepAlive, StreamEndpoint, StreamError};
 pub use stream::packet_channel::PacketChannelDriver;
 pub use stream::tls::TrustPolicy;
-pub use tun::address_protection::{AddressProtection, FirewallCheck};
+pub use tun::address_protection::{AddressProtection, FirewallCheck, ProtectionSettings};
 pub use tun::device::Device;
 pub use tun::packet::MTU_MIN;
 pub use tun::packet_transport::{PacketTransport, Seal};
-pub use tun::worker::{ControlEvent, DeviceCounts, TunWorker};
+pub use tun::worker::{ControlEvent, DeviceCounts, Ipv4Members, TunWorker};
 
 #[cfg(test)]
 mod fixture;

@@ -385,8 +385,8 @@ impl Mesh {
         let protocol = match protocol {
             PayloadType::Gossip => AgentProtocol::Gossip,
             PayloadType::Stream => AgentProtocol::Stream,
-            // IPv6 packets need a network interface, and there is none here.
-            PayloadType::Nothing | PayloadType::Ipv6 | PayloadType::Ipv6Partial => return,
+            // IP packets need a network interface, and there is none here.
+            PayloadType::Nothing | PayloadType::Ip | PayloadType::IpPartial => return,
         };
         let payload = Bytes::copy_from_slice(payload);
         self.outputs.push_back(MeshOutput::Deliver { source, protocol, payload });

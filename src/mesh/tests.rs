@@ -247,7 +247,7 @@ fn undeliverable_ip_packet_is_reported_as_unreachable() {
     sim.cut(0, 1);
     let now = sim.now;
     sim.with(0, |mesh| mesh.handle_timeout(now));
-    for protocol in [PayloadType::Gossip, PayloadType::Ipv6] {
+    for protocol in [PayloadType::Gossip, PayloadType::Ip] {
         assert_eq!(sim.with(0, |mesh| mesh.carry(now, id, protocol, b"packet")), Ok(()));
     }
     sim.run(seconds(2));

@@ -1,7 +1,7 @@
 //! Members as they are shown and selected.
 
 use std::fmt;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +59,9 @@ pub struct Member {
     pub id: NodeId,
     pub name: Name,
     pub address: Ipv6Addr,
+    /// None if the range is used up.
+    #[serde(default)]
+    pub ipv4: Option<Ipv4Addr>,
     pub status: Status,
     #[serde(rename = "type")]
     pub server_type: String,

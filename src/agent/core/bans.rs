@@ -25,6 +25,9 @@ impl Core {
             for endpoint in known.into_iter().flatten().flatten().chain(linked) {
                 addresses.insert(endpoint.ip().to_canonical(), admission.name.clone());
             }
+            if let Some(ipv4) = self.document_members().ipv4.members.get(node) {
+                addresses.insert((*ipv4).into(), admission.name.clone());
+            }
             let status = if *node == me { Some(Status::Alive) } else { self.status_of(*node) };
             members.push((*node, admission.name.clone(), status.unwrap_or(Status::Booting)));
         }

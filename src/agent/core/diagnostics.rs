@@ -76,7 +76,7 @@ impl Core {
             let at = if self.parts.is_external {
                 endpoints.iter().map(|endpoint| endpoint.ip().to_canonical()).collect()
             } else {
-                vec![node.address().into()]
+                self.mesh_addresses(*node)
             };
             zone.add(&admission.name, node.address(), at);
         }

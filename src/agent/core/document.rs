@@ -16,7 +16,7 @@ use raptor_model::{
 };
 use raptor_planner::services::volumes::data_by_member;
 use raptor_store::document::{
-    BACKUPS, Batch, Document, LostUpdate, MemberRecord, TicketRecord, agreed,
+    BACKUPS, Batch, Document, Ipv4Addresses, LostUpdate, MemberRecord, TicketRecord, agreed,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Value, json};
@@ -47,6 +47,7 @@ pub(super) struct DocumentMembers {
     /// The members; their names are unique.
     pub(super) members: BTreeMap<NodeId, MemberRecord>,
     pub(super) evicted: BTreeMap<NodeId, MemberRecord>,
+    pub(super) ipv4: Ipv4Addresses,
     /// The tickets by id, including expired ones.
     pub(super) tickets: BTreeMap<String, TicketRecord>,
     pub(super) secrets: Arc<SecretRecords>,
@@ -55,14 +56,16 @@ pub(super) struct DocumentMembers {
 }
 
 impl DocumentMembers {
-    fn read(document: &Document) -> Self {
+    pub(super) fn read(document: &Document) -> Self {
         let admissions = document.admissions();
+        let ipv4 = Ipv4Addresses::new(document.ipv4_range(), &admissions);
         let (evicted, mut members): (BTreeMap<_, _>, BTreeMap<_, _>) =
             admissions.into_iter().partition(|(_, admission)| admission.evicted);
         member_overview::make_names_unique(&mut members);
         Self {
             members,
             evicted,
+            ipv4,
             tickets: document.tickets(),
             secrets: Arc::new(document.secrets()),
             recovery: document.recovery_keys(),

@@ -131,6 +131,8 @@ impl Core {
         let again = std::mem::take(&mut self.endpoint_tracker.is_rescan_due);
         self.endpoint_tracker.scan_at = again.then(|| now + RESCAN_DELAY);
         self.scan_addresses();
+        self.parts.interface.scan();
+        self.refresh_interface();
         self.parts.moved.notify_one();
         self.parts.mesh.greet(now);
     }
@@ -293,7 +295,7 @@ impl Core {
     pub(super) fn write_peer_cache(&mut self) {
         let peers = self.parts.remembered.iter();
         let peers = peers.map(|(id, at)| BootstrapPeer { id: *id, endpoints: at.clone() });
-        if !self.parts.storage.remember(|| peers.collect()) {
+        if !self.parts.storage.remember(|| (peers.collect(), self.protected_ipv4.clone())) {
             self.schedule_peer_cache();
         }
     }

@@ -191,7 +191,12 @@ impl Core {
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         let problems = self.problem_facts().map(|problems| (PROBLEMS.to_owned(), problems));
-        drives.chain(restarts).chain(problems).chain([instance]).collect()
+        drives
+            .chain(restarts)
+            .chain(problems)
+            .chain(self.family_facts())
+            .chain([instance])
+            .collect()
     }
 
     /// Passes the wall clock to the mesh, because it may have been changed.

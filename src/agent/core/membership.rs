@@ -94,7 +94,6 @@ impl Core {
         self.publish_facts();
         self.update_peer_cache();
         self.parts.gossip.set_members(now, &roles.keys().copied().collect());
-        self.publish_names();
         let peers = peers.into_iter().map(|(id, announced)| self.peer(id, &announced)).collect();
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
@@ -102,6 +101,8 @@ impl Core {
         self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
         self.refresh_interface();
+        self.publish_names();
+        self.correct_ipv4_addresses();
         self.refresh_secrets();
         self.publish_records();
         self.drain_outputs();
@@ -248,13 +249,11 @@ impl Core {
                     endpoints: admission.endpoints.clone(),
                     added_at: admission.added_at,
                 };
-                member_overview::member(
-                    *node,
-                    &self.parts.genesis.name,
-                    &admitted,
-                    &observed,
-                    &names,
-                )
+                let cluster = &self.parts.genesis.name;
+                Member {
+                    ipv4: self.document_members().ipv4.members.get(node).copied(),
+                    ..member_overview::member(*node, cluster, &admitted, &observed, &names)
+                }
             })
             .collect();
         members.sort_by(|left, right| left.name.cmp(&right.name));
@@ -304,6 +303,9 @@ impl Core {
                 "added_by": self.me(),
                 "endpoints": request.endpoints,
             });
+            if let Some(address) = self.document_members().ipv4.free_address(request.node) {
+                admission["ipv4"] = json!(address);
+            }
             if let Some(request_id) = request.request_id {
                 admission["request_id"] = json!(request_id);
             }

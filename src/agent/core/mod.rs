@@ -8,6 +8,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod document;
 pub(crate) mod endpoints;
 pub(crate) mod fleet;
+mod ipv4;
 mod journal;
 pub mod membership;
 mod packet_dispatch;
@@ -41,7 +42,7 @@ use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
-use crate::state::Storage;
+use crate::state::{ProtectedIpv4, Storage};
 
 /// How often the document is compared with a random member's, in case a pushed update was lost.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -114,6 +115,8 @@ pub struct Core {
     export_at: Option<Moment>,
     /// When the endpoints of the others must be saved.
     remember_at: Option<Moment>,
+    /// What is saved with them.
+    protected_ipv4: ProtectedIpv4,
     rng_state: u64,
     stopping: Option<StopReason>,
     leaving: Option<LeaveState>,
@@ -197,6 +200,7 @@ impl Core {
             sync_at: now + SYNC_INTERVAL,
             export_at: Some(now),
             remember_at: None,
+            protected_ipv4: ProtectedIpv4::default(),
             rng_state: parts.seed,
             stopping: None,
             // An agent that stops normally removes its socket.
@@ -240,6 +244,11 @@ impl Core {
     /// The sources of packets that the event loop waits for.
     pub fn waits(&mut self) -> (&MeshSocket, &mut PacketChannelDriver, &mut Interface) {
         (&self.parts.socket, &mut self.parts.packet_channel, &mut self.parts.interface)
+    }
+
+    /// Changes when other ports are published.
+    pub fn published_ports(&self) -> watch::Receiver<BTreeSet<(u8, u16)>> {
+        self.parts.controller.apps.published_ports.subscribe()
     }
 
     /// Sends goodbyes and stops, without passing on anything else.
@@ -307,6 +316,7 @@ impl Core {
             self.retry_storage();
             self.maintain_journal();
             self.redate();
+            self.parts.interface.scan();
             self.refresh_interface();
             self.parts.interface.check();
             self.publish_problems();
@@ -320,7 +330,7 @@ impl Core {
     }
 
     /// Schedules a rebuild of the list of members. Many changes cause one rebuild.
-    fn refresh_soon(&mut self) {
+    pub fn refresh_soon(&mut self) {
         self.refresh_by(self.now() + self.refresh_delay);
     }
 

@@ -9,6 +9,7 @@ use raptor_mesh::{
 };
 use raptor_model::NodeId;
 
+use crate::core::document::DocumentMembers;
 use crate::core::{Core, CoreEvent};
 use crate::net::SyncResult;
 
@@ -69,10 +70,20 @@ impl Core {
         }
         let me = self.me().address();
         let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
+        let document =
+            self.document_members.get_or_init(|| DocumentMembers::read(&self.parts.document));
         // Programs may still have connections to evicted members.
-        let former: Vec<_> = self.document_members().evicted.keys().map(NodeId::address).collect();
-        self.parts.interface.set_members(members);
-        self.parts.interface.protect(former);
+        let former = document.evicted.keys().map(NodeId::address);
+        let ports = self.parts.controller.apps.published_ports.borrow().clone();
+        let before = (self.parts.interface.addresses(), self.family_facts());
+        let protected = self.parts.interface.set_members(members, former, &document.ipv4, ports);
+        if before != (self.parts.interface.addresses(), self.family_facts()) {
+            self.refresh_soon();
+        }
+        if protected != self.protected_ipv4 {
+            self.protected_ipv4 = protected;
+            self.write_peer_cache();
+        }
     }
 
     pub fn send_stream_packets(&mut self, destination: Ipv6Addr, packet: Bytes) {

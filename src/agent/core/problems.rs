@@ -8,6 +8,7 @@ use raptor_model::{Facts, Name, Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::core::ipv4::CHANGE_RANGE;
 use crate::core::{Core, not_synced};
 use crate::{bans, certificates};
 
@@ -37,6 +38,8 @@ pub enum Subsystem {
     FullDockerDisk,
     LowDisk,
     Interface,
+    /// One of the machine's networks overlaps the members' IPv4 range.
+    Ipv4,
     Names,
     Https,
     Fleet,
@@ -71,6 +74,11 @@ impl Subsystem {
             }
             Self::LowDisk => disk(format!("the disk of {names} is nearly full ({text})")).warning(),
             Self::Interface | Self::Names => error(ProblemKind::Network),
+            Self::Ipv4 => {
+                let message =
+                    format!("on {names}: members are not reached over IPv4, because {text}");
+                Problem::new(ProblemKind::Network, message, CHANGE_RANGE).warning()
+            }
             Self::Https => error(ProblemKind::Certificate),
             Self::Fleet => error(ProblemKind::Fleet),
             Self::Takeover => error(ProblemKind::Deploy),
@@ -112,6 +120,7 @@ impl Core {
         own.extend(
             self.parts.interface.problems().into_iter().map(|it| (Subsystem::Interface, it)),
         );
+        own.extend(self.parts.interface.overlap().map(|it| (Subsystem::Ipv4, it.to_owned())));
         own.extend(self.parts.names.report().problem.map(|it| (Subsystem::Names, it)));
         let https = self.parts.controller.certificates.problems.borrow().clone();
         own.extend(https.into_iter().map(|it| (Subsystem::Https, it)));
@@ -183,6 +192,7 @@ impl Core {
             let remedy = "forward the agent's UDP port in the router";
             own.push(Problem::new(Network, why, remedy).warning());
         }
+        own.extend(self.ipv4_problem());
         own.extend(controller.faults.borrow().iter().cloned());
         own.extend(certificates::problems(controller));
         let machines = &self.fleet_records().machines;

@@ -4,8 +4,7 @@
 //! boot and removed when raptor is uninstalled.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv6Addr;
-use std::ops::Bound;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use raptor_api::error::chain;
@@ -14,12 +13,16 @@ use raptor_machines::initialise;
 use raptor_mesh::tun::packet::unreachable;
 use raptor_mesh::tun::{address_protection, dns_redirect};
 use raptor_mesh::{
-    AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, MTU_MIN, MeshSocket,
-    PacketEncryptor, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
+    AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
+    MeshSocket, PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
+    interfaces,
 };
+use raptor_model::Ipv4Range;
+use raptor_store::document::Ipv4Addresses;
 use raptor_sys::clock::Clock;
 use raptor_sys::os::has_cap_net_admin;
 
+use crate::state::ProtectedIpv4;
 use crate::{AgentFailure, state};
 
 /// When the interface is created.
@@ -47,6 +50,7 @@ pub struct Interface {
     parts: Result<RunningDevice, String>,
     is_wanted: bool,
     problem: Option<String>,
+    overlap: Option<String>,
     /// The problems that the last [`Interface::check`] found.
     faults: Vec<String>,
 }
@@ -57,12 +61,15 @@ struct RunningDevice {
     pump: TunWorker,
     device: Device,
     protection: AddressProtection,
-    /// Tests the machine's firewall, if enabled.
-    inbound: Option<FirewallCheck>,
+    /// Tests the machine's firewall for IPv6 and for IPv4, if enabled.
+    inbound: Option<[FirewallCheck; 2]>,
     /// The members' addresses, with the longest packet to each.
-    members: BTreeMap<Ipv6Addr, usize>,
-    /// The member whose route was checked last.
-    last_checked: Option<Ipv6Addr>,
+    members: BTreeMap<IpAddr, usize>,
+    /// How often routes were checked. Each time it is another member's turn.
+    checks: usize,
+    /// What the last [`Interface::scan`] found.
+    networks: Vec<Ipv4Range>,
+    bridges: BTreeSet<String>,
 }
 
 /// Number of packets of `mtu` bytes that fit into one send after encryption.
@@ -98,30 +105,71 @@ impl Interface {
             Ok(_) => tracing::info!(interface = settings.name, "the network interface is up"),
             Err(why) => tracing::info!(why, "no network interface"),
         }
-        Self { parts, is_wanted, problem: None, faults: Vec::new() }
+        let mut interface =
+            Self { parts, is_wanted, problem: None, overlap: None, faults: Vec::new() };
+        interface.scan();
+        interface
+    }
+
+    /// Reads the machine's other networks, for the next [`Self::set_members`].
+    pub fn scan(&mut self) {
+        let Ok(parts) = &mut self.parts else { return };
+        match parts.device.other_networks() {
+            Ok(networks) => parts.networks = networks,
+            Err(error) => tracing::warn!(%error, "cannot read the machine's routes"),
+        }
+        parts.bridges = interfaces::docker_bridges();
     }
 
     /// Routes exactly the addresses of `members` into the interface and sets its MTU to the largest of their
-    /// paths.
-    pub fn set_members(&mut self, members: impl IntoIterator<Item = Ipv6Addr>) {
-        let Ok(parts) = &mut self.parts else { return };
-        let members: BTreeMap<Ipv6Addr, usize> =
-            members.into_iter().map(|member| (member, parts.plane.payload_max(member))).collect();
-        let mtu = members.values().copied().max().unwrap_or(SEND_LENGTH_MAX).max(MTU_MIN);
-        let kept = parts.protection.keep(members.keys().copied());
-        let resized = kept.and_then(|()| parts.device.resize(mtu, segments(mtu)));
-        let set = resized.and_then(|()| parts.device.set_members(&members));
+    /// paths. Also prevents unencrypted traffic to `former` members, and lets containers reach `ports`.
+    /// Returns what must be protected at the next boot.
+    pub fn set_members(
+        &mut self,
+        members: impl Iterator<Item = Ipv6Addr>,
+        former: impl Iterator<Item = Ipv6Addr>,
+        ipv4: &Ipv4Addresses,
+        ports: BTreeSet<(u8, u16)>,
+    ) -> ProtectedIpv4 {
+        let Ok(parts) = &mut self.parts else { return ProtectedIpv4::default() };
+        let (range, me) = (ipv4.range, parts.plane.own());
+        let mut table: BTreeMap<Ipv4Addr, Ipv6Addr> =
+            ipv4.members.iter().map(|(node, address)| (*address, node.address())).collect();
+        // A single address that no member has does no harm. It may be another cluster's.
+        let overlap = parts.networks.iter().find(|other| {
+            other.overlaps(range) && (other.prefix < 32 || table.contains_key(&other.network))
+        });
+        self.overlap =
+            overlap.map(|other| format!("the network {other} overlaps their range {range}"));
+        let is_foreign = |address: &Ipv4Addr| parts.networks.iter().any(|it| it.contains(*address));
+        let (foreign, addresses): (BTreeSet<_>, _) =
+            ipv4.owners.keys().copied().partition(is_foreign);
+        if overlap.is_some() {
+            table.clear();
+        }
+        let own = table.iter().find(|(_, member)| **member == me).map(|(address, _)| *address);
+        let others = table.iter().filter(|(_, member)| **member != me);
+        let members = members.map(|member| (IpAddr::V6(member), member));
+        let members = members.chain(others.map(|(address, member)| ((*address).into(), *member)));
+        parts.members = members.map(|(at, member)| (at, parts.plane.payload_max(member))).collect();
+        parts.pump.set_ipv4(Ipv4Members(table));
+        let bridges = if ports.is_empty() { BTreeSet::new() } else { parts.bridges.clone() };
+        let foreign = foreign.into_iter().map(IpAddr::V4).collect();
+        let settings = ProtectionSettings { range, own, foreign, bridges, ports };
+        let protected = former.map(IpAddr::V6).chain(addresses.iter().copied().map(IpAddr::V4));
+        let set = parts.apply(protected.collect(), settings);
         self.problem = set.err().map(|error| format!("the network interface: {error}"));
-        parts.members = members;
+        ProtectedIpv4 { range, own, addresses }
     }
 
-    /// Also prevents unencrypted traffic to `others`.
-    pub fn protect(&mut self, others: impl IntoIterator<Item = Ipv6Addr>) {
-        if let Ok(parts) = &mut self.parts
-            && let Err(error) = parts.protection.keep(others.into_iter())
-        {
-            self.problem = Some(format!("the network interface: {error}"));
-        }
+    /// This machine's mesh addresses that are up on the interface, IPv6 first. None without an interface.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.parts.as_ref().map(|parts| parts.device.addresses()).unwrap_or_default()
+    }
+
+    /// Why it has no IPv4 address and no routes, if that is because of another network.
+    pub fn overlap(&self) -> Option<&str> {
+        self.overlap.as_deref()
     }
 
     /// Checks and repairs the routes and rules that other programs may have changed, and tests the firewall.
@@ -162,7 +210,11 @@ impl Interface {
     /// One line for `raptor status`: the interface, or why there is none.
     pub fn summary(&self) -> String {
         match &self.parts {
-            Ok(RunningDevice { device, .. }) => format!("{}, MTU {}", device.name(), device.mtu()),
+            Ok(RunningDevice { device, .. }) => {
+                let has_ipv6 = device.addresses().iter().any(IpAddr::is_ipv6);
+                let note = if has_ipv6 { "" } else { ", without IPv6 (switched off)" };
+                format!("{}, MTU {}{note}", device.name(), device.mtu())
+            }
             Err(why) => format!("off: {why}"),
         }
     }
@@ -179,6 +231,24 @@ impl Interface {
 }
 
 impl RunningDevice {
+    fn apply(
+        &mut self,
+        mut protected: Vec<IpAddr>,
+        settings: ProtectionSettings,
+    ) -> std::io::Result<()> {
+        let own = settings.own;
+        if own.is_none() {
+            // Open connections can send nothing without their address, so it goes before their protection.
+            self.device.set_ipv4(None)?;
+        }
+        protected.extend(self.members.keys());
+        self.protection.keep(protected.into_iter(), settings)?;
+        let mtu = self.members.values().copied().max().unwrap_or(SEND_LENGTH_MAX).max(MTU_MIN);
+        self.device.resize(mtu, segments(mtu))?;
+        let addressed = self.device.set_ipv4(own);
+        self.device.set_members(&self.members).and(addressed)
+    }
+
     fn check(&mut self) -> Vec<String> {
         let mut faults = Vec::new();
         if let Err(error) = self.protection.renew() {
@@ -187,27 +257,32 @@ impl RunningDevice {
             ));
         }
         faults.extend(self.protection.problem().map(str::to_owned));
-        let start = self.last_checked.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self.members.range((start, Bound::Unbounded)).chain(&self.members).next();
-        let Some((&member, _)) = next else { return faults };
-        self.last_checked = Some(member);
-        if !self.leads_to(member) {
-            faults.push(format!(
-                "traffic to members does not go through {}, because a routing rule of another network \
-                 comes first (see `ip -6 rule`); run `ip -6 rule add pref 1 to fc00::/8 lookup main \
-                 suppress_prefixlength 127`",
-                self.device.name()
-            ));
+        self.checks = self.checks.wrapping_add(1);
+        for own in self.device.addresses() {
+            let alike: Vec<_> =
+                self.members.keys().filter(|it| it.is_ipv4() == own.is_ipv4()).collect();
+            let Some(&&member) = alike.get(self.checks % alike.len().max(1)) else { continue };
+            // The repair may find that IPv6 was switched off.
+            if !self.leads_to(member) && self.device.addresses().contains(&own) {
+                let (ip, length) = if own.is_ipv4() { ("ip", 31) } else { ("ip -6", 127) };
+                faults.push(format!(
+                    "traffic to members does not go through {}, because a routing rule of another network \
+                     comes first (see `{ip} rule`); run `{ip} rule add pref 1 lookup main \
+                     suppress_prefixlength {length}`",
+                    self.device.name()
+                ));
+            }
+            let inbound = self.inbound.as_mut().map(|both| &mut both[usize::from(own.is_ipv4())]);
+            if inbound.is_some_and(|inbound| inbound.probe(&self.device.file(), own, member)) {
+                faults.push(shut(self.device.name()));
+            }
         }
-        let file = self.device.file();
-        if self.inbound.as_mut().is_some_and(|inbound| inbound.probe(&file, member)) {
-            faults.push(shut(self.device.name()));
-        }
+        faults.dedup();
         faults
     }
 
     /// True if packets to `member` go into the interface. Repairs the routes if not.
-    fn leads_to(&mut self, member: Ipv6Addr) -> bool {
+    fn leads_to(&mut self, member: IpAddr) -> bool {
         let index = self.device.index();
         self.protection.leads(member, index)
             || self.device.renew_routes(&self.members).is_ok()
@@ -241,14 +316,24 @@ fn make(
     let mtu = SEND_LENGTH_MAX.max(MTU_MIN);
     let device = Device::create(name, own, mtu, segments(mtu)).map_err(|error| chain(&error))?;
     let protection = AddressProtection::new(own, name).map_err(|error| error.to_string())?;
-    let inbound = settings.checks_firewall.then(|| FirewallCheck::new(own));
+    let inbound = settings.checks_firewall.then(<[FirewallCheck; 2]>::default);
     let failed = |error: std::io::Error| format!("cannot start its threads: {error}");
     let data = socket.leave_receiving().map_err(failed)?;
     let clock = Arc::new(move || clock.now());
     let pump =
         TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock).map_err(failed)?;
-    let (members, last_checked) = (BTreeMap::new(), None);
-    Ok(RunningDevice { plane, pump, device, protection, inbound, members, last_checked })
+    let (members, networks, bridges) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
+    Ok(RunningDevice {
+        plane,
+        pump,
+        device,
+        protection,
+        inbound,
+        members,
+        checks: 0,
+        networks,
+        bridges,
+    })
 }
 
 /// The kernel's lists of open sockets, as in `proc_pid_net(5)`.
@@ -273,7 +358,9 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
     let members = members(home, file.peers.iter().map(|peer| peer.id.address()));
     let mut protection =
         AddressProtection::new(own, &settings.name).map_err(AgentFailure::System)?;
-    protection.keep(members.iter().copied()).map_err(AgentFailure::System)?;
+    let ProtectedIpv4 { range, own, .. } = state::load_ipv4(home);
+    let settings = ProtectionSettings { range, own, ..ProtectionSettings::default() };
+    protection.keep(members.iter().copied(), settings).map_err(AgentFailure::System)?;
     Ok(members.len())
 }
 
@@ -291,7 +378,8 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     if !is_held {
         return Ok(0);
     }
-    let addresses = protected.into_iter().chain([own]).collect();
+    // Connections over IPv4 do not count: they can send nothing without the interface's address.
+    let addresses = protected.into_iter().chain([own.into()]).collect();
     let sockets = SOCKETS.map(|path| std::fs::read_to_string(path).unwrap_or_default());
     let open = sockets.iter().map(|sockets| connections(sockets, &addresses)).sum();
     if open == 0 {
@@ -300,12 +388,15 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     Ok(open)
 }
 
-fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<Ipv6Addr> {
-    state::load_peers(home).iter().map(|peer| peer.id.address()).chain(introducers).collect()
+fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<IpAddr> {
+    let ipv6 = state::load_peers(home).into_iter().map(|peer| peer.id.address()).chain(introducers);
+    ipv6.map(IpAddr::V6)
+        .chain(state::load_ipv4(home).addresses.into_iter().map(IpAddr::V4))
+        .collect()
 }
 
 /// Number of active sockets with one of the `addresses`.
-fn connections(sockets: &str, addresses: &BTreeSet<Ipv6Addr>) -> usize {
+fn connections(sockets: &str, addresses: &BTreeSet<IpAddr>) -> usize {
     let speaks = |line: &&str| {
         let mut words = line.split_whitespace().skip(1);
         let ends = [words.next(), words.next()].map(|end| end.and_then(address));
@@ -316,7 +407,7 @@ fn connections(sockets: &str, addresses: &BTreeSet<Ipv6Addr>) -> usize {
 }
 
 /// Parses an address as the kernel prints it: four words in the machine's byte order, and the port.
-fn address(text: &str) -> Option<Ipv6Addr> {
+fn address(text: &str) -> Option<IpAddr> {
     let (digits, _) = text.split_once(':')?;
     let number = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
     let mut octets = [0; 16];

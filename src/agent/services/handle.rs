@@ -57,6 +57,8 @@ pub struct AppsHandle {
     pub changed: Arc<Notify>,
     /// Set by the event loop.
     pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
+    /// The protocol numbers and ports that containers may reach on members.
+    pub published_ports: Arc<watch::Sender<BTreeSet<(u8, u16)>>>,
     pub reports: Arc<watch::Sender<AppReports>>,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,

@@ -21,6 +21,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
+use crate::core::send_if_changed;
 use crate::services::app::{KnownApp, KnownApps};
 use crate::services::data_guard::DataGuard;
 use crate::services::gateway::GatewayLink;
@@ -28,7 +29,7 @@ use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
-use crate::services::publish::{Publisher, listeners, merge_listeners};
+use crate::services::publish::{Publisher, listeners, merge_listeners, open_ports};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
@@ -475,6 +476,9 @@ impl TaskManager {
     /// Lets the tasks go on that depend on the gateway's table.
     fn note_table(&mut self, table: u64) {
         let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        if published.reports.is_some() {
+            send_if_changed(&self.apps.published_ports, &open_ports(published.outcomes()));
+        }
         for (id, task) in &mut self.tasks {
             let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
             task.ready_table = is_ready.then(|| task.ready_table.unwrap_or(table));

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
+use raptor_mesh::tun::packet::{TCP, UDP};
 use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
     ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
@@ -306,6 +307,19 @@ fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener 
         is_internal: true,
         network: None,
     }
+}
+
+/// The protocol numbers and ports that the gateway has on all addresses. A port that it chose is left out: on
+/// another member it may be anybody's.
+pub(super) fn open_ports<'a>(
+    outcomes: impl Iterator<Item = (&'a Listener, &'a ListenerReport)>,
+) -> BTreeSet<(u8, u16)> {
+    let open = outcomes.filter(|(it, _)| it.network.is_none() && it.port.is_some());
+    open.filter_map(|(listener, report)| {
+        let address = report.address.filter(|address| address.ip().is_unspecified())?;
+        Some((if listener.protocol == Protocol::Udp { UDP } else { TCP }, address.port()))
+    })
+    .collect()
 }
 
 fn usual_port(http: &HttpRoute) -> u16 {

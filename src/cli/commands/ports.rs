@@ -1,6 +1,6 @@
 //! `raptor net forward` and `proxy`: local ports that lead to members.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -214,7 +214,19 @@ impl Proxy {
             Ok(Err(error)) => return print_message(&error.to_string()),
             Err(_) => return print_message("a client sent no request in time"),
         };
-        let refused = match destination(&host, &self.cluster) {
+        let target = destination(&host, &self.cluster);
+        // Only the cluster knows whether an IPv4 address is a member's. If so, it must not go out directly.
+        if target == ProxyDestination::Outside && shown(&host).parse::<Ipv4Addr>().is_ok() {
+            match self.client.connect(&shown(&host), port).await {
+                Ok(far) => return connect_both(socket, far).await,
+                Err(ClientError::Refused(AgentError::NotFound(_))) => {}
+                Err(error) => {
+                    print_message(&error.to_string());
+                    return drop(tunnel::socks_reply(&mut socket, reply_to(&error)).await);
+                }
+            }
+        }
+        let refused = match target {
             ProxyDestination::Member(node) => match self.client.connect(&node, port).await {
                 Ok(far) => return connect_both(socket, far).await,
                 Err(error) => {

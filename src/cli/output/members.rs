@@ -111,6 +111,7 @@ mod tests {
             joined_at: Timestamp::from_millis(1_000),
             labels: BTreeMap::default(),
             restarting_for_ms: None,
+            ipv4: None,
         }
     }
 

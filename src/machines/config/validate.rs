@@ -1,7 +1,9 @@
 //! Checks what types alone cannot express: that names exist, that numbers make sense, and that rules do not
 //! contradict each other or the fleet's limits.
 
-use raptor_model::{FieldChange, FieldPath, LinkMode, Name, ScalingRule, UNSELECTABLE_WORDS};
+use raptor_model::{
+    FieldChange, FieldPath, Ipv4Range, LinkMode, Name, ScalingRule, UNSELECTABLE_WORDS,
+};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::de::DeserializeOwned;
@@ -215,6 +217,9 @@ impl Validator {
         let least = mesh.ping_interval_ms.saturating_add(1);
         self.range(["mesh", "link_timeout_ms"], mesh.link_timeout_ms, least, DAY_MS);
         self.range(["mesh", "mtu"], mesh.mtu.into(), 576, 9_000);
+        if let Err(what) = mesh.ipv4_range.parse::<Ipv4Range>() {
+            self.refuse(&["mesh", "ipv4_range"], what);
+        }
         let interface = &mesh.interface.name;
         let is_name = (1..=15).contains(&interface.len())
             && interface.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))

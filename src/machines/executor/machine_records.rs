@@ -243,6 +243,7 @@ mod tests {
             joined_at: Timestamp::from_millis(0),
             labels: std::collections::BTreeMap::new(),
             restarting_for_ms: None,
+            ipv4: None,
         };
         // The second of two hosts that are both called "web".
         for own in ["web-2", "web"] {

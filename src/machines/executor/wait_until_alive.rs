@@ -273,6 +273,7 @@ mod tests {
                 joined_at: raptor_model::Timestamp::from_millis(0),
                 labels: [].into(),
                 restarting_for_ms: None,
+                ipv4: None,
             }
         }
     }

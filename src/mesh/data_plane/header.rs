@@ -39,10 +39,11 @@ pub enum PayloadType {
     Gossip = 1,
     /// QUIC packets of streams.
     Stream = 2,
-    Ipv6 = 3,
-    /// An IPv6 packet whose TCP or UDP checksum the receiver completes. The field contains the sum of the
+    /// An IPv4 or IPv6 packet.
+    Ip = 3,
+    /// An IP packet whose TCP or UDP checksum the receiver completes. The field contains the sum of the
     /// pseudo-header.
-    Ipv6Partial = 4,
+    IpPartial = 4,
 }
 
 impl PayloadType {
@@ -51,14 +52,14 @@ impl PayloadType {
             0 => Some(Self::Nothing),
             1 => Some(Self::Gossip),
             2 => Some(Self::Stream),
-            3 => Some(Self::Ipv6),
-            4 => Some(Self::Ipv6Partial),
+            3 => Some(Self::Ip),
+            4 => Some(Self::IpPartial),
             _ => None,
         }
     }
 
     pub(crate) fn is_of_programs(self) -> bool {
-        matches!(self, Self::Ipv6 | Self::Ipv6Partial)
+        matches!(self, Self::Ip | Self::IpPartial)
     }
 }
 

@@ -7,20 +7,18 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
+use raptor_model::Ipv4Range;
 use rustix::io::Errno;
 
 use crate::tun::device::DeviceFile;
-use crate::tun::netfilter;
-use crate::tun::netlink::{self, Netlink, RULE_PREFERENCE};
-use crate::tun::packet::{
-    IPV6_HEADER, UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, complete_checksum, partial_checksum,
-    pseudo_header_sum, put_u16,
-};
+use crate::tun::netfilter::{self, Table};
+use crate::tun::netlink::{self, INET, INET6, MESH, Netlink, Network, RULE_PREFERENCE};
+use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build};
 
 const RENEW_BATCH: usize = 64;
-/// Most members in the packet filter. Beyond that only the routes protect.
+/// Most addresses of a family in the packet filter. Beyond that only the routes protect.
 const FILTERED_MAX: usize = 5_000;
 
 /// Renewals between two attempts if the kernel has no packet filter.
@@ -28,15 +26,29 @@ const RETRY_RENEWALS: u32 = 6;
 /// More than [`AddressProtection::lead`] creates.
 const RULES_MAX: usize = 16;
 
+/// What the protection depends on, beside the members.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ProtectionSettings {
+    pub range: Ipv4Range,
+    /// This machine's IPv4 address in the mesh.
+    pub own: Option<Ipv4Addr>,
+    /// Addresses of members that one of this machine's networks has too. They are left to that network.
+    pub foreign: BTreeSet<IpAddr>,
+    /// The interfaces of containers, and the ports of members that they may reach, with their protocol.
+    pub bridges: BTreeSet<String>,
+    pub ports: BTreeSet<(u8, u16)>,
+}
+
 #[derive(Debug)]
 pub struct AddressProtection {
     own: Ipv6Addr,
+    settings: ProtectionSettings,
     interface: String,
     routes: Netlink,
     /// All members since the start. Connections to an evicted member may still be open.
-    members: BTreeSet<Ipv6Addr>,
+    members: BTreeSet<IpAddr>,
     /// The first address to check in the next renewal.
-    next: Ipv6Addr,
+    next: IpAddr,
     is_set: bool,
     renewals: u32,
     problem: Option<String>,
@@ -51,7 +63,8 @@ impl AddressProtection {
             interface,
             routes,
             members,
-            next: own,
+            settings: ProtectionSettings::default(),
+            next: own.into(),
             is_set: false,
             renewals: 0,
             problem: None,
@@ -59,8 +72,25 @@ impl AddressProtection {
     }
 
     /// Also protects `members`. Call this before a route leads to them.
-    pub fn keep(&mut self, members: impl Iterator<Item = Ipv6Addr>) -> io::Result<()> {
-        let new: Vec<_> = members.filter(|member| !self.members.contains(member)).collect();
+    pub fn keep(
+        &mut self,
+        members: impl Iterator<Item = IpAddr>,
+        settings: ProtectionSettings,
+    ) -> io::Result<()> {
+        if settings != self.settings {
+            let foreign = settings.foreign.iter().copied();
+            let lifted: Vec<_> = foreign.map(netlink::remove_unreachable).collect();
+            self.routes.ask_each(&lifted, Errno::SRCH)?;
+            self.members.retain(|member| !settings.foreign.contains(member));
+            if settings.range != self.settings.range && self.is_set {
+                let [_, old] = self.networks();
+                remove_rules(&mut self.routes, old);
+            }
+            (self.settings, self.is_set) = (settings, false);
+        }
+        let is_new =
+            |it: &IpAddr| !self.members.contains(it) && !self.settings.foreign.contains(it);
+        let new: Vec<_> = members.filter(is_new).collect();
         if new.is_empty() && self.is_set {
             return Ok(());
         }
@@ -83,7 +113,9 @@ impl AddressProtection {
         self.renewals = self.renewals.wrapping_add(1);
         // Each attempt can make the kernel search for a module.
         let is_due = self.problem.is_none() || self.renewals.is_multiple_of(RETRY_RENEWALS);
-        if is_due && !netfilter::is_intact(self.own).unwrap_or(false) {
+        let is_intact =
+            |table: &Table| table.is_intact(&self.interface, &self.settings).unwrap_or(false);
+        if is_due && !Table::both(self.own).iter().all(is_intact) {
             self.set_filter();
         }
         Ok(())
@@ -91,9 +123,10 @@ impl AddressProtection {
 
     /// Moves this rule before newer rules of other networks. Returns whether packets to `member` then go to
     /// the interface `index`.
-    pub fn lead(&mut self, member: Ipv6Addr, index: u32) -> io::Result<bool> {
-        remove_rules(&mut self.routes);
-        self.routes.ask(netlink::add_rule(None))?;
+    pub fn lead(&mut self, member: IpAddr, index: u32) -> io::Result<bool> {
+        let network = self.networks()[usize::from(member.is_ipv4())];
+        remove_rules(&mut self.routes, network);
+        self.routes.ask(netlink::add_rule(network, None))?;
         Ok(self.leads(member, index))
     }
 
@@ -103,35 +136,46 @@ impl AddressProtection {
     }
 
     /// Whether packets to `member` go to the interface `index`.
-    pub fn leads(&mut self, member: Ipv6Addr, index: u32) -> bool {
+    pub fn leads(&mut self, member: IpAddr, index: u32) -> bool {
         let answers = self.routes.exchange(&[netlink::get_route(member)]).unwrap_or_default();
         answers.iter().find_map(netlink::interface_of) == Some(index)
     }
 
-    fn set_unreachable(&mut self, members: &[Ipv6Addr]) -> io::Result<()> {
+    /// The members' networks of IPv6 and of IPv4.
+    fn networks(&self) -> [Network; 2] {
+        [MESH, (self.settings.range.network.into(), self.settings.range.prefix)]
+    }
+
+    fn set_unreachable(&mut self, members: &[IpAddr]) -> io::Result<()> {
         let messages: Vec<_> = members.iter().copied().map(netlink::add_unreachable).collect();
-        self.routes.ask_each(&messages, Errno::EXIST)
+        unless_unsupported(self.routes.ask_each(&messages, Errno::EXIST))
     }
 
     fn set_rule(&mut self) -> io::Result<()> {
-        let rule = netlink::add_rule(Some(RULE_PREFERENCE));
-        match self.routes.ask_each(&[rule], Errno::EXIST) {
-            // A kernel without routing rules has none of other networks either.
-            Err(error) if error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error()) => Ok(()),
-            outcome => outcome,
-        }
+        let rules = self.networks().map(|it| netlink::add_rule(it, Some(RULE_PREFERENCE)));
+        unless_unsupported(self.routes.ask_each(&rules, Errno::EXIST))
     }
 
     /// Adds `members` to the packet filter. Returns whether that worked.
-    fn add_to_filter(&self, members: &[Ipv6Addr]) -> bool {
-        let add = |mut filter: Netlink| filter.exchange(&netfilter::add(self.own, members));
-        self.members.len() > FILTERED_MAX || Netlink::open_filter().and_then(add).is_ok()
+    fn add_to_filter(&self, members: &[IpAddr]) -> bool {
+        Table::both(self.own).iter().all(|table| {
+            let new: Vec<_> = members.iter().copied().filter(|it| table.is_for(*it)).collect();
+            let is_full =
+                self.members.iter().filter(|it| table.is_for(**it)).count() > FILTERED_MAX;
+            let add = |mut filter: Netlink| filter.exchange(&table.add(&new));
+            new.is_empty() || is_full || Netlink::open_filter().and_then(add).is_ok()
+        })
     }
 
     fn set_filter(&mut self) {
-        let members: Vec<_> = self.members.iter().copied().take(FILTERED_MAX).collect();
-        let table = netfilter::replace(self.own, &self.interface, &members);
-        let set = Netlink::open_filter().and_then(|mut filter| filter.exchange(&table));
+        let set = Netlink::open_filter().and_then(|mut filter| {
+            let [ipv6, ipv4] = Table::both(self.own).map(|table| {
+                let members = self.members.iter().copied().filter(|it| table.is_for(*it));
+                let members: Vec<_> = members.take(FILTERED_MAX).collect();
+                filter.exchange(&table.replace(&self.interface, &self.settings, &members))
+            });
+            ipv6.and(ipv4)
+        });
         self.problem = set.err().map(|error| {
             format!(
                 "without a key others on this machine's networks reach its mesh address {}: the \
@@ -142,13 +186,23 @@ impl AddressProtection {
     }
 }
 
+/// A kernel without IPv6 or without routing rules has no such routes or rules of other networks either.
+fn unless_unsupported(outcome: io::Result<()>) -> io::Result<()> {
+    outcome.or_else(|error| match error.raw_os_error() {
+        Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT) => Ok(()),
+        _ => Err(error),
+    })
+}
+
 /// Removes the protection of the member at `own`, whose cluster had `members`. Everything that several
 /// members share is removed with the last one.
-pub fn release(own: Ipv6Addr, members: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
+pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut has_others = false;
     // A kernel without nftables has no table to remove.
     if let Ok(mut filter) = Netlink::open_filter() {
-        let _ = filter.exchange(&netfilter::remove(own));
+        for table in Table::both(own) {
+            let _ = filter.exchange(&table.remove());
+        }
         let tables = filter.exchange(&[netfilter::all_tables()]).unwrap_or_default();
         has_others = tables.iter().any(netfilter::is_ours);
     }
@@ -158,32 +212,34 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
     let gone: Vec<_> = gone.into_iter().map(netlink::remove_unreachable).collect();
     routes.ask_each(&gone, Errno::SRCH)?;
     if !has_others {
-        remove_rules(&mut routes);
+        remove_rules(&mut routes, MESH);
+        remove_rules(&mut routes, (Ipv4Addr::UNSPECIFIED.into(), 0));
     }
     Ok(())
 }
 
 /// Whether the packet filter protects the member at `own`.
 pub fn is_filtered(own: Ipv6Addr) -> bool {
-    let ask = |mut filter: Netlink| filter.ask(netfilter::get_table(own));
-    Netlink::open_filter().and_then(ask).is_ok()
+    let is_there = |table: &Table| Netlink::open_filter()?.ask(table.get());
+    Table::both(own).iter().any(|table| is_there(table).is_ok())
 }
 
 /// The kernel removes one matching rule at a time, and fails when there is none.
-fn remove_rules(routes: &mut Netlink) {
+fn remove_rules(routes: &mut Netlink, network: Network) {
     let mut left = RULES_MAX;
-    while left > 0 && routes.ask(netlink::remove_rule()).is_ok() {
+    while left > 0 && routes.ask(netlink::remove_rule(network)).is_ok() {
         left -= 1;
     }
 }
 
 /// The addresses that are unreachable without the interface.
-pub fn protected() -> io::Result<Vec<Ipv6Addr>> {
+pub fn protected() -> io::Result<Vec<IpAddr>> {
     unreachable(&mut Netlink::open()?)
 }
 
-fn unreachable(routes: &mut Netlink) -> io::Result<Vec<Ipv6Addr>> {
-    let answers = routes.exchange(&[netlink::all_routes()])?;
+fn unreachable(routes: &mut Netlink) -> io::Result<Vec<IpAddr>> {
+    let mut answers = routes.exchange(&[netlink::all_routes(INET6)])?;
+    answers.extend(routes.exchange(&[netlink::all_routes(INET)])?);
     Ok(answers.iter().filter_map(netlink::unreachable_by).collect())
 }
 
@@ -195,69 +251,56 @@ const LOST_MIN: u32 = 2;
 /// Checks whether this machine's firewall accepts packets from members. Gives the kernel a datagram that
 /// seems to come from a member, for a socket of this process. It passes the firewall like any other, and
 /// nothing is sent over the network.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FirewallCheck {
-    own: Ipv6Addr,
     /// The socket that should have received the last datagram.
     socket: Option<UdpSocket>,
     lost: u32,
 }
 
 impl FirewallCheck {
-    pub fn new(own: Ipv6Addr) -> Self {
-        Self { own, socket: None, lost: 0 }
-    }
-
     /// Checks whether the last datagram has arrived, and sends the next one with the address of `member`.
     /// Returns whether the firewall drops them.
-    pub fn probe(&mut self, device: &DeviceFile, member: Ipv6Addr) -> bool {
+    pub fn probe(&mut self, device: &DeviceFile, own: IpAddr, member: IpAddr) -> bool {
         if let Some(socket) = self.socket.take() {
             let has_arrived = socket.recv(&mut [0; PROBE_CONTENT.len()]).is_ok();
             self.lost = if has_arrived { 0 } else { self.lost.saturating_add(1) };
         }
         // Without a socket or a device there is no result, and the next call tries again.
-        self.socket = self.send(device, member).ok();
+        self.socket = Self::send(device, own, member).ok();
         self.lost >= LOST_MIN
     }
 
     /// Use another port each time, so that a firewall rule for a single port does not change the result.
-    fn send(&self, device: &DeviceFile, member: Ipv6Addr) -> io::Result<UdpSocket> {
-        let socket = UdpSocket::bind((self.own, 0))?;
+    fn send(device: &DeviceFile, own: IpAddr, member: IpAddr) -> io::Result<UdpSocket> {
+        let socket = UdpSocket::bind((own, 0))?;
         socket.set_nonblocking(true)?;
         let port = socket.local_addr()?.port();
         socket.connect((member, port))?;
-        device.write_packet(&datagram(member, self.own, port))?;
+        device.write_packet(&datagram(member, own, port).unwrap_or_default())?;
         Ok(socket)
     }
 }
 
 /// [`PROBE_CONTENT`] from `port` of `source` to the same port of `destination`.
-fn datagram(source: Ipv6Addr, destination: Ipv6Addr, port: u16) -> Vec<u8> {
-    const LENGTH: usize = UDP_HEADER + PROBE_CONTENT.len();
-    const HOP_LIMIT: u8 = 64;
-    let length = u16::try_from(LENGTH).unwrap_or_default().to_be_bytes();
-    let mut packet = vec![0x60, 0, 0, 0, length[0], length[1], UDP, HOP_LIMIT];
-    packet.extend_from_slice(&source.octets());
-    packet.extend_from_slice(&destination.octets());
-    for field in [port.to_be_bytes(), port.to_be_bytes(), length, [0; 2]] {
-        packet.extend_from_slice(&field);
-    }
-    packet.extend_from_slice(PROBE_CONTENT);
-    let sum = partial_checksum(pseudo_header_sum(&packet, UDP), LENGTH);
-    put_u16(&mut packet, IPV6_HEADER + UDP_CHECKSUM_OFFSET, sum);
-    complete_checksum(&mut packet, IPV6_HEADER, UDP_CHECKSUM_OFFSET);
-    packet
+fn datagram(source: IpAddr, destination: IpAddr, port: u16) -> Option<Vec<u8>> {
+    let length = u16::try_from(UDP_HEADER + PROBE_CONTENT.len()).ok()?;
+    let header = [port, port, length, 0].map(u16::to_be_bytes);
+    let message = [header.as_flattened(), PROBE_CONTENT].concat();
+    build(source, destination, UDP, &message, UDP_CHECKSUM_OFFSET)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tun::packet::{Transport, addresses, fold, sum, transport};
+    use crate::tun::packet::{
+        IPV6_HEADER, Transport, addresses, fold, pseudo_header_sum, sum, transport,
+    };
 
     #[test]
     fn firewall_probe_datagram_is_valid() {
         let (member, own) = ("fc00::1".parse().unwrap(), "fc00::2".parse().unwrap());
-        let packet = datagram(member, own, 40_001);
+        let packet = datagram(member, own, 40_001).unwrap();
         assert_eq!(addresses(&packet), Some((member, own)));
         assert_eq!(transport(&packet), Some((Transport::Udp, IPV6_HEADER + UDP_HEADER)));
         let length = u32::try_from(packet.len() - IPV6_HEADER).unwrap();

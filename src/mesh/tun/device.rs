@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
+use raptor_model::Ipv4Range;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -26,11 +27,6 @@ pub enum DeviceError {
     /// This system does not support TUN devices (a container without `/dev/net/tun`).
     #[error("this system has no {TUN_FILE}; run `modprobe tun`, or give the container this device")]
     Absent,
-    /// The kernel refuses IPv6 addresses, and the agent may not change that.
-    #[error(
-        "IPv6 is switched off; run `sysctl net.ipv6.conf.default.disable_ipv6=0` and restart the agent"
-    )]
-    NoIpv6,
     /// The agent is neither root nor has `CAP_NET_ADMIN`.
     #[error("this user cannot create network interfaces (CAP_NET_ADMIN is missing)")]
     Forbidden,
@@ -87,10 +83,12 @@ pub struct Device {
     file: DeviceFile,
     name: String,
     index: u32,
-    address: Ipv6Addr,
+    /// None where IPv6 is switched off.
+    ipv6: Option<Ipv6Addr>,
+    ipv4: Option<Ipv4Addr>,
     netlink: Netlink,
     /// The members with a route, each with the path MTU if it is less than the device's.
-    routes: BTreeMap<Ipv6Addr, Option<usize>>,
+    routes: BTreeMap<IpAddr, Option<usize>>,
     mtu: usize,
     segments: usize,
 }
@@ -122,16 +120,17 @@ impl Device {
         netlink
             .ask(netlink::prepare_link(index, mtu_field, segments_field, QUEUE_LENGTH))
             .map_err(refused("set its properties"))?;
-        netlink.ask(netlink::add_address(index, address)).map_err(|error| {
-            match error.raw_os_error() {
-                Some(libc::EACCES) => DeviceError::NoIpv6,
-                _ => refused("set its address")(error),
-            }
-        })?;
+        let set =
+            [netlink::no_automatic_address(index), netlink::add_address(index, address.into())];
+        let ipv6 = match netlink.exchange(&set) {
+            Ok(_) => Some(address),
+            Err(error) if is_switched_off(&error) => None,
+            Err(error) => return Err(refused("set its address")(error)),
+        };
         netlink.ask(netlink::raise_link(index)).map_err(refused("bring it up"))?;
         let file = DeviceFile { file: Arc::new(file) };
         let (name, routes) = (name.to_owned(), BTreeMap::new());
-        Ok(Self { file, name, index, address, netlink, routes, mtu, segments })
+        Ok(Self { file, name, index, ipv6, ipv4: None, netlink, routes, mtu, segments })
     }
 
     pub fn file(&self) -> DeviceFile {
@@ -151,12 +150,42 @@ impl Device {
         self.mtu
     }
 
-    /// Sets the routes to exactly `members`, each with its path MTU. Routes that the kernel refuses are tried
-    /// again in the next call. After an error the other routes are still set.
-    pub fn set_members(&mut self, members: &BTreeMap<Ipv6Addr, usize>) -> io::Result<()> {
-        let own = self.mtu;
+    /// The addresses that it has now, IPv6 first.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.ipv6.map(IpAddr::V6).into_iter().chain(self.ipv4.map(IpAddr::V4)).collect()
+    }
+
+    /// Replaces its IPv4 address. The kernel removes the routes of the old one.
+    pub fn set_ipv4(&mut self, address: Option<Ipv4Addr>) -> io::Result<()> {
+        if let Some(old) = self.ipv4.filter(|old| Some(*old) != address) {
+            let removal = netlink::remove_address(self.index, old.into());
+            self.netlink.ask_each(&[removal], Errno::ADDRNOTAVAIL)?;
+            self.routes.retain(|member, _| member.is_ipv6());
+            self.ipv4 = None;
+        }
+        if let Some(new) = address.filter(|_| self.ipv4.is_none()) {
+            self.netlink.ask(netlink::add_address(self.index, new.into()))?;
+            self.ipv4 = address;
+        }
+        Ok(())
+    }
+
+    /// The IPv4 networks and single addresses that this machine has or reaches through other interfaces.
+    pub fn other_networks(&mut self) -> io::Result<Vec<Ipv4Range>> {
+        let routes = self.netlink.exchange(&[netlink::all_routes(netlink::INET)])?;
+        let others = routes.iter().filter(|route| netlink::interface_of(route) != Some(self.index));
+        Ok(others.filter_map(netlink::network_of).collect())
+    }
+
+    /// Sets the routes to exactly those `members` of whose family it has an address, each with its path MTU.
+    /// Routes that the kernel refuses are tried again in the next call. After an error the other routes are
+    /// still set.
+    pub fn set_members(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
+        let (own, addresses) = (self.mtu, self.addresses());
+        let source = |member: &IpAddr| addresses.iter().find(|it| it.is_ipv4() == member.is_ipv4());
         let wanted: BTreeMap<_, _> = members
             .iter()
+            .filter(|(member, _)| source(member).is_some())
             .map(|(member, mtu)| (*member, Some((*mtu).max(MTU_MIN)).filter(|mtu| *mtu < own)))
             .collect();
         let gone = self.routes.keys().filter(|known| !wanted.contains_key(known));
@@ -166,8 +195,10 @@ impl Device {
         self.routes.retain(|known, _| wanted.contains_key(known));
         let mut new = Vec::new();
         for (member, mtu) in &wanted {
-            if self.routes.get(member) != Some(mtu) {
-                new.push(netlink::add_route(self.index, *member, self.address, mtu.map(as_u32)));
+            if self.routes.get(member) != Some(mtu)
+                && let Some(source) = source(member)
+            {
+                new.push(netlink::add_route(self.index, *member, *source, mtu.map(as_u32)));
             }
         }
         self.netlink.ask_each(&new, Errno::EXIST)?;
@@ -175,8 +206,14 @@ impl Device {
         Ok(())
     }
 
-    /// Sets all routes again, because other programs may have removed some.
-    pub fn renew_routes(&mut self, members: &BTreeMap<Ipv6Addr, usize>) -> io::Result<()> {
+    /// Sets all addresses and routes again, because other programs may have removed some.
+    pub fn renew_routes(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
+        for own in self.addresses() {
+            match self.netlink.ask(netlink::add_address(self.index, own)) {
+                Err(error) if own.is_ipv6() && is_switched_off(&error) => self.ipv6 = None,
+                outcome => outcome?,
+            }
+        }
         self.routes.clear();
         self.set_members(members)
     }
@@ -208,8 +245,12 @@ fn refusal(name: &str, step: &'static str, source: io::Error) -> DeviceError {
     }
 }
 
-/// Containers often disable IPv6 for new interfaces. If this cannot be changed, setting the address fails
-/// with an error that says so.
+/// Whether the kernel has refused IPv6 because of `disable_ipv6`, or because it has none.
+fn is_switched_off(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EACCES | libc::EAFNOSUPPORT | libc::EOPNOTSUPP))
+}
+
+/// Containers often disable IPv6 for new interfaces. If this cannot be changed, the device has only IPv4.
 fn allow_ipv6(name: &str) {
     let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "0");
 }

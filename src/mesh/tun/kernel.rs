@@ -16,8 +16,8 @@ const SET_OFFLOAD: Opcode = 0x4004_54d0;
 /// device already exists.
 const FLAGS: u16 = 0x0001 | 0x1000 | 0x4000 | 0x8000;
 
-/// `TUN_F_CSUM | TUN_F_TSO6 | TUN_F_TSO_ECN`.
-const OFFLOAD_TCP: usize = 0x01 | 0x04 | 0x08;
+/// `TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6 | TUN_F_TSO_ECN`.
+const OFFLOAD_TCP: usize = 0x01 | 0x02 | 0x04 | 0x08;
 /// `TUN_F_USO4 | TUN_F_USO6`. The kernel accepts them only together.
 const OFFLOAD_UDP: usize = 0x20 | 0x40;
 

@@ -1,13 +1,17 @@
 //! The packet filter for the mesh's addresses, as messages to nftables (the kernel's
 //! `include/uapi/linux/netfilter/nf_tables.h`). Linux accepts a packet for any of its addresses on any
 //! interface, and sends packets wherever a route leads. These rules allow the mesh's addresses only on the
-//! mesh's interface. They are in a separate table, next to the machine's firewall. raptor's other tables
-//! share the messages and the check of this file.
+//! mesh's interface. They are in a table for each family, next to the machine's firewall. raptor's other
+//! tables share the messages and the check of this file.
 
 use std::io;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
-use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, NetlinkResponse, attribute, nest};
+use crate::tun::address_protection::ProtectionSettings;
+use crate::tun::netlink::{
+    ALL, CREATE, INET, INET6, Netlink, NetlinkRequest, NetlinkResponse, attribute, nest, octets,
+};
+use crate::tun::packet::{TCP, UDP};
 
 /// `NFNL_SUBSYS_NFTABLES`, in the upper half of a message's type.
 const NFTABLES: u16 = 10;
@@ -25,65 +29,47 @@ const END: u16 = 17;
 /// `NLM_F_APPEND`.
 pub(super) const APPEND: u16 = 0x800;
 
-/// `struct nfgenmsg`: `AF_INET6`, version 0.
-const IPV6: [u8; 4] = [10, 0, 0, 0];
-
 /// Length of `struct nfgenmsg`, before the attributes.
 pub(super) const HEADER: usize = 4;
 
 /// `NFT_TABLE_F_DORMANT`: the table is there, and no packet passes it.
 const DORMANT: u32 = 1;
 
-/// How many rules [`replace`] creates.
-const RULES: usize = 8;
-
 const PREFIX: &str = "raptor-";
-/// The set of the members' addresses.
-const SET: &[u8] = b"members\0";
-/// The type `ipv6_addr`, which tells `nft` how to show the set's elements.
-const IPV6_ADDRESS: u32 = 8;
+
+/// The name of a set, the type that tells `nft` how to show its elements, and their length.
+type Set = (&'static [u8], u32, u32);
+const BRIDGES: Set = (b"bridges\0", 41, 16);
+const TCP_PORTS: Set = (b"tcp_ports\0", 13, 2);
+const UDP_PORTS: Set = (b"udp_ports\0", 13, 2);
+
 /// Most elements in one message: an attribute has at most 64 KiB.
 const ELEMENTS_MAX: usize = 1_000;
 
 /// `NF_IP6_PRI_RAW`: before connection tracking and address translation.
 const PRIORITY: i32 = -300;
 
+/// `NFT_META_IIFNAME`, `NFT_META_OIFNAME` and `NFT_META_L4PROTO`.
+const IN_INTERFACE: u32 = 6;
+const OUT_INTERFACE: u32 = 7;
+const PROTOCOL: u32 = 16;
+
+/// With the numbers of `enum nf_inet_hooks`.
 #[derive(Debug, Clone, Copy)]
 enum Hook {
-    Prerouting,
-    Postrouting,
+    Prerouting = 0,
+    Forward = 2,
+    Postrouting = 4,
 }
 
 impl Hook {
     fn name(self) -> &'static [u8] {
         match self {
             Self::Prerouting => b"prerouting\0",
+            Self::Forward => b"forward\0",
             Self::Postrouting => b"postrouting\0",
         }
     }
-
-    /// `NF_INET_PRE_ROUTING`, `NF_INET_POST_ROUTING`.
-    fn number(self) -> u32 {
-        match self {
-            Self::Prerouting => 0,
-            Self::Postrouting => 4,
-        }
-    }
-
-    /// `NFT_META_IIFNAME`, `NFT_META_OIFNAME`.
-    fn interface(self) -> u32 {
-        match self {
-            Self::Prerouting => 6,
-            Self::Postrouting => 7,
-        }
-    }
-}
-
-/// An address in a packet, by its offset in the IPv6 header.
-#[derive(Debug, Clone, Copy)]
-enum AddressField {
-    Source = 8,
-    Destination = 24,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -97,15 +83,6 @@ enum Verdict {
 pub fn table_name(own: Ipv6Addr) -> String {
     let [a, b, c, ..] = own.segments();
     format!("{PREFIX}{a:04x}{b:04x}{c:04x}")
-}
-
-pub fn get_table(own: Ipv6Addr) -> NetlinkRequest {
-    NetlinkRequest::new(GET_TABLE, 0, &IPV6).with(1, &table(own))
-}
-
-/// Whether the table of `own` still filters.
-pub fn is_intact(own: Ipv6Addr) -> io::Result<bool> {
-    Ok(rules_in_force(IPV6, &table(own))?.len() == RULES)
 }
 
 /// The rules of `table` in the `family`; none if it is missing or dormant. Other programs flush or reload the
@@ -127,7 +104,7 @@ pub(super) fn rules_in_force(family: [u8; 4], table: &[u8]) -> io::Result<Vec<Ne
 }
 
 pub fn all_tables() -> NetlinkRequest {
-    NetlinkRequest::new(GET_TABLE, ALL, &IPV6)
+    NetlinkRequest::new(GET_TABLE, ALL, &[INET6, 0, 0, 0])
 }
 
 /// Whether an answer to [`all_tables`] is a table of raptor.
@@ -135,48 +112,143 @@ pub fn is_ours(table: &NetlinkResponse) -> bool {
     table.body().windows(PREFIX.len()).any(|part| part == PREFIX.as_bytes())
 }
 
-pub fn add(own: Ipv6Addr, members: &[Ipv6Addr]) -> Vec<NetlinkRequest> {
-    batch(members.chunks(ELEMENTS_MAX).map(|some| elements(own, some)).collect())
+/// One of the two tables of a member.
+#[derive(Debug)]
+pub struct Table {
+    member: Ipv6Addr,
+    is_ipv4: bool,
 }
 
-pub fn remove(own: Ipv6Addr) -> Vec<NetlinkRequest> {
-    // Create the table first: deleting a missing one is an error.
-    batch(vec![new_table(own), NetlinkRequest::new(DELETE_TABLE, 0, &IPV6).with(1, &table(own))])
-}
-
-/// Replaces the table of `own`. On interfaces other than `interface` and loopback, nothing can arrive for
-/// `own` or from `members`, and nothing can leave for `members`.
-pub fn replace(own: Ipv6Addr, interface: &str, members: &[Ipv6Addr]) -> Vec<NetlinkRequest> {
-    let mut messages = vec![
-        new_table(own),
-        NetlinkRequest::new(DELETE_TABLE, 0, &IPV6).with(1, &table(own)),
-        new_table(own),
-        NetlinkRequest::new(NEW_SET, CREATE, &IPV6)
-            .with(1, &table(own))
-            .with(2, SET)
-            .with(3, &number(0))
-            .with(4, &number(IPV6_ADDRESS))
-            .with(5, &number(16))
-            .with(10, &number(1)),
-    ];
-    messages.extend(members.chunks(ELEMENTS_MAX).map(|some| elements(own, some)));
-    for hook in [Hook::Prerouting, Hook::Postrouting] {
-        messages.push(chain(own, hook));
-        for name in [interface, "lo"] {
-            messages.push(rule(own, hook, &passes(hook, name), Verdict::Accept));
-        }
+impl Table {
+    pub fn both(member: Ipv6Addr) -> [Self; 2] {
+        [false, true].map(|is_ipv4| Self { member, is_ipv4 })
     }
-    let arrives = Hook::Prerouting;
-    messages.push(rule(own, arrives, &is_own(AddressField::Destination, own), Verdict::Drop));
-    messages.push(rule(own, arrives, &is_own(AddressField::Source, own), Verdict::Drop));
-    messages.push(rule(own, arrives, &is_member(AddressField::Source), Verdict::Drop));
-    messages.push(rule(
-        own,
-        Hook::Postrouting,
-        &is_member(AddressField::Destination),
-        Verdict::Drop,
-    ));
-    batch(messages)
+
+    pub fn is_for(&self, address: IpAddr) -> bool {
+        address.is_ipv4() == self.is_ipv4
+    }
+
+    /// `struct nfgenmsg`, version 0.
+    fn family(&self) -> [u8; 4] {
+        [if self.is_ipv4 { INET } else { INET6 }, 0, 0, 0]
+    }
+
+    fn members(&self) -> Set {
+        if self.is_ipv4 { (b"members\0", 7, 4) } else { (b"members\0", 8, 16) }
+    }
+
+    fn request(&self, kind: u16, flags: u16) -> NetlinkRequest {
+        NetlinkRequest::new(kind, flags, &self.family()).with(1, &table(self.member))
+    }
+
+    pub fn get(&self) -> NetlinkRequest {
+        self.request(GET_TABLE, 0)
+    }
+
+    /// Whether it still filters.
+    pub fn is_intact(&self, interface: &str, settings: &ProtectionSettings) -> io::Result<bool> {
+        let found = rules_in_force(self.family(), &table(self.member))?;
+        Ok(found.len() == self.rules(interface, settings).len())
+    }
+
+    pub fn add(&self, members: &[IpAddr]) -> Vec<NetlinkRequest> {
+        let keys: Vec<_> = members.iter().copied().map(octets).collect();
+        batch(self.elements(self.members(), &keys))
+    }
+
+    pub fn remove(&self) -> Vec<NetlinkRequest> {
+        // Create the table first: deleting a missing one is an error.
+        batch(vec![self.request(NEW_TABLE, CREATE), self.request(DELETE_TABLE, 0)])
+    }
+
+    pub fn replace(
+        &self,
+        interface: &str,
+        settings: &ProtectionSettings,
+        members: &[IpAddr],
+    ) -> Vec<NetlinkRequest> {
+        let new = self.request(NEW_TABLE, CREATE);
+        let mut messages = vec![new.clone(), self.request(DELETE_TABLE, 0), new];
+        let ports = |protocol| {
+            let ports = settings.ports.iter().filter(|(of, _)| *of == protocol);
+            ports.map(|(_, port)| port.to_be_bytes().to_vec()).collect()
+        };
+        let sets: [(Set, Vec<Vec<u8>>); 4] = [
+            (self.members(), members.iter().copied().map(octets).collect()),
+            (BRIDGES, settings.bridges.iter().map(|name| padded(name).to_vec()).collect()),
+            (TCP_PORTS, ports(TCP)),
+            (UDP_PORTS, ports(UDP)),
+        ];
+        for (id, (set, keys)) in (1..).zip(sets) {
+            let (name, kind, length) = set;
+            let new = self.request(NEW_SET, CREATE).with(2, name).with(4, &number(kind));
+            let new = new.with(5, &number(length)).with(10, &number(id));
+            // Without this note (`NFTNL_UDATA_SET_KEYBYTEORDER`) `nft` lists names backwards.
+            let in_host_order = [&[0, 4][..], &1u32.to_ne_bytes()].concat();
+            messages.push(if set == BRIDGES { new.with(13, &in_host_order) } else { new });
+            messages.extend(self.elements(set, &keys));
+        }
+        for hook in [Hook::Prerouting, Hook::Forward, Hook::Postrouting] {
+            let place = [attribute(1, &number(hook as u32)), attribute(2, &PRIORITY.to_be_bytes())];
+            let chain = self.request(NEW_CHAIN, CREATE).with(3, hook.name());
+            messages.push(chain.and(&nest(4, &place)).with(7, b"filter\0"));
+        }
+        messages.extend(self.rules(interface, settings));
+        batch(messages)
+    }
+
+    /// On interfaces other than `interface` and loopback, nothing can arrive for this machine's mesh address
+    /// or from members, and nothing can leave for members. Nothing is forwarded into `interface` but answers.
+    /// The one exception: containers reach published ports.
+    fn rules(&self, interface: &str, settings: &ProtectionSettings) -> Vec<NetlinkRequest> {
+        use Hook::{Forward, Postrouting, Prerouting};
+        let own =
+            if self.is_ipv4 { settings.own.map(IpAddr::V4) } else { Some(self.member.into()) };
+        let (offset, length) = if self.is_ipv4 { (12, 4) } else { (8, 16) };
+        let (source, destination) = (load(1, offset, length), load(1, offset + length, length));
+        let is_own = |field: &[u8]| own.map(|own| [field.to_vec(), equals(&octets(own))]);
+        let is_member = |field: &[u8]| [field.to_vec(), is_in(self.members())];
+        let passes = |key, name| [meta(key), equals(&padded(name))];
+        let published = [(TCP, TCP_PORTS), (UDP, UDP_PORTS)].map(|(protocol, ports)| {
+            let (from, over) = (meta(IN_INTERFACE), meta(PROTOCOL));
+            [from, is_in(BRIDGES), over, equals(&[protocol]), load(2, 2, 2), is_in(ports)]
+        });
+        let accept = |hook, conditions: &[Vec<u8>]| self.rule(hook, conditions, Verdict::Accept);
+        let refuse = |hook, conditions: &[Vec<u8>]| self.rule(hook, conditions, Verdict::Drop);
+        let mut rules = Vec::new();
+        for name in [interface, "lo"] {
+            rules.push(accept(Prerouting, &passes(IN_INTERFACE, name)));
+            rules.push(accept(Postrouting, &passes(OUT_INTERFACE, name)));
+        }
+        rules.extend(is_own(&source).map(|it| refuse(Prerouting, &it)));
+        rules.push(refuse(Prerouting, &is_member(&source)));
+        for hook in [Prerouting, Forward] {
+            rules.extend(published.iter().map(|it| accept(hook, it)));
+        }
+        rules.extend(is_own(&destination).map(|it| refuse(Prerouting, &it)));
+        // `ct direction reply`: a member has connected to a port that Docker leads to a container.
+        let direction = expression(b"ct\0", &[attribute(1, &number(1)), attribute(2, &number(1))]);
+        rules.push(accept(Forward, &[direction, equals(&[1])]));
+        rules.push(refuse(Forward, &passes(OUT_INTERFACE, interface)));
+        rules.push(refuse(Postrouting, &is_member(&destination)));
+        rules
+    }
+
+    fn elements(&self, (name, ..): Set, keys: &[Vec<u8>]) -> Vec<NetlinkRequest> {
+        let element = |key: &Vec<u8>| nest(1, &[nest(1, &[attribute(1, key)])]);
+        let message = |keys: &[Vec<u8>]| {
+            let elements: Vec<_> = keys.iter().map(element).collect();
+            self.request(NEW_ELEMENTS, CREATE).with(2, name).and(&nest(3, &elements))
+        };
+        keys.chunks(ELEMENTS_MAX).map(message).collect()
+    }
+
+    fn rule(&self, hook: Hook, conditions: &[Vec<u8>], verdict: Verdict) -> NetlinkRequest {
+        let verdict = nest(2, &[attribute(1, &number(verdict as u32))]);
+        let end = expression(b"immediate\0", &[attribute(1, &number(0)), nest(2, &[verdict])]);
+        let all = [conditions, &[end]].concat();
+        self.request(NEW_RULE, CREATE | APPEND).with(2, hook.name()).and(&nest(4, &all))
+    }
 }
 
 pub(super) fn batch(messages: Vec<NetlinkRequest>) -> Vec<NetlinkRequest> {
@@ -196,38 +268,6 @@ pub(super) fn number(number: u32) -> [u8; 4] {
     number.to_be_bytes()
 }
 
-fn new_table(own: Ipv6Addr) -> NetlinkRequest {
-    NetlinkRequest::new(NEW_TABLE, CREATE, &IPV6).with(1, &table(own))
-}
-
-fn elements(own: Ipv6Addr, members: &[Ipv6Addr]) -> NetlinkRequest {
-    let element = |member: &Ipv6Addr| nest(1, &[nest(1, &[attribute(1, &member.octets())])]);
-    let elements: Vec<_> = members.iter().map(element).collect();
-    NetlinkRequest::new(NEW_ELEMENTS, CREATE, &IPV6)
-        .with(1, &table(own))
-        .with(2, SET)
-        .and(&nest(3, &elements))
-}
-
-fn chain(own: Ipv6Addr, hook: Hook) -> NetlinkRequest {
-    let place = [attribute(1, &number(hook.number())), attribute(2, &PRIORITY.to_be_bytes())];
-    NetlinkRequest::new(NEW_CHAIN, CREATE, &IPV6)
-        .with(1, &table(own))
-        .with(3, hook.name())
-        .and(&nest(4, &place))
-        .with(7, b"filter\0")
-}
-
-fn rule(own: Ipv6Addr, hook: Hook, conditions: &[Vec<u8>], verdict: Verdict) -> NetlinkRequest {
-    let verdict = nest(2, &[attribute(1, &number(verdict as u32))]);
-    let end = expression(b"immediate\0", &[attribute(1, &number(0)), nest(2, &[verdict])]);
-    let all = [conditions, &[end]].concat();
-    NetlinkRequest::new(NEW_RULE, CREATE | APPEND, &IPV6)
-        .with(1, &table(own))
-        .with(2, hook.name())
-        .and(&nest(4, &all))
-}
-
 pub(super) fn expression(name: &[u8], data: &[Vec<u8>]) -> Vec<u8> {
     nest(1, &[attribute(1, name), nest(2, data)])
 }
@@ -238,29 +278,29 @@ pub(super) fn equals(value: &[u8]) -> Vec<u8> {
     expression(b"cmp\0", &[attribute(1, &number(1)), attribute(2, &number(0)), value])
 }
 
-/// Matches packets that pass through the interface `name`.
-fn passes(hook: Hook, name: &str) -> [Vec<u8>; 2] {
+fn padded(interface: &str) -> [u8; 16] {
     let mut padded = [0u8; 16];
     // The kernel has already refused longer names.
-    for (place, byte) in padded.iter_mut().zip(name.bytes()) {
+    for (place, byte) in padded.iter_mut().zip(interface.bytes()) {
         *place = byte;
     }
-    let load = [attribute(1, &number(1)), attribute(2, &number(hook.interface()))];
-    [expression(b"meta\0", &load), equals(&padded)]
+    padded
 }
 
-/// Loads an address into register 1.
-fn load(field: AddressField) -> Vec<u8> {
-    let parts = [(1, 1), (2, 1), (3, field as u32), (4, 16)];
+/// Loads a property of the packet into register 1.
+fn meta(key: u32) -> Vec<u8> {
+    expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(key))])
+}
+
+/// Loads bytes of the network header (1) or the transport header (2) into register 1.
+fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
+    let parts = [(1, 1), (2, header), (3, offset), (4, length)];
     expression(b"payload\0", &parts.map(|(kind, value)| attribute(kind, &number(value))))
 }
 
-fn is_own(field: AddressField, own: Ipv6Addr) -> [Vec<u8>; 2] {
-    [load(field), equals(&own.octets())]
-}
-
-fn is_member(field: AddressField) -> [Vec<u8>; 2] {
-    [load(field), expression(b"lookup\0", &[attribute(1, SET), attribute(2, &number(1))])]
+/// Looks register 1 up in a set.
+fn is_in((name, ..): Set) -> Vec<u8> {
+    expression(b"lookup\0", &[attribute(1, name), attribute(2, &number(1))])
 }
 
 #[cfg(test)]
@@ -271,13 +311,12 @@ mod tests {
     fn firewall_table_is_named_after_its_member_and_fits_2500_members() {
         let own: Ipv6Addr = "fc12:3456:789a::1".parse().unwrap();
         assert_eq!(table_name(own), "raptor-fc123456789a");
-        let members: Vec<Ipv6Addr> =
-            (0..2_500u128).map(|number| Ipv6Addr::from((0xfc << 120) | number)).collect();
-        let few = replace(own, "raptor0", &members[..1]).len();
-        let messages = replace(own, "raptor0", &members);
+        let members: Vec<IpAddr> =
+            (0..2_500u128).map(|number| Ipv6Addr::from((0xfc << 120) | number).into()).collect();
+        let ([table, _], settings) = (Table::both(own), ProtectionSettings::default());
+        let few = table.replace("raptor0", &settings, &members[..1]).len();
+        let messages = table.replace("raptor0", &settings, &members);
         assert_eq!(messages.len(), few + 2);
-        // The batch's two ends, three messages about the table, the set, its elements and two chains.
-        assert_eq!(few, 9 + RULES);
         assert!(messages.iter().all(|message| message.length() < 64 * 1_024));
     }
 }

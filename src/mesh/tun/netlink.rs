@@ -3,9 +3,10 @@
 //! constants from the kernel's `include/uapi/linux`).
 
 use std::io;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 
+use raptor_model::Ipv4Range;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 
@@ -216,6 +217,7 @@ fn split(mut bytes: &[u8], is_ours: impl Fn(u32) -> bool, answers: &mut Vec<Netl
 
 const NEW_LINK: u16 = 16;
 const NEW_ADDRESS: u16 = 20;
+const DELETE_ADDRESS: u16 = 21;
 const NEW_ROUTE: u16 = 24;
 const DELETE_ROUTE: u16 = 25;
 const GET_ROUTE: u16 = 26;
@@ -224,8 +226,9 @@ const DELETE_RULE: u16 = 33;
 
 /// Length of `struct rtmsg`, before a route's attributes.
 const ROUTE_HEADER: usize = 12;
-/// `AF_INET6`.
-const INET6: u8 = 10;
+/// `AF_INET` and `AF_INET6`.
+pub(super) const INET: u8 = 2;
+pub(super) const INET6: u8 = 10;
 /// `IFF_UP`.
 const UP: u32 = 1;
 
@@ -256,6 +259,8 @@ const TABLE_MAIN: u8 = 254;
 const PROTOCOL_STATIC: u8 = 4;
 /// `RTN_UNICAST`.
 const UNICAST: u8 = 1;
+/// `RTN_LOCAL`.
+const LOCAL: u8 = 2;
 /// `RTN_UNREACHABLE`.
 const UNREACHABLE: u8 = 7;
 
@@ -272,8 +277,6 @@ const RULE_TABLE: u16 = 15;
 const RULE_PROTOCOL: u16 = 21;
 /// `FR_ACT_TO_TBL`.
 const LOOK_UP: u8 = 1;
-/// The first byte of all mesh addresses.
-const MESH: u8 = 0xfc;
 /// Before the rules of other networks that match all traffic: those of exit nodes begin at 100.
 pub const RULE_PREFERENCE: u32 = 90;
 
@@ -285,16 +288,14 @@ fn link(index: u32, flags: u32) -> NetlinkRequest {
     NetlinkRequest::new(NEW_LINK, 0, &fixed)
 }
 
-/// Sets the MTU, the most packets (`segments`) in one piece, the queue length in pieces, and no automatic
-/// address.
+/// Sets the MTU, the most packets (`segments`) in one piece, and the queue length in pieces.
 pub fn prepare_link(index: u32, mtu: u32, segments: u32, queue_length: u32) -> NetlinkRequest {
+    resize_link(index, mtu, segments).with(LINK_QUEUE_LENGTH, &queue_length.to_ne_bytes())
+}
+
+pub fn no_automatic_address(index: u32) -> NetlinkRequest {
     let mode = attribute(LINK_INET6_ADDRESS_MODE, &[ADDRESS_MODE_NONE]);
-    let specific = attribute(u16::from(INET6), &mode);
-    link(index, 0)
-        .with(LINK_MTU, &mtu.to_ne_bytes())
-        .with(LINK_QUEUE_LENGTH, &queue_length.to_ne_bytes())
-        .with(LINK_GSO_SEGMENTS_MAX, &segments.to_ne_bytes())
-        .with(LINK_SPECIFIC, &specific)
+    link(index, 0).with(LINK_SPECIFIC, &attribute(u16::from(INET6), &mode))
 }
 
 pub fn resize_link(index: u32, mtu: u32, segments: u32) -> NetlinkRequest {
@@ -307,19 +308,39 @@ pub fn raise_link(index: u32) -> NetlinkRequest {
     link(index, UP)
 }
 
-pub fn add_address(index: u32, address: Ipv6Addr) -> NetlinkRequest {
-    let mut fixed = vec![INET6, 128, 0, 0];
-    fixed.extend_from_slice(&index.to_ne_bytes());
-    NetlinkRequest::new(NEW_ADDRESS, CREATE | REPLACE, &fixed)
-        .with(ADDRESS_LOCAL, &address.octets())
-        .with(ADDRESS, &address.octets())
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// The family of `address`, and the length of a prefix that has only this address.
+pub(super) fn family(address: IpAddr) -> (u8, u8) {
+    if address.is_ipv4() { (INET, 32) } else { (INET6, 128) }
+}
+
+fn address(kind: u16, flags: u16, index: u32, address: IpAddr) -> NetlinkRequest {
+    let (family, prefix) = family(address);
+    NetlinkRequest::new(kind, flags, &[[family, prefix, 0, 0], index.to_ne_bytes()].concat())
+        .with(ADDRESS_LOCAL, &octets(address))
+        .with(ADDRESS, &octets(address))
+}
+
+pub fn add_address(index: u32, own: IpAddr) -> NetlinkRequest {
+    address(NEW_ADDRESS, CREATE | REPLACE, index, own)
         .with(ADDRESS_FLAGS, &ADDRESS_FLAG_BITS.to_ne_bytes())
 }
 
-fn route(kind: u16, flags: u16, index: u32, destination: Ipv6Addr) -> NetlinkRequest {
-    let fixed = [INET6, 128, 0, 0, TABLE_MAIN, PROTOCOL_STATIC, 0, UNICAST, 0, 0, 0, 0];
+pub fn remove_address(index: u32, own: IpAddr) -> NetlinkRequest {
+    address(DELETE_ADDRESS, 0, index, own)
+}
+
+fn route(kind: u16, flags: u16, index: u32, destination: IpAddr) -> NetlinkRequest {
+    let (family, prefix) = family(destination);
+    let fixed = [family, prefix, 0, 0, TABLE_MAIN, PROTOCOL_STATIC, 0, UNICAST, 0, 0, 0, 0];
     NetlinkRequest::new(kind, flags, &fixed)
-        .with(ROUTE_DESTINATION, &destination.octets())
+        .with(ROUTE_DESTINATION, &octets(destination))
         .with(ROUTE_OUT_INTERFACE, &index.to_ne_bytes())
 }
 
@@ -327,73 +348,80 @@ fn route(kind: u16, flags: u16, index: u32, destination: Ipv6Addr) -> NetlinkReq
 /// path MTU if it is less than the device's.
 pub fn add_route(
     index: u32,
-    destination: Ipv6Addr,
-    source: Ipv6Addr,
+    destination: IpAddr,
+    source: IpAddr,
     mtu: Option<u32>,
 ) -> NetlinkRequest {
     let message = route(NEW_ROUTE, CREATE | REPLACE, index, destination)
-        .with(ROUTE_PREFERRED_SOURCE, &source.octets());
+        .with(ROUTE_PREFERRED_SOURCE, &octets(source));
     match mtu {
         Some(mtu) => message.with(ROUTE_METRICS, &attribute(METRIC_MTU, &mtu.to_ne_bytes())),
         None => message,
     }
 }
 
-pub fn remove_route(index: u32, destination: Ipv6Addr) -> NetlinkRequest {
+pub fn remove_route(index: u32, destination: IpAddr) -> NetlinkRequest {
     route(DELETE_ROUTE, 0, index, destination)
 }
 
-fn unreachable(kind: u16, flags: u16, destination: Ipv6Addr) -> NetlinkRequest {
-    let fixed = [INET6, 128, 0, 0, TABLE_MAIN, PROTOCOL_RAPTOR, 0, UNREACHABLE, 0, 0, 0, 0];
+fn unreachable(kind: u16, flags: u16, destination: IpAddr) -> NetlinkRequest {
+    let (family, prefix) = family(destination);
+    let fixed = [family, prefix, 0, 0, TABLE_MAIN, PROTOCOL_RAPTOR, 0, UNREACHABLE, 0, 0, 0, 0];
     NetlinkRequest::new(kind, flags, &fixed)
-        .with(ROUTE_DESTINATION, &destination.octets())
+        .with(ROUTE_DESTINATION, &octets(destination))
         .with(ROUTE_PRIORITY, &LAST.to_ne_bytes())
 }
 
 /// Makes `destination` unreachable unless another route leads to exactly this address.
-pub fn add_unreachable(destination: Ipv6Addr) -> NetlinkRequest {
+pub fn add_unreachable(destination: IpAddr) -> NetlinkRequest {
     unreachable(NEW_ROUTE, CREATE | EXCLUSIVE, destination)
 }
 
-pub fn remove_unreachable(destination: Ipv6Addr) -> NetlinkRequest {
+pub fn remove_unreachable(destination: IpAddr) -> NetlinkRequest {
     unreachable(DELETE_ROUTE, 0, destination)
 }
 
-/// Asks for all routes in the main table.
-pub fn all_routes() -> NetlinkRequest {
-    let fixed = [INET6, 0, 0, 0, TABLE_MAIN, 0, 0, 0, 0, 0, 0, 0];
+/// Asks for all routes of a family, in all tables.
+pub fn all_routes(family: u8) -> NetlinkRequest {
+    let fixed = [family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     NetlinkRequest::new(GET_ROUTE, ALL, &fixed)
 }
 
 /// Asks for the route of a packet to `destination`.
-pub fn get_route(destination: Ipv6Addr) -> NetlinkRequest {
-    let fixed = [INET6, 128, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    NetlinkRequest::new(GET_ROUTE, 0, &fixed).with(ROUTE_DESTINATION, &destination.octets())
+pub fn get_route(destination: IpAddr) -> NetlinkRequest {
+    let (family, prefix) = family(destination);
+    let fixed = [family, prefix, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    NetlinkRequest::new(GET_ROUTE, 0, &fixed).with(ROUTE_DESTINATION, &octets(destination))
 }
 
-fn rule(kind: u16, flags: u16) -> NetlinkRequest {
-    let fixed = [INET6, 8, 0, 0, TABLE_MAIN, 0, 0, LOOK_UP, 0, 0, 0, 0];
-    let mut destination = [0; 16];
-    destination[0] = MESH;
+/// A network with members' addresses: its first address and the length of its prefix.
+pub(super) type Network = (IpAddr, u8);
+
+pub(super) const MESH: Network = (IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), 8);
+
+fn rule(kind: u16, flags: u16, (destination, prefix): Network) -> NetlinkRequest {
+    let (family, longest) = family(destination);
+    let fixed = [family, prefix, 0, 0, TABLE_MAIN, 0, 0, LOOK_UP, 0, 0, 0, 0];
     NetlinkRequest::new(kind, flags, &fixed)
-        .with(RULE_DESTINATION, &destination)
+        .with(RULE_DESTINATION, &octets(destination))
         .with(RULE_TABLE, &u32::from(TABLE_MAIN).to_ne_bytes())
-        .with(RULE_PREFIX_LENGTH_SUPPRESSED, &127u32.to_ne_bytes())
+        .with(RULE_PREFIX_LENGTH_SUPPRESSED, &u32::from(longest - 1).to_ne_bytes())
         .with(RULE_PROTOCOL, &[PROTOCOL_RAPTOR])
 }
 
-/// Adds a rule that looks up routes to single addresses of `fc00::/8` in the main table before other
+/// Adds a rule that looks up routes to single addresses of `network` in the main table before other
 /// networks' rules. Without a `preference` it comes before all others.
-pub fn add_rule(preference: Option<u32>) -> NetlinkRequest {
-    let message = rule(NEW_RULE, CREATE | EXCLUSIVE);
+pub fn add_rule(network: Network, preference: Option<u32>) -> NetlinkRequest {
+    let message = rule(NEW_RULE, CREATE | EXCLUSIVE, network);
     match preference {
         Some(preference) => message.with(RULE_PRIORITY, &preference.to_ne_bytes()),
         None => message,
     }
 }
 
-pub fn remove_rule() -> NetlinkRequest {
-    rule(DELETE_RULE, 0)
+/// A prefix of length 0 matches raptor's rule for any network.
+pub fn remove_rule(network: Network) -> NetlinkRequest {
+    rule(DELETE_RULE, 0, network)
 }
 
 pub fn interface_of(route: &NetlinkResponse) -> Option<u32> {
@@ -402,12 +430,22 @@ pub fn interface_of(route: &NetlinkResponse) -> Option<u32> {
 }
 
 /// The address that [`add_unreachable`] has made unreachable, if this is such a route.
-pub fn unreachable_by(route: &NetlinkResponse) -> Option<Ipv6Addr> {
+pub fn unreachable_by(route: &NetlinkResponse) -> Option<IpAddr> {
     let header = route.body().first_chunk::<ROUTE_HEADER>()?;
     let is_ours =
         route.kind() == NEW_ROUTE && (header[5], header[7]) == (PROTOCOL_RAPTOR, UNREACHABLE);
     let destination = route.attribute(ROUTE_HEADER, ROUTE_DESTINATION).filter(|_| is_ours)?;
-    Some(Ipv6Addr::from(*destination.first_chunk::<16>()?))
+    let ipv6 = destination.first_chunk::<16>().copied().map(IpAddr::from);
+    ipv6.or_else(|| destination.first_chunk::<4>().copied().map(IpAddr::from))
+}
+
+/// The IPv4 network or own address to which a route delivers packets. None for a default route, also if a VPN
+/// has split it into parts.
+pub fn network_of(route: &NetlinkResponse) -> Option<Ipv4Range> {
+    let [family, prefix, _, _, _, _, _, kind] = *route.body().first_chunk()?;
+    let network = *route.attribute(ROUTE_HEADER, ROUTE_DESTINATION)?.first_chunk::<4>()?;
+    let delivers = route.kind() == NEW_ROUTE && family == INET && matches!(kind, UNICAST | LOCAL);
+    (delivers && prefix >= 8).then_some(Ipv4Range { network: network.into(), prefix })
 }
 
 #[cfg(test)]
@@ -460,7 +498,7 @@ mod tests {
             add_route(7, other, own, Some(1_300)),
             remove_route(7, other),
             add_unreachable(other),
-            add_rule(Some(RULE_PREFERENCE)),
+            add_rule(MESH, Some(RULE_PREFERENCE)),
             get_route(other),
         ] {
             let bytes = message.bytes();

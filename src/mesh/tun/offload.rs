@@ -8,8 +8,9 @@
 use std::io::IoSlice;
 
 use crate::tun::packet::{
-    ACK, CWR, FIN, IPV6_HEADER, PAYLOAD_LENGTH_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport,
-    UDP_LENGTH_AT, partial_checksum, pseudo_header_sum, put_u16, transport,
+    ACK, CWR, FIN, IPV4_ID_AT, PSH, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport, UDP_LENGTH_AT,
+    get_u16, ip_header, is_ipv4, partial_checksum, pseudo_header_sum, put_u16, set_length,
+    transport,
 };
 
 /// Length of the header, the kernel's default for a TUN device.
@@ -19,6 +20,7 @@ pub const HEADER_LENGTH: usize = 10;
 const NEEDS_CHECKSUM: u8 = 1;
 
 const GSO_NONE: u8 = 0;
+const GSO_TCP4: u8 = 1;
 const GSO_TCP6: u8 = 4;
 const GSO_UDP_L4: u8 = 5;
 /// Set together with a TCP type if the first segment has the CWR flag.
@@ -29,7 +31,9 @@ pub enum Segmentation {
     Whole,
     /// TCP segments over IPv6 with this many payload bytes each. The last can have fewer.
     Tcp(u16),
-    /// UDP datagrams over IPv6, in the same way.
+    /// The same over IPv4.
+    Tcp4(u16),
+    /// UDP datagrams, in the same way.
     Udp(u16),
 }
 
@@ -57,6 +61,7 @@ impl VirtioHeader {
         let segmentation = match kind & !GSO_ECN {
             GSO_NONE => Segmentation::Whole,
             GSO_TCP6 if size > 0 => Segmentation::Tcp(size),
+            GSO_TCP4 if size > 0 => Segmentation::Tcp4(size),
             GSO_UDP_L4 if size > 0 => Segmentation::Udp(size),
             _ => return None,
         };
@@ -69,6 +74,7 @@ impl VirtioHeader {
         let (kind, size) = match self.segmentation {
             Segmentation::Whole => (GSO_NONE, 0),
             Segmentation::Tcp(size) => (GSO_TCP6, size),
+            Segmentation::Tcp4(size) => (GSO_TCP4, size),
             Segmentation::Udp(size) => (GSO_UDP_L4, size),
         };
         let flags = if self.checksum.is_some() { NEEDS_CHECKSUM } else { 0 };
@@ -115,7 +121,7 @@ impl<'a> Segmenter<'a> {
                     is_partial: header.checksum.is_some(),
                 });
             }
-            Segmentation::Tcp(size) => (size, Transport::Tcp),
+            Segmentation::Tcp(size) | Segmentation::Tcp4(size) => (size, Transport::Tcp),
             Segmentation::Udp(size) => (size, Transport::Udp),
         };
         let (found, headers) = behind?;
@@ -123,14 +129,13 @@ impl<'a> Segmenter<'a> {
             return None;
         }
         let segment = usize::from(size);
-        let sequence = packet.get(TCP_SEQUENCE_AT..)?.first_chunk::<4>()?;
         Some(Self {
             packet,
             transport: Some(found),
             headers,
             segment,
             pseudo_header: pseudo_header_sum(packet, found.number()),
-            sequence: u32::from_be_bytes(*sequence),
+            sequence: sequence(packet),
             count: (packet.len() - headers).div_ceil(segment).max(1),
             is_partial: true,
         })
@@ -146,15 +151,16 @@ impl<'a> Segmenter<'a> {
         let Some(segment) = longest.checked_sub(headers).filter(|segment| *segment > 0) else {
             return;
         };
-        let sequence = self.packet.get(TCP_SEQUENCE_AT..).and_then(|rest| rest.first_chunk::<4>());
-        let Some(sequence) = sequence.filter(|_| self.packet.len() > headers) else { return };
+        if self.packet.len() <= headers {
+            return;
+        }
         *self = Self {
             packet: self.packet,
             transport: Some(Transport::Tcp),
             headers,
             segment,
             pseudo_header: pseudo_header_sum(self.packet, Transport::Tcp.number()),
-            sequence: u32::from_be_bytes(*sequence),
+            sequence: sequence(self.packet),
             count: (self.packet.len() - headers).div_ceil(segment).max(1),
             is_partial: true,
         };
@@ -180,17 +186,23 @@ impl<'a> Segmenter<'a> {
         head.copy_from_slice(&self.packet[..self.headers]);
         body.copy_from_slice(payload);
         let Some(transport) = self.transport else { return };
-        let length = out.len() - IPV6_HEADER;
-        let length_field = u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
-        put_u16(out, PAYLOAD_LENGTH_AT, length_field);
-        let checksum = partial_checksum(self.pseudo_header, length);
-        put_u16(out, IPV6_HEADER + transport.checksum_offset(), checksum);
+        if is_ipv4(out) {
+            let first = get_u16(out, IPV4_ID_AT).unwrap_or_default();
+            let id = first.wrapping_add(u16::try_from(index).unwrap_or_default());
+            put_u16(out, IPV4_ID_AT, id.to_be_bytes());
+        }
+        set_length(out, self.headers + payload.len());
+        let Some(out) = out.get_mut(ip_header(self.packet)..) else { return };
+        let length_field = u16::try_from(out.len()).unwrap_or(u16::MAX).to_be_bytes();
+        let checksum = partial_checksum(self.pseudo_header, out.len());
+        put_u16(out, transport.checksum_offset(), checksum);
         match transport {
             Transport::Udp => put_u16(out, UDP_LENGTH_AT, length_field),
             Transport::Tcp => self.write_tcp(index, out),
         }
     }
 
+    /// `out` begins with the TCP header.
     fn write_tcp(&self, index: usize, out: &mut [u8]) {
         let before = u32::try_from(index * self.segment).unwrap_or_default();
         let sequence = self.sequence.wrapping_add(before).to_be_bytes();
@@ -208,12 +220,12 @@ impl<'a> Segmenter<'a> {
 }
 
 /// The position of a checksum that has to be completed here. The receiver only completes those of TCP and UDP
-/// directly after the IPv6 header.
+/// directly after the IP header.
 pub fn needs_completion(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, usize)> {
     let (start, offset) = header.checksum?;
     let place = (usize::from(start), usize::from(offset));
-    let is_plain =
-        transport(packet).is_some_and(|(found, _)| place == (IPV6_HEADER, found.checksum_offset()));
+    let is_plain = transport(packet)
+        .is_some_and(|(found, _)| place == (ip_header(packet), found.checksum_offset()));
     (header.segmentation == Segmentation::Whole && !is_plain).then_some(place)
 }
 
@@ -221,14 +233,14 @@ pub fn needs_completion(header: &VirtioHeader, packet: &[u8]) -> Option<(usize, 
 /// UDP segmentation offload, is 64 on older kernels).
 const PIECES_MAX: usize = 64;
 
-/// The highest value of an IPv6 packet's length field.
+/// The highest value of an IP packet's length field.
 const LENGTH_MAX: usize = 65_535;
 
 /// Consecutive packets of one flow. The payloads stay in place; only the first packet's headers are
 /// rewritten.
 ///
 /// Packets can be joined if the kernel would split the result into the same packets again. Their headers may
-/// differ only in lengths, TCP sequence number, PSH, FIN and checksums.
+/// differ only in lengths, IPv4 id, TCP sequence number, PSH, FIN and checksums.
 #[derive(Default)]
 pub struct CoalescedPackets<'a> {
     first: Option<FirstPacket<'a>>,
@@ -262,29 +274,40 @@ fn shape(packet: &[u8], is_partial: bool) -> Option<PacketLayout> {
     let (transport, headers) = transport(packet)?;
     let payload = packet.len() - headers;
     let is_plain = match transport {
-        Transport::Tcp => packet[TCP_FLAGS_AT] & !(FIN | PSH) == ACK,
+        Transport::Tcp => flags(packet) & !(FIN | PSH) == ACK,
         Transport::Udp => true,
     };
     (is_plain && payload > 0).then_some(PacketLayout { transport, headers, payload })
 }
 
+fn flags(packet: &[u8]) -> u8 {
+    packet.get(ip_header(packet) + TCP_FLAGS_AT).copied().unwrap_or_default()
+}
+
 fn sequence(packet: &[u8]) -> u32 {
-    let field = packet.get(TCP_SEQUENCE_AT..).and_then(<[u8]>::first_chunk::<4>);
+    let field =
+        packet.get(ip_header(packet) + TCP_SEQUENCE_AT..).and_then(<[u8]>::first_chunk::<4>);
     u32::from_be_bytes(field.copied().unwrap_or_default())
 }
 
 /// Whether all headers are equal that must be.
 fn alike(first: &[u8], next: &[u8], shape: PacketLayout) -> bool {
     let same = |from: usize, to: usize| first.get(from..to) == next.get(from..to);
-    // Compare version, traffic class and flow label, then protocol, hop limit and addresses.
-    let network = same(0, 4) && same(6, IPV6_HEADER);
+    let start = ip_header(first);
+    // Compare all of the IP header but its length, id and checksum.
+    let network = if is_ipv4(first) {
+        same(0, 2) && same(6, 10) && same(12, start)
+    } else {
+        same(0, 4) && same(6, start)
+    };
+    let same = |from: usize, to: usize| same(start + from, start + to);
     network
         && match shape.transport {
             // Compare ports, acknowledgement and header length, window, urgent pointer and options.
             Transport::Tcp => {
-                same(40, 44) && same(48, 53) && same(54, 56) && same(58, shape.headers)
+                same(0, 4) && same(8, 13) && same(14, 16) && same(18, shape.headers - start)
             }
-            Transport::Udp => same(40, 44),
+            Transport::Udp => same(0, 4),
         }
 }
 
@@ -301,9 +324,8 @@ impl<'a> CoalescedPackets<'a> {
         let found = shape(packet, is_partial);
         let Some(first) = &self.first else {
             self.length = packet.len();
-            let is_last = |shape: PacketLayout| {
-                shape.transport == Transport::Tcp && packet[TCP_FLAGS_AT] != ACK
-            };
+            let is_last =
+                |shape: PacketLayout| shape.transport == Transport::Tcp && flags(packet) != ACK;
             self.is_closed = found.is_none_or(is_last);
             self.first = Some(FirstPacket { packet, is_partial, shape: found });
             return Ok(());
@@ -323,7 +345,7 @@ impl<'a> CoalescedPackets<'a> {
         self.length += next.payload;
         self.is_closed = next.payload < one.payload;
         if one.transport == Transport::Tcp {
-            self.closing = packet[TCP_FLAGS_AT] & (FIN | PSH);
+            self.closing = flags(packet) & (FIN | PSH);
             self.is_closed |= self.closing != 0;
         }
         let packet: &'a [u8] = packet;
@@ -349,10 +371,11 @@ impl<'a> CoalescedPackets<'a> {
                 let size = u16::try_from(payload).unwrap_or_default();
                 let segmentation = match transport {
                     _ if !is_joined => Segmentation::Whole,
+                    Transport::Tcp if is_ipv4(packet) => Segmentation::Tcp4(size),
                     Transport::Tcp => Segmentation::Tcp(size),
                     Transport::Udp => Segmentation::Udp(size),
                 };
-                let start = u16::try_from(IPV6_HEADER).unwrap_or_default();
+                let start = u16::try_from(ip_header(packet)).unwrap_or_default();
                 let offset = u16::try_from(transport.checksum_offset()).unwrap_or_default();
                 let headers = u16::try_from(headers).unwrap_or_default();
                 VirtioHeader { segmentation, checksum: Some((start, offset)), headers }
@@ -375,19 +398,20 @@ impl<'a> CoalescedPackets<'a> {
 
     /// Changes the first packet's headers to those of the joined packet.
     fn rewrite(&self, packet: &mut [u8], transport: Transport, is_joined: bool) {
-        let length = self.length - IPV6_HEADER;
+        let start = ip_header(packet);
+        let length = self.length - start;
         let sum = pseudo_header_sum(packet, transport.number());
         let checksum = partial_checksum(sum, length);
-        put_u16(packet, IPV6_HEADER + transport.checksum_offset(), checksum);
+        put_u16(packet, start + transport.checksum_offset(), checksum);
         if !is_joined {
             return;
         }
         let field = u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
-        put_u16(packet, PAYLOAD_LENGTH_AT, field);
+        set_length(packet, self.length);
         match transport {
-            Transport::Udp => put_u16(packet, UDP_LENGTH_AT, field),
+            Transport::Udp => put_u16(packet, start + UDP_LENGTH_AT, field),
             Transport::Tcp => {
-                if let Some(flags) = packet.get_mut(TCP_FLAGS_AT) {
+                if let Some(flags) = packet.get_mut(start + TCP_FLAGS_AT) {
                     *flags |= self.closing;
                 }
             }
@@ -415,7 +439,7 @@ mod tests {
     fn virtio_header_with_unsupported_segmentation_is_rejected() {
         let mut bytes = VirtioHeader::WHOLE.bytes();
         assert_eq!(VirtioHeader::read(&bytes[..9]), None);
-        // Segmentation of TCP over IPv4, UDP by IP fragments, and TCP without a size are invalid.
+        // UDP by IP fragments, and TCP without a size are invalid.
         for kind in [1, 3, 4] {
             bytes[1] = kind;
             assert_eq!(VirtioHeader::read(&bytes), None, "kind {kind}");

@@ -1,11 +1,12 @@
-//! Parses IPv6 packets as far as the device needs: addresses, lengths, and the headers of TCP and UDP
-//! directly after the IPv6 header (RFC 8200, 9293, 768).
+//! Parses IPv4 and IPv6 packets as far as the device needs: addresses, lengths, and the headers of TCP and
+//! UDP directly after the IP header (RFC 791, 8200, 9293, 768).
 //!
-//! Also builds the errors of `ICMPv6` (RFC 4443) for programs on this machine.
+//! Also builds the errors of ICMP (RFC 792, 1191, 4443) for programs on this machine.
 
-use std::net::Ipv6Addr;
+use std::net::IpAddr;
 
 // Lengths of headers without options.
+pub(crate) const IPV4_HEADER: usize = 20;
 pub(crate) const IPV6_HEADER: usize = 40;
 pub(crate) const UDP_HEADER: usize = 8;
 pub(crate) const TCP_HEADER: usize = 20;
@@ -13,20 +14,26 @@ pub(crate) const TCP_HEADER: usize = 20;
 // Protocol numbers.
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
+const ICMP: u8 = 1;
 pub(crate) const ICMPV6: u8 = 58;
 
-/// Offset of the payload length, in a packet without extension headers.
-pub(crate) const PAYLOAD_LENGTH_AT: usize = 4;
-/// Offset of the transport protocol's number.
-pub(crate) const NEXT_HEADER_AT: usize = 6;
-pub(crate) const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
-/// Offset of TCP's header length, in the upper half of the byte.
-pub(crate) const TCP_OFFSET_AT: usize = IPV6_HEADER + 12;
-pub(crate) const TCP_FLAGS_AT: usize = IPV6_HEADER + 13;
-pub(crate) const UDP_LENGTH_AT: usize = IPV6_HEADER + 4;
+// Offsets in the IPv4 header.
+pub(crate) const IPV4_ID_AT: usize = 4;
+const IPV4_CHECKSUM_AT: usize = 10;
+
+// Offsets in the transport header.
+pub(crate) const TCP_SEQUENCE_AT: usize = 4;
+/// TCP's header length is in the upper half of the byte.
+pub(crate) const TCP_OFFSET_AT: usize = 12;
+pub(crate) const TCP_FLAGS_AT: usize = 13;
+pub(crate) const UDP_LENGTH_AT: usize = 4;
 
 pub(crate) const TCP_CHECKSUM_OFFSET: usize = 16;
 pub(crate) const UDP_CHECKSUM_OFFSET: usize = 6;
+
+// Bits of the IPv4 header's fourth word.
+const MORE_FRAGMENTS: u16 = 0x2000;
+const FRAGMENT_OFFSET: u16 = 0x1fff;
 
 // TCP flags.
 pub(crate) const FIN: u8 = 0x01;
@@ -59,29 +66,70 @@ impl Transport {
     }
 }
 
-/// Source and destination of a packet whose length field is correct.
-pub fn addresses(packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
-    let header = packet.first_chunk::<IPV6_HEADER>()?;
-    let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
-    if header[0] >> 4 != 6 || length != packet.len() - IPV6_HEADER {
-        return None;
-    }
-    let source: [u8; 16] = header[8..24].try_into().ok()?;
-    let destination: [u8; 16] = header[24..40].try_into().ok()?;
-    Some((source.into(), destination.into()))
+pub(crate) fn is_ipv4(packet: &[u8]) -> bool {
+    packet.first().is_some_and(|first| first >> 4 == 4)
 }
 
-/// The transport protocol and the length of both headers. Returns None if TCP or UDP does not follow the IPv6
-/// header directly, or if the header is incomplete.
+/// Length of the IP header, with the options of IPv4.
+pub(crate) fn ip_header(packet: &[u8]) -> usize {
+    match packet.first() {
+        Some(first) if first >> 4 == 4 => (usize::from(first & 0x0f) * 4).max(IPV4_HEADER),
+        _ => IPV6_HEADER,
+    }
+}
+
+pub(crate) fn get_u16(packet: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
+}
+
+/// Source and destination of a packet whose length field is correct.
+pub fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    fn pair<const N: usize>(bytes: &[u8]) -> Option<(IpAddr, IpAddr)>
+    where
+        IpAddr: From<[u8; N]>,
+    {
+        let (source, rest) = bytes.split_first_chunk::<N>()?;
+        Some(((*source).into(), (*rest.first_chunk::<N>()?).into()))
+    }
+    let header = packet.get(..ip_header(packet))?;
+    match header[0] {
+        0x45..=0x4f if usize::from(get_u16(header, 2)?) == packet.len() => pair::<4>(&header[12..]),
+        0x60..=0x6f if usize::from(get_u16(header, 4)?) == packet.len() - IPV6_HEADER => {
+            pair::<16>(&header[8..])
+        }
+        _ => None,
+    }
+}
+
+/// Writes the `length` of the whole packet into its IP header. For IPv4 this also renews the header's
+/// checksum, which the kernel always checks.
+pub(crate) fn set_length(packet: &mut [u8], length: usize) {
+    let field = |length: usize| u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes();
+    if !is_ipv4(packet) {
+        return put_u16(packet, 4, field(length.saturating_sub(IPV6_HEADER)));
+    }
+    put_u16(packet, 2, field(length));
+    put_u16(packet, IPV4_CHECKSUM_AT, [0; 2]);
+    let checksum = !fold(sum(0, packet.get(..ip_header(packet)).unwrap_or_default()));
+    put_u16(packet, IPV4_CHECKSUM_AT, checksum.to_be_bytes());
+}
+
+/// The transport protocol and the length of both headers. Returns None if TCP or UDP does not follow the IP
+/// header directly, for a fragment, or if the header is incomplete.
 pub fn transport(packet: &[u8]) -> Option<(Transport, usize)> {
-    match *packet.get(NEXT_HEADER_AT)? {
+    let is_ipv4 = is_ipv4(packet);
+    if is_ipv4 && get_u16(packet, 6)? & (MORE_FRAGMENTS | FRAGMENT_OFFSET) != 0 {
+        return None;
+    }
+    let start = ip_header(packet);
+    match *packet.get(if is_ipv4 { 9 } else { 6 })? {
         TCP => {
-            let offset = usize::from(*packet.get(TCP_OFFSET_AT)? >> 4) * 4;
-            let headers = IPV6_HEADER + offset;
+            let offset = usize::from(*packet.get(start + TCP_OFFSET_AT)? >> 4) * 4;
+            let headers = start + offset;
             (offset >= TCP_HEADER && packet.len() >= headers).then_some((Transport::Tcp, headers))
         }
         UDP => {
-            let headers = IPV6_HEADER + UDP_HEADER;
+            let headers = start + UDP_HEADER;
             (packet.len() >= headers).then_some((Transport::Udp, headers))
         }
         _ => None,
@@ -114,9 +162,10 @@ pub fn fold(total: u32) -> u16 {
     fold64(u64::from(total))
 }
 
-/// Sum of the addresses and the protocol: the pseudo-header of RFC 8200, 8.1, without its length.
+/// Sum of the addresses and the protocol: the pseudo-header of RFC 9293, 3.1, without its length.
 pub(crate) fn pseudo_header_sum(packet: &[u8], protocol: u8) -> u32 {
-    sum(u32::from(protocol), packet.get(8..IPV6_HEADER).unwrap_or_default())
+    let addresses = if is_ipv4(packet) { 12..IPV4_HEADER } else { 8..IPV6_HEADER };
+    sum(u32::from(protocol), packet.get(addresses).unwrap_or_default())
 }
 
 /// The value of a checksum field that the receiver completes: the sum of the pseudo-header, including the
@@ -151,11 +200,15 @@ pub(crate) fn put_u16(packet: &mut [u8], at: usize, value: [u8; 2]) {
 pub const MTU_MIN: usize = 1_280;
 
 const ERROR_HEADER: usize = 8;
-/// Type and code. Programs see the error "no route to host".
-const ADDRESS_UNREACHABLE: [u8; 2] = [1, 3];
-const PACKET_TOO_BIG: [u8; 2] = [2, 0];
-/// Error types are below 128. No error is sent about another error (RFC 4443, 2.4 e).
+/// An error of IPv4 has at most 576 bytes (RFC 1812, 4.3.2.3).
+const IPV4_ERROR_MAX: usize = 576;
+/// Type and code, for IPv4 and for IPv6. Programs see the error "no route to host".
+const ADDRESS_UNREACHABLE: [[u8; 2]; 2] = [[3, 1], [1, 3]];
+const PACKET_TOO_BIG: [[u8; 2]; 2] = [[3, 4], [2, 0]];
+/// Error types of `ICMPv6` are below 128. No error is sent about another error (RFC 4443, 2.4 e).
 const FIRST_INFORMATIONAL: u8 = 128;
+/// The types of echo reply and echo in ICMP.
+const ECHOES: [u8; 2] = [0, 8];
 const HOP_LIMIT: u8 = 64;
 
 /// The error for `packet`, which is longer than the `mtu` of its path.
@@ -168,31 +221,54 @@ pub fn unreachable(packet: &[u8]) -> Option<Vec<u8>> {
     error_about(packet, ADDRESS_UNREACHABLE, 0)
 }
 
-/// An error that seems to come from the packet's destination. Returns None for multicast and for other
-/// errors.
-fn error_about(packet: &[u8], kind: [u8; 2], value: u32) -> Option<Vec<u8>> {
-    let header = packet.first_chunk::<IPV6_HEADER>()?;
-    let sender: [u8; 16] = header[8..24].try_into().ok()?;
-    let destination: [u8; 16] = header[24..40].try_into().ok()?;
-    let is_error = header[NEXT_HEADER_AT] == ICMPV6
-        && packet.get(IPV6_HEADER).is_none_or(|kind| *kind < FIRST_INFORMATIONAL);
-    if is_error || Ipv6Addr::from(destination).is_multicast() {
+/// An error that seems to come from the packet's destination. Returns None for multicast, for other errors,
+/// and for later fragments of IPv4.
+fn error_about(packet: &[u8], kinds: [[u8; 2]; 2], value: u32) -> Option<Vec<u8>> {
+    let (sender, destination) = addresses(packet)?;
+    let first = packet.get(ip_header(packet));
+    let (protocol, kind, room, is_exempt) = if sender.is_ipv4() {
+        let is_error = packet[9] == ICMP && first.is_none_or(|kind| !ECHOES.contains(kind));
+        let is_later = get_u16(packet, 6)? & FRAGMENT_OFFSET != 0;
+        (ICMP, kinds[0], IPV4_ERROR_MAX - IPV4_HEADER, is_error || is_later)
+    } else {
+        let is_error = packet[6] == ICMPV6 && first.is_none_or(|kind| *kind < FIRST_INFORMATIONAL);
+        (ICMPV6, kinds[1], MTU_MIN - IPV6_HEADER, is_error)
+    };
+    if is_exempt || destination.is_multicast() {
         return None;
     }
-    let quoted = &packet[..packet.len().min(MTU_MIN - IPV6_HEADER - ERROR_HEADER)];
-    let length = ERROR_HEADER + quoted.len();
-    let mut error = Vec::with_capacity(IPV6_HEADER + length);
-    error.extend_from_slice(&[0x60, 0, 0, 0]);
-    error.extend_from_slice(&u16::try_from(length).ok()?.to_be_bytes());
-    error.extend_from_slice(&[ICMPV6, HOP_LIMIT]);
-    error.extend_from_slice(&destination);
-    error.extend_from_slice(&sender);
-    error.extend_from_slice(&[kind[0], kind[1], 0, 0]);
-    error.extend_from_slice(&value.to_be_bytes());
-    error.extend_from_slice(quoted);
-    let sum = pseudo_header_sum(&error, ICMPV6);
-    put_u16(&mut error, IPV6_HEADER + 2, partial_checksum(sum, length));
-    complete_checksum(&mut error, IPV6_HEADER, 2).then_some(error)
+    let quoted = &packet[..packet.len().min(room - ERROR_HEADER)];
+    let message = [&kind[..], &[0; 2], &value.to_be_bytes(), quoted].concat();
+    build(destination, sender, protocol, &message, 2)
+}
+
+/// A packet with `message`, whose checksum at `checksum_at` is filled in. None for addresses of two families.
+pub(crate) fn build(
+    source: IpAddr,
+    destination: IpAddr,
+    protocol: u8,
+    message: &[u8],
+    checksum_at: usize,
+) -> Option<Vec<u8>> {
+    let mut packet = match (source, destination) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            let head = [0x45, 0, 0, 0, 0, 0, 0, 0, HOP_LIMIT, protocol, 0, 0];
+            [&head[..], &from.octets(), &to.octets(), message].concat()
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            let head = [0x60, 0, 0, 0, 0, 0, protocol, HOP_LIMIT];
+            [&head[..], &from.octets(), &to.octets(), message].concat()
+        }
+        _ => return None,
+    };
+    let (start, length) = (ip_header(&packet), packet.len());
+    set_length(&mut packet, length);
+    // Only the ICMP of IPv4 has no pseudo-header.
+    if protocol != ICMP {
+        let partial = partial_checksum(pseudo_header_sum(&packet, protocol), message.len());
+        put_u16(&mut packet, start + checksum_at, partial);
+    }
+    complete_checksum(&mut packet, start, checksum_at).then_some(packet)
 }
 
 #[cfg(test)]
@@ -227,6 +303,20 @@ mod tests {
         let length = u32::try_from(error.len() - IPV6_HEADER).unwrap();
         let total = sum(pseudo_header_sum(&error, ICMPV6) + length, &error[IPV6_HEADER..]);
         assert_eq!(fold(total), 0xffff);
+    }
+
+    #[test]
+    fn ipv4_errors_are_valid_and_answer_no_error_or_later_fragment() {
+        let (from, to) = ([198, 19, 0, 1].into(), [198, 19, 0, 2].into());
+        let mut long = build(from, to, UDP, &[0; 3_000], UDP_CHECKSUM_OFFSET).unwrap();
+        let error = packet_too_big(&long, 1_356).unwrap();
+        assert_eq!((addresses(&error), error.len()), (Some((to, from)), IPV4_ERROR_MAX));
+        assert_eq!((&error[20..22], get_u16(&error, 26)), (&[3, 4][..], Some(1_356)));
+        assert_eq!([&error[..20], &error[20..]].map(|part| fold(sum(0, part))), [0xffff; 2]);
+        assert_eq!(unreachable(&long).unwrap()[20..22], [3, 1]);
+        assert_eq!(unreachable(&error), None);
+        long[7] = 1;
+        assert_eq!((unreachable(&long), transport(&long)), (None, None));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! packets of a flow to the device in one piece.
 
 use std::io::{self, ErrorKind, IoSliceMut};
-use std::net::Ipv6Addr;
+use std::sync::Arc;
 
 use quinn_udp::RecvMeta;
 use raptor_model::Moment;
@@ -11,7 +11,6 @@ use crate::data_plane::{Fragments, PacketAction, PayloadType};
 use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, source_of};
 use crate::tun::offload::CoalescedPackets;
-use crate::tun::packet::addresses;
 use crate::tun::packet_transport::PacketTransport;
 use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
@@ -83,14 +82,16 @@ impl<C: PacketTransport> RxPath<C> {
         let mut run = CoalescedPackets::default();
         let (mut fragmented, mut whole) = (Vec::new(), Vec::new());
         let mut start = 0;
+        let ipv4 = Arc::clone(&self.shared.ipv4.borrow());
         for datagram in batch.chunks_mut(stride) {
             let end = start + datagram.len();
             let shared = &self.shared;
             match shared.transport.receive(now, source, datagram) {
                 PacketAction::Deliver { source, protocol, payload } => match protocol {
-                    PayloadType::Ipv6 | PayloadType::Ipv6Partial => {
-                        let is_partial = protocol == PayloadType::Ipv6Partial;
-                        if is_admissible(payload, source, shared.own) {
+                    PayloadType::Ip | PayloadType::IpPartial => {
+                        let is_partial = protocol == PayloadType::IpPartial;
+                        // Only a single packet from the session's peer to this machine may pass.
+                        if ipv4.ends(payload) == Some((source, shared.own)) {
                             shared.counters.received(payload.len());
                             deliver(shared, &mut run, payload, is_partial);
                         } else {
@@ -153,12 +154,6 @@ fn note(forwarded: &mut Vec<ForwardedPacket>, next: ForwardedPacket) {
         }
         _ => forwarded.push(next),
     }
-}
-
-/// Whether a packet that `source` sent can go to this machine's programs. It must be a single IPv6 packet,
-/// with the address of the session's peer as its source and this machine as its destination.
-fn is_admissible(packet: &[u8], source: Ipv6Addr, own: Ipv6Addr) -> bool {
-    addresses(packet) == Some((source, own))
 }
 
 fn deliver<'a, C: PacketTransport>(

@@ -6,9 +6,24 @@ use crate::tun::offload::{
     CoalescedPackets, Segmentation, Segmenter, VirtioHeader, needs_completion,
 };
 use crate::tun::packet::{
-    ACK, CWR, FIN, IPV6_HEADER, PSH, SYN, TCP_FLAGS_AT, TCP_SEQUENCE_AT, Transport, addresses,
-    complete_checksum, fold, partial_checksum, pseudo_header_sum, put_u16, sum,
+    ACK, CWR, FIN, IPV6_HEADER, PSH, SYN, Transport, addresses, complete_checksum, fold, ip_header,
+    partial_checksum, pseudo_header_sum, put_u16, set_length, sum,
 };
+
+const TCP_SEQUENCE_AT: usize = IPV6_HEADER + 4;
+const TCP_FLAGS_AT: usize = IPV6_HEADER + 13;
+
+/// The same packet over IPv4, with this many words of options.
+fn over_ipv4(transport: Transport, packet: &[u8], options: u8) -> Vec<u8> {
+    let head = [0x45 + options, 0, 0, 0, 0xff, 0xfe, 0x40, 0, 64, transport.number(), 0, 0];
+    let (addresses, options) = ([198, 19, 0, 1, 198, 19, 0, 2], vec![1; usize::from(options) * 4]);
+    let mut packet = [&head[..], &addresses, &options, &packet[IPV6_HEADER..]].concat();
+    let (start, length) = (ip_header(&packet), packet.len());
+    set_length(&mut packet, length);
+    let checksum = partial_checksum(pseudo_header_sum(&packet, transport.number()), length - start);
+    put_u16(&mut packet, start + transport.checksum_offset(), checksum);
+    packet
+}
 
 /// A packet as the kernel provides it, with an incomplete checksum.
 fn packet(transport: Transport, options: usize, payload: &[u8]) -> Vec<u8> {
@@ -85,16 +100,19 @@ fn join(packets: &mut [Vec<u8>], is_partial: bool) -> Vec<(VirtioHeader, Vec<u8>
 /// Whether the checksum is correct after completion.
 fn is_sound(transport: Transport, packet: &[u8]) -> bool {
     let mut packet = packet.to_vec();
-    let length = u32::try_from(packet.len() - IPV6_HEADER).unwrap();
-    assert!(complete_checksum(&mut packet, IPV6_HEADER, transport.checksum_offset()));
+    let start = ip_header(&packet);
+    let length = u32::try_from(packet.len() - start).unwrap();
+    assert!(complete_checksum(&mut packet, start, transport.checksum_offset()));
     let pseudo = pseudo_header_sum(&packet, transport.number()) + length;
-    fold(sum(pseudo, &packet[IPV6_HEADER..])) == 0xffff
+    let is_header_sound = packet[0] >> 4 == 6 || fold(sum(0, &packet[..start])) == 0xffff;
+    is_header_sound && fold(sum(pseudo, &packet[start..])) == 0xffff
 }
 
 proptest! {
     #[test]
     fn segmented_and_coalesced_packets_equal_the_original(
         is_tcp: bool,
+        ipv4_options in prop::option::of(0u8..3),
         options in 0usize..6,
         length in 1usize..60_000,
         size in 900u16..9_000,
@@ -106,7 +124,11 @@ proptest! {
         if is_tcp {
             whole[TCP_FLAGS_AT] = flags;
         }
-        let kind = if is_tcp { Segmentation::Tcp } else { Segmentation::Udp };
+        let mut kind = if is_tcp { Segmentation::Tcp } else { Segmentation::Udp };
+        if let Some(options) = ipv4_options {
+            whole = over_ipv4(transport, &whole, options);
+            kind = if is_tcp { Segmentation::Tcp4 } else { kind };
+        }
         let mut packets = cut(&header(transport, kind(size)), &whole);
         prop_assert_eq!(packets.len(), length.div_ceil(usize::from(size)));
         for packet in &packets {
@@ -169,6 +191,9 @@ fn fuzzed_packets_from_the_tun_device_never_panic() {
         |(bytes, kind)| {
             survive(bytes.clone(), *kind);
             let mut plausible = packet(Transport::Tcp, 3, bytes);
+            if kind % 2 == 0 {
+                plausible = over_ipv4(Transport::Tcp, &plausible, 0);
+            }
             for (at, byte) in bytes.iter().enumerate() {
                 let place = at * 7 % plausible.len();
                 plausible[place] ^= byte;
@@ -204,6 +229,16 @@ fn packets_that_do_not_continue_a_flow_are_not_coalesced() {
         let pieces = join(&mut packets, true);
         let lengths: Vec<_> = pieces.iter().map(|(_, piece)| piece.len()).collect();
         assert_eq!(lengths, [2_072, 1_072, 2_072], "change {index}");
+    }
+}
+
+#[test]
+fn ipv4_packets_of_another_source_or_fragments_are_not_coalesced() {
+    for at in [1, 6, 8, 15, 19, 21] {
+        let over_ipv4 = |packet: &Vec<u8>| over_ipv4(Transport::Tcp, packet, 0);
+        let mut packets: Vec<_> = segments().iter().map(over_ipv4).collect();
+        packets[2][at] ^= 0x20;
+        assert_eq!(join(&mut packets, true).len(), 3, "byte {at}");
     }
 }
 

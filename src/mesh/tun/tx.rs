@@ -8,7 +8,7 @@ use crate::data_plane::{Fragments, PayloadType};
 use crate::output::Endpoint;
 use crate::socket::data_socket::{DataSocket, SEND_BYTES_MAX};
 use crate::tun::offload::{HEADER_LENGTH, Segmenter, VirtioHeader, needs_completion};
-use crate::tun::packet::{MTU_MIN, addresses, complete_checksum, packet_too_big};
+use crate::tun::packet::{MTU_MIN, complete_checksum, packet_too_big};
 use crate::tun::packet_transport::{PacketTransport, Seal};
 use crate::tun::worker::{ControlEvent, PollResult, WorkerContext};
 
@@ -121,7 +121,7 @@ impl<C: PacketTransport> TxPath<C> {
 
     fn handle(&mut self, bytes: &mut [u8]) {
         let Some((header, packet)) = VirtioHeader::read(bytes) else { return };
-        let Some((source, destination)) = addresses(packet) else { return };
+        let Some((source, destination)) = self.shared.ipv4.borrow().ends(packet) else { return };
         // Ignore the kernel's own multicast and packets with another source address.
         if source != self.shared.own || destination.is_multicast() {
             return;
@@ -205,5 +205,5 @@ impl<C: PacketTransport> TxPath<C> {
 }
 
 fn protocol_of(cut: &Segmenter<'_>) -> PayloadType {
-    if cut.is_partial { PayloadType::Ipv6Partial } else { PayloadType::Ipv6 }
+    if cut.is_partial { PayloadType::IpPartial } else { PayloadType::Ip }
 }

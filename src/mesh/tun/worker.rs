@@ -5,8 +5,9 @@
 //! work on the packet. Under load the second thread takes over sending, until there was nothing to send for a
 //! while.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZero;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,13 +17,14 @@ use std::time::{Duration, Instant};
 
 use raptor_model::Moment;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::data_plane::PayloadType;
 use crate::output::Endpoint;
 use crate::socket::data_socket::DataSocket;
 use crate::socket::os::eventfd;
 use crate::tun::device::DeviceFile;
+use crate::tun::packet::addresses;
 use crate::tun::packet_transport::PacketTransport;
 use crate::tun::rx::RxPath;
 use crate::tun::tx::TxPath;
@@ -98,10 +100,27 @@ impl Counters {
     }
 }
 
+/// The member of each IPv4 address, this machine included. The mesh knows members by their IPv6 address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ipv4Members(pub BTreeMap<Ipv4Addr, Ipv6Addr>);
+
+impl Ipv4Members {
+    /// The members to which the source and the destination of a valid packet belong.
+    pub(super) fn ends(&self, packet: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr)> {
+        let member = |address| match address {
+            IpAddr::V4(address) => self.0.get(&address).copied(),
+            IpAddr::V6(address) => Some(address),
+        };
+        let (source, destination) = addresses(packet)?;
+        Some((member(source)?, member(destination)?))
+    }
+}
+
 pub(super) struct WorkerContext<C: PacketTransport> {
     pub(super) transport: Arc<C>,
     pub(super) device: DeviceFile,
     pub(super) own: Ipv6Addr,
+    pub(super) ipv4: watch::Sender<Arc<Ipv4Members>>,
     pub(super) counters: Arc<Counters>,
     clock: Arc<dyn Fn() -> Moment + Send + Sync>,
     arrivals: mpsc::Sender<ControlEvent>,
@@ -114,6 +133,7 @@ impl<C: PacketTransport> Clone for WorkerContext<C> {
             transport: Arc::clone(&self.transport),
             device: self.device.clone(),
             own: self.own,
+            ipv4: self.ipv4.clone(),
             counters: Arc::clone(&self.counters),
             clock: Arc::clone(&self.clock),
             arrivals: self.arrivals.clone(),
@@ -145,6 +165,7 @@ impl<C: PacketTransport> WorkerContext<C> {
 /// The running threads. Dropping this stops them and waits until they have ended.
 pub struct TunWorker {
     stop: EventFd,
+    ipv4: watch::Sender<Arc<Ipv4Members>>,
     threads: Vec<JoinHandle<()>>,
     arrivals: mpsc::Receiver<ControlEvent>,
     events: Arc<Notify>,
@@ -163,10 +184,12 @@ impl TunWorker {
         let stop = EventFd::new()?;
         let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
         let (events, counters) = (Arc::<Notify>::default(), Arc::<Counters>::default());
+        let ipv4 = watch::Sender::default();
         let shared = WorkerContext {
             transport,
             device: device.clone(),
             own,
+            ipv4: ipv4.clone(),
             counters: Arc::clone(&counters),
             clock,
             arrivals: sender,
@@ -176,7 +199,7 @@ impl TunWorker {
         let rx = RxPath::new(shared, socket.try_clone()?);
         let first = Workers::new(tx, device, stop.clone())?;
         let second = Arc::clone(&first);
-        let mut worker = Self { stop, threads: Vec::new(), arrivals, events, counters };
+        let mut worker = Self { stop, ipv4, threads: Vec::new(), arrivals, events, counters };
         worker.thread("mesh-1", move || first.run_primary(rx, &socket))?;
         worker.thread("mesh-2", move || second.run_secondary())?;
         Ok(worker)
@@ -211,6 +234,11 @@ impl TunWorker {
 
     pub fn try_next(&mut self) -> Option<ControlEvent> {
         self.arrivals.try_recv().ok()
+    }
+
+    /// From now on only IPv4 packets with these addresses pass.
+    pub fn set_ipv4(&self, members: Ipv4Members) {
+        self.ipv4.send_replace(Arc::new(members));
     }
 
     pub fn counts(&self) -> DeviceCounts {

@@ -12,6 +12,7 @@ mod batch_builder;
 mod batch_sync;
 mod clock;
 mod history;
+mod ipv4_addresses;
 mod merged_tree;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
@@ -42,6 +43,7 @@ pub use batch_sync::{
 };
 pub use clock::{Hlc, LEAD_MAX, agreed};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
+pub use ipv4_addresses::Ipv4Addresses;
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
     ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,

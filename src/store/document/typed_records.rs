@@ -2,7 +2,7 @@
 //! not make the rest unreadable.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use raptor_model::{
@@ -83,6 +83,12 @@ pub struct MemberRecord {
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
     pub added_at: Timestamp,
+    /// The address that it was given. [`super::Ipv4Addresses`] says whether it is valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv4: Option<Ipv4Addr>,
+    /// Those that it had before, which nobody else may get.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_ipv4: BTreeSet<Ipv4Addr>,
     /// Whether it was evicted. The record stays, so that its writes can still be attributed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub evicted: bool,

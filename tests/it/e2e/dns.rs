@@ -15,7 +15,7 @@ use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
 /// Sends one query. `Err` means that there was no answer.
-fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Message, String> {
+pub(super) fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Message, String> {
     let mut message = Message::query();
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -28,7 +28,7 @@ fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<Message, Stri
 }
 
 /// The records in the answer as text.
-fn data(message: &Message) -> Vec<String> {
+pub(super) fn data(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| record.data.to_string()).collect()
 }
 

@@ -53,6 +53,7 @@ fn spawn_creates_a_cluster_of_three_members() {
         "nat",
         "via",
         "rtt_ms",
+        "ipv4",
         "joined_at",
         "labels",
     ];

@@ -8,6 +8,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod dns;
 mod external;
 mod interface;
+mod ipv4;
 pub(crate) mod nat;
 pub(crate) mod no_plaintext;
 pub(crate) mod path_mtu;

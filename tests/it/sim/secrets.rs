@@ -66,6 +66,7 @@ fn seen(node: NodeId, name: &Name) -> Member {
         joined_at: raptor_model::Timestamp::from_millis(0),
         labels: [(ZONE.to_owned(), zone(node).to_owned())].into(),
         restarting_for_ms: None,
+        ipv4: None,
     }
 }
 

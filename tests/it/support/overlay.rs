@@ -2,7 +2,7 @@
 //! other only through `b`.
 
 use std::fs;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
@@ -20,6 +20,8 @@ pub struct Member {
     pub home: PathBuf,
     /// Its mesh address.
     pub address: Ipv6Addr,
+    /// None until [`Member::read_ipv4`].
+    ipv4: Option<Ipv4Addr>,
     /// Its agent; None while it is not running.
     pub agent: Option<Running>,
 }
@@ -60,8 +62,9 @@ impl Overlay {
             row.admit(sandbox, namespace, unprivileged == Some(index));
         }
         let count = row.members.len();
-        for member in &row.members {
+        for member in &mut row.members {
             member.wait_for(sandbox, count);
+            member.read_ipv4(sandbox, |_| true);
         }
         row
     }
@@ -92,7 +95,8 @@ impl Member {
         if before.is_none() {
             request["found"] = json!({"cluster": "row", "nonce": 1});
         }
-        let mut member = Self { namespace, home, address: Ipv6Addr::UNSPECIFIED, agent: None };
+        let mut member =
+            Self { namespace, home, address: Ipv6Addr::UNSPECIFIED, ipv4: None, agent: None };
         let init = member.raptor(sandbox).args(["agent", "init"]).stdin(request.to_string());
         let reply: Value = init.success().stdout_json();
         member.address = reply["address"].as_str().unwrap().parse().unwrap();
@@ -140,6 +144,22 @@ impl Member {
             let alive = run.stdout.matches(" alive ").count();
             if alive == count { Ok(()) } else { Err(format!("{run:?}")) }
         });
+    }
+
+    /// Waits until it lists an IPv4 address for itself that `fits`.
+    pub fn read_ipv4(&mut self, sandbox: &Sandbox, fits: impl Fn(&Ipv4Addr) -> bool) {
+        self.ipv4 = Some(wait_until(CONVERGENCE_LIMIT, "an IPv4 address", || {
+            let all = self.raptor(sandbox).args(["members", "-o", "json"]).success().stdout_json();
+            let own =
+                all.as_array().unwrap().iter().find(|it| it["address"] == json!(self.address));
+            let address = own.and_then(|own| own["ipv4"].as_str()?.parse().ok());
+            address.filter(&fits).ok_or_else(|| all.to_string())
+        }));
+    }
+
+    /// Its mesh addresses, IPv6 first.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        [self.address.into()].into_iter().chain(self.ipv4.map(IpAddr::V4)).collect()
     }
 
     /// The network interface in the output of `raptor status`.

@@ -57,6 +57,7 @@ function Details({ member, routes, addressOf }) {
   const groups = member.address.split(/(?<=:)/).map((group) => html`${group}<wbr />`);
   const facts = [
     ["Address", html`<code>${groups}</code>`],
+    ["IPv4", member.ipv4 && html`<code>${member.ipv4}</code>`],
     ["Endpoints", member.endpoints.map((endpoint) => html`<div><code>${endpoint}</code></div>`)],
     ["Type", [member.type, member.compute_type].filter(Boolean).join(" on ")],
     ["Build", member.build],

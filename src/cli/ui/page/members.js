@@ -16,8 +16,8 @@ const COLUMNS = [
 /** Each word of the filter must be part of something that the row shows. */
 function matches(member, filter) {
   const labels = Object.entries(member.labels).map(([key, value]) => `${key}=${value}`);
-  const shown = [member.name, member.status, member.type, member.compute_type, member.address, ...labels];
-  const text = shown.join(" ").toLowerCase();
+  const shown = [member.name, member.status, member.type, member.compute_type, member.address, member.ipv4];
+  const text = [...shown, ...labels].join(" ").toLowerCase();
   return filter.toLowerCase().split(/\s+/).every((word) => text.includes(word));
 }
 

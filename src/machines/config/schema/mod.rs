@@ -162,6 +162,9 @@ pub struct MeshConfig {
     /// Largest IP packet between two members, in bytes with headers. The agent finds out what each path
     /// supports, up to this size. 576 to 9000.
     pub mtu: u16,
+    /// The network from which members get their IPv4 addresses, /8 to /30. Members whose address is outside
+    /// a new one get another at once. Only the shared configuration counts.
+    pub ipv4_range: String,
     /// The network interface through which any program reaches the members.
     pub interface: InterfaceConfig,
     /// Whether an agent asks its router to forward a port to it (PCP, NAT-PMP or `UPnP`), so that members
@@ -186,6 +189,7 @@ impl Default for MeshConfig {
             ping_interval_ms: 800,
             link_timeout_ms: 4_000,
             mtu: 9_000,
+            ipv4_range: raptor_model::Ipv4Range::default().to_string(),
             interface: InterfaceConfig::default(),
             port_mapping: false,
             engine: MeshEngine::Raptor,

@@ -95,7 +95,7 @@ fn carried(suites: Suites) -> Value {
         datagram = vec![0; PacketEncryptor::HEADROOM];
         datagram.extend_from_slice(payload);
         datagram.resize(datagram.len() + PacketEncryptor::TAILROOM, 0);
-        session.seal(own, PayloadType::Ipv6, &mut datagram).unwrap();
+        session.seal(own, PayloadType::Ip, &mut datagram).unwrap();
     }
     for _ in 0..2 {
         hop.sign(&mut datagram).unwrap();

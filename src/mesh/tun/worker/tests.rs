@@ -11,6 +11,7 @@ use super::*;
 use crate::data_plane::PacketAction;
 use crate::socket::MeshSocket;
 use crate::tun::offload::VirtioHeader;
+use crate::tun::packet::{UDP, build};
 use crate::tun::packet_transport::Seal;
 
 const OWN: Ipv6Addr = Ipv6Addr::new(0xfc01, 0, 0, 0, 0, 0, 0, 1);
@@ -41,7 +42,7 @@ impl PacketTransport for Clear {
     }
 
     fn receive<'a>(&self, _: Moment, _: Endpoint, datagram: &'a mut [u8]) -> PacketAction<'a> {
-        PacketAction::Deliver { source: OTHER, protocol: PayloadType::Ipv6, payload: datagram }
+        PacketAction::Deliver { source: OTHER, protocol: PayloadType::Ip, payload: datagram }
     }
 
     fn has_events(&self) -> bool {
@@ -81,7 +82,7 @@ struct World {
     sent: u32,
     went: u32,
     came: u32,
-    _worker: TunWorker,
+    worker: TunWorker,
 }
 
 impl World {
@@ -101,7 +102,7 @@ impl World {
         let clock = Arc::new(|| Moment::START);
         let worker = TunWorker::start(Arc::new(transport), device, data, OWN, clock).unwrap();
         let (sent, went, came) = (0, 0, 0);
-        Self { programs, network, socket, is_second, sent, went, came, _worker: worker }
+        Self { programs, network, socket, is_second, sent, went, came, worker }
     }
 
     fn is_second(&self) -> bool {
@@ -162,6 +163,28 @@ async fn packets_keep_their_order_when_sending_moves_between_threads() {
             world.take(0);
         }
     }
+}
+
+#[tokio::test]
+async fn ipv4_packets_pass_only_with_the_addresses_of_their_members() {
+    let world = World::new();
+    let at = |last: u8| Ipv4Addr::new(198, 19, 0, last);
+    let third = Ipv6Addr::new(0xfc03, 0, 0, 0, 0, 0, 0, 3);
+    world.worker.set_ipv4(Ipv4Members([(at(1), OWN), (at(2), OTHER), (at(3), third)].into()));
+    let packet = |from, to| build(at(from).into(), at(to).into(), UDP, &[0; 8], 6).unwrap();
+    let (header, mut buffer) = (VirtioHeader::WHOLE.bytes(), [0; 100]);
+    // Only the last packet of each direction is valid, so it must be the first to arrive.
+    for (from, to) in [(3, 1), (9, 1), (1, 1), (2, 3), (2, 9), (2, 1)] {
+        world.network.send_to(&packet(from, to), world.socket).unwrap();
+    }
+    let length = rustix::io::read(&world.programs, &mut buffer).unwrap();
+    assert_eq!(buffer[header.len()..length], packet(2, 1));
+    for (from, to) in [(3, 2), (9, 2), (1, 9), (1, 2)] {
+        rustix::io::write(&world.programs, &[&header[..], &packet(from, to)].concat()).unwrap();
+    }
+    world.network.set_read_timeout(Some(LIMIT)).unwrap();
+    let length = world.network.recv(&mut buffer).unwrap();
+    assert_eq!(buffer[..length], packet(1, 2));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The network interface: any program can reach any member.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv6Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -30,23 +30,29 @@ fn content(length: usize) -> Vec<u8> {
     bytes
 }
 
-fn listener(member: &Member) -> TcpListener {
-    let address = member.address;
+fn listener(member: &Member, address: IpAddr) -> TcpListener {
     member.inside(move || TcpListener::bind((address, 0)).unwrap())
 }
 
-fn connect(from: &Member, to: Ipv6Addr, port: u16) -> TcpStream {
+fn connect(from: &Member, to: IpAddr, port: u16) -> TcpStream {
     from.inside(|| wait_until(LIMIT, "a connection", || TcpStream::connect((to, port))))
 }
 
-/// Sends `length` bytes in both directions at the same time, and checks that they arrive unchanged.
+/// Half of `length` goes over IPv6, half over IPv4.
 pub fn transfer(from: &Member, to: &Member, length: usize) {
-    let listener = listener(to);
+    for (near, far) in from.addresses().into_iter().zip(to.addresses()) {
+        transfer_between((from, near), (to, far), length / 2);
+    }
+}
+
+/// Sends `length` bytes in both directions at the same time, and checks that they arrive unchanged.
+pub fn transfer_between((from, own): (&Member, IpAddr), to: (&Member, IpAddr), length: usize) {
+    let listener = listener(to.0, to.1);
     let port = listener.local_addr().unwrap().port();
     let expected = content(length);
-    let near = connect(from, to.address, port);
+    let near = connect(from, to.1, port);
     let (far, source) = listener.accept().unwrap();
-    assert_eq!(source.ip(), from.address, "the sender's own address");
+    assert_eq!(source.ip(), own, "the sender's own address");
     std::thread::scope(|scope| {
         for mut stream in [&near, &far] {
             stream.set_read_timeout(Some(LIMIT)).unwrap();
@@ -67,13 +73,15 @@ pub fn transfer(from: &Member, to: &Member, length: usize) {
 /// Sends datagrams of many lengths in both directions. Lost ones are sent again, because UDP can lose
 /// packets.
 fn exchange(from: &Member, to: &Member, lengths: &[usize]) {
-    let socket = |member: &Member| {
-        let address = member.address;
-        member.inside(move || UdpSocket::bind((address, 0)).unwrap())
-    };
-    let (server, client) = (socket(to), socket(from));
+    for (near, far) in from.addresses().into_iter().zip(to.addresses()) {
+        let socket = |member: &Member, at| member.inside(move || UdpSocket::bind((at, 0)).unwrap());
+        exchange_between(&socket(from, near), &socket(to, far), lengths);
+    }
+}
+
+fn exchange_between(client: &UdpSocket, server: &UdpSocket, lengths: &[usize]) {
     client.connect(server.local_addr().unwrap()).unwrap();
-    for socket in [&server, &client] {
+    for socket in [server, client] {
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
     }
     let mut buffer = vec![0; 65_536];
@@ -105,8 +113,10 @@ fn tcp_and_udp_reach_members_directly_and_through_others() {
     for (from, to) in [(a, b), (a, c), (c, a)] {
         transfer(from, to, 10 << 20);
         exchange(from, to, &[1, 8, 500, 1_232, 1_300, 1_309, 1_310, 4_000, 20_000]);
-        let ping = from.namespace.enter(&sandbox, "ping").args(["-c1", "-W30"]);
-        ping.arg(to.address.to_string()).success();
+        for address in to.addresses() {
+            let ping = from.namespace.enter(&sandbox, "ping").args(["-c1", "-W30"]);
+            ping.arg(address.to_string()).success();
+        }
     }
 }
 
@@ -230,9 +240,9 @@ fn forwarding_member_sees_only_encrypted_traffic() {
     let open = || rustix::net::socket_with(family, kind, SocketFlags::NONBLOCK, Some(all)).unwrap();
     let capture = b.inside(open);
     let secret = b"nobody on the way reads this line".repeat(40);
-    let listener = listener(c);
+    let listener = listener(c, c.address.into());
     let port = listener.local_addr().unwrap().port();
-    let mut near = connect(a, c.address, port);
+    let mut near = connect(a, c.address.into(), port);
     let (mut far, _) = listener.accept().unwrap();
     far.set_read_timeout(Some(LIMIT)).unwrap();
     near.write_all(&secret).unwrap();

@@ -1,0 +1,98 @@
+//! A range of IPv4 addresses, such as the one from which members get theirs.
+
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ipv4Range {
+    pub network: Ipv4Addr,
+    pub prefix: u8,
+}
+
+/// The members' range, unless `mesh.ipv4_range` names another (decision 28).
+impl Default for Ipv4Range {
+    fn default() -> Self {
+        Self { network: Ipv4Addr::new(198, 19, 0, 0), prefix: 17 }
+    }
+}
+
+impl Ipv4Range {
+    fn host_mask(self) -> u32 {
+        u32::MAX.checked_shr(self.prefix.into()).unwrap_or_default()
+    }
+
+    pub fn contains(self, address: Ipv4Addr) -> bool {
+        (address.to_bits() ^ self.network.to_bits()) & !self.host_mask() == 0
+    }
+
+    pub fn overlaps(self, other: Self) -> bool {
+        self.contains(other.network) || other.contains(self.network)
+    }
+
+    /// All addresses but the first and the last, in a circle that begins at a place that `start` chooses.
+    pub fn hosts(self, start: u32) -> impl Iterator<Item = Ipv4Addr> {
+        let count = self.host_mask().saturating_sub(1);
+        let start = start.checked_rem(count).unwrap_or_default();
+        let hosts = (start..count).chain(0..start);
+        hosts.map(move |host| Ipv4Addr::from_bits(self.network.to_bits() | (host + 1)))
+    }
+}
+
+impl fmt::Display for Ipv4Range {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.network, self.prefix)
+    }
+}
+
+/// Accepts only ranges whose addresses members can have.
+impl FromStr for Ipv4Range {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = |(network, prefix): (&str, &str)| {
+            Some(Self { network: network.parse().ok()?, prefix: prefix.parse().ok()? })
+        };
+        let range = text.split_once('/').and_then(parse).filter(|range| {
+            (8..=30).contains(&range.prefix) && range.network.to_bits() & range.host_mask() == 0
+        });
+        let range = range.ok_or_else(|| {
+            format!("{text:?} is not an IPv4 network from /8 to /30, such as {}", Self::default())
+        })?;
+        let link_local = Self { network: Ipv4Addr::new(169, 254, 0, 0), prefix: 16 };
+        if matches!(range.network.octets(), [0 | 127 | 224.., ..]) || range.overlaps(link_local) {
+            return Err(format!(
+                "{range} has loopback, link-local, multicast or reserved addresses"
+            ));
+        }
+        Ok(range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv4_range_must_be_a_network_that_members_can_use() {
+        assert_eq!("198.19.0.0/17".parse(), Ok(Ipv4Range::default()));
+        let refused = "10.0.0.0 10.0.0.1/24 10.0.0.0/31 10.0.0.0/7 10.0.0.0/200 fc00::/8 127.0.0.0/24 \
+                       169.0.0.0/8 224.0.0.0/24 0.0.0.0/8";
+        for text in refused.split(' ') {
+            assert!(text.parse::<Ipv4Range>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn default_ipv4_range_overlaps_no_common_network() {
+        let common = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 198.18.0.0/16";
+        for text in common.split(' ') {
+            assert!(!Ipv4Range::default().overlaps(text.parse().unwrap()), "{text}");
+        }
+        for text in ["198.18.0.0/15", "198.19.127.0/24"] {
+            assert!(Ipv4Range::default().overlaps(text.parse().unwrap()), "{text}");
+        }
+    }
+}
