@@ -58,6 +58,7 @@ fn measure(folder: &std::path::Path, is_quick: bool, pauses: bool) {
         Target::new("the wire (veth, no program)", "10.81.0.2"),
         Target::new(LIMIT, "fc00::b"),
         Target::new(AES, &aes[1].address),
+        Target::new(report::AES_IPV4, &aes[1].ipv4()),
         Target::new(report::CHACHA, &chacha[1].address),
     ];
     targets.push(Target::new(report::AES_TWO_HOPS, &aes[2].address));

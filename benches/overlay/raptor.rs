@@ -27,6 +27,12 @@ pub struct Member {
 }
 
 impl Member {
+    pub fn ipv4(&self) -> String {
+        let all: Vec<Value> = serde_json::from_str(&self.ask(&["members", "-o", "json"])).unwrap();
+        let own = all.iter().find(|member| member["address"] == self.address.as_str()).unwrap();
+        own["ipv4"].as_str().unwrap().to_owned()
+    }
+
     fn ask(&self, words: &[&str]) -> String {
         let output = raptor(self.namespace, &self.home).args(words).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);

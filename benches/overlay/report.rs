@@ -14,6 +14,7 @@ fn rate(targets: &[Target], name: &str) -> f64 {
 /// The names of raptor's own targets.
 pub const LIMIT: &str = "limit: same packets in clear";
 pub const AES: &str = "raptor, AES-256-GCM";
+pub const AES_IPV4: &str = "raptor, AES-256-GCM, IPv4";
 pub const CHACHA: &str = "raptor, ChaCha20-Poly1305";
 pub const AES_TWO_HOPS: &str = "raptor, AES-256-GCM, two hops";
 
@@ -35,6 +36,7 @@ pub fn print(targets: &[Target], peers: &[Peer], latencies: &[(&str, u32, (Durat
         ask("ChaCha20-Poly1305 to the best peer", chacha / best, 1.0);
     }
     ask("AES-256-GCM to the limit", aes / rate(targets, LIMIT), 0.75);
+    ask("IPv4 to IPv6", rate(targets, AES_IPV4) / aes, 0.95);
     ask("two hops to one", rate(targets, AES_TWO_HOPS) / aes, 0.6);
     let yggdrasil = rate(targets, "yggdrasil, two hops");
     if yggdrasil > 0.0 {

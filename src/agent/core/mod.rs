@@ -316,9 +316,7 @@ impl Core {
             self.retry_storage();
             self.maintain_journal();
             self.redate();
-            self.parts.interface.scan();
-            self.refresh_interface();
-            self.parts.interface.check();
+            self.check_interface();
             self.publish_problems();
             self.poll_addresses();
             self.report_clock();

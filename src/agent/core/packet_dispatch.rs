@@ -86,6 +86,17 @@ impl Core {
         }
     }
 
+    /// Follows what other programs have done to the machine's networks, such as switching IPv6 off.
+    pub(super) fn check_interface(&mut self) {
+        self.parts.interface.scan();
+        self.refresh_interface();
+        let before = self.parts.interface.addresses();
+        self.parts.interface.check();
+        if before != self.parts.interface.addresses() {
+            self.refresh_soon();
+        }
+    }
+
     pub fn send_stream_packets(&mut self, destination: Ipv6Addr, packet: Bytes) {
         /// Limit per call, so that other work is not delayed.
         const BATCH: usize = 64;
