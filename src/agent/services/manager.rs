@@ -22,6 +22,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
+use crate::core::send_if_changed;
 use crate::services::app::{KnownApp, KnownApps};
 use crate::services::data_guard::DataGuard;
 use crate::services::gateway::{GatewayLink, Table};
@@ -30,7 +31,7 @@ use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
-use crate::services::publish::{Publisher, listeners, merge_listeners};
+use crate::services::publish::{Publisher, listeners, merge_listeners, open_ports};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
@@ -491,6 +492,9 @@ impl TaskManager {
         let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
         let apps: Vec<&AppSpec> =
             self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
+        if published.reports.is_some() {
+            send_if_changed(&self.apps.published_ports, &open_ports(published.outcomes()));
+        }
         for (id, task) in &mut self.tasks {
             let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
             task.ready_table = is_ready.then(|| task.ready_table.unwrap_or(table));
