@@ -424,6 +424,9 @@ pub struct LogsRequest {
     /// Instead, the last lines of tasks that were replaced, moved or removed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub previous: bool,
+    /// Instead, the HTTP requests that the gateways got. Their `task` has the slot and the serial 0.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub access: bool,
 }
 
 /// One line of the answer.
@@ -528,6 +531,9 @@ pub struct CertificateStatus {
 }
 
 impl CertificateStatus {
+    /// The issuer of a certificate that comes from the Compose file.
+    pub const OWN: &str = "own";
+
     /// What visitors notice, or will notice; none if all is well.
     pub fn problem(&self) -> Option<String> {
         let Self { host, expires_at, error, .. } = self;

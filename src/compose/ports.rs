@@ -3,13 +3,27 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort};
+use raptor_model::route_options::{BasicAuth, RouteOptions};
+use raptor_model::service::{HttpRoute, OwnCertificate, PortProtocol, PublishedPort};
 
 use crate::fields::Notes;
-use crate::yaml::{Node, Place};
+use crate::read::Reader;
+use crate::resources::route_secret;
+use crate::yaml::{Map, Node, Place};
 
 const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";
 const HTTP_GRAMMAR: &str = "Write HOST:PORT/https, such as app.example.com:8000/https";
+
+/// The long form of `x-ports`.
+const ROUTE_KEYS: [&str; 7] = [
+    "route",
+    "allow",
+    "basic_auth",
+    "certificate",
+    "certificate_key",
+    "redirect_www",
+    "strip_prefix",
+];
 
 /// Most ports of one service, counting those that are written twice.
 pub(super) const PORTS_MAX: usize = 65_536;
@@ -135,7 +149,13 @@ fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
         let protocol = parse_protocol(field("protocol").unwrap_or("tcp"))?;
         let has_choice = published.is_some_and(|(first, last)| last > first);
         let published = published.map(|(first, _)| first);
-        Ok((PublishedPort { host_ip, published, target, protocol, http: None }, has_choice))
+        let is_http = field("app_protocol").is_some_and(|name| name.eq_ignore_ascii_case("http"));
+        if is_http && protocol == PortProtocol::Udp {
+            return Err("`app_protocol: http` needs `protocol: tcp`");
+        }
+        let options = RouteOptions { is_exact_port: true, ..RouteOptions::default() };
+        let http = is_http.then(|| HttpRoute { options, ..HttpRoute::default() });
+        Ok((PublishedPort { host_ip, published, target, protocol, http }, has_choice))
     };
     match parse() {
         Ok(port) => Some(port),
@@ -148,25 +168,123 @@ fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
 }
 
 /// `x-ports`: `[HOST[/PATH]:][PUBLISHED:]PORT[/http, /https, /tcp or /udp]`, or Compose's short form with
-/// `@host` at its end.
-pub(super) fn read_routes(node: &Node, notes: &mut Notes) -> Vec<PublishedPort> {
-    let mut ports = Vec::new();
+/// `@host` at its end. The long form has that as `route`, and options beside it. Adds them to `ports`.
+pub(super) fn read_routes(reader: &mut Reader<'_>, node: &Node, ports: &mut Vec<PublishedPort>) {
     for item in node.items() {
-        let Some(text) = notes.text(item) else { continue };
+        let long = item.map().and_then(|_| reader.notes.section(item, &ROUTE_KEYS));
+        if long.is_some_and(|map| !map.contains_key("route")) {
+            reader.notes.refuse(item.place, "this entry of `x-ports` has no `route`", HTTP_GRAMMAR);
+            continue;
+        }
+        let Some(text) = reader.notes.text(item.get("route").unwrap_or(item)) else { continue };
         let found = match text.strip_suffix("@host") {
             Some(text) => {
                 short(text).map(|ports| ports.into_iter().map(|(port, _)| port).collect())
             }
             None => route(&text).map(|port| vec![port]),
         };
-        match found {
-            Ok(found) => ports.extend(found),
-            Err(reason) => {
-                notes.refuse(item.place, format!("port {text:?}: {reason}"), HTTP_GRAMMAR);
-            }
+        let (found, advice) = match (found, long) {
+            (Ok(found), Some(map)) => (with_options(reader, map, found), ""),
+            (found, _) => (found, HTTP_GRAMMAR),
+        };
+        if let Err(reason) = found.and_then(|found| add_routes(ports, found)) {
+            reader.notes.refuse(item.place, format!("port {text:?}: {reason}"), advice);
         }
     }
-    ports
+    warn_of_other_entrances(node.place, ports, &mut reader.notes);
+}
+
+/// What the requests of a route have in common, but for their path.
+fn origin(port: &PublishedPort) -> Option<(bool, &str, Option<u16>)> {
+    port.http.as_ref().map(|http| (http.https, http.host.as_str(), port.published))
+}
+
+fn add_routes(
+    ports: &mut Vec<PublishedPort>,
+    found: Vec<PublishedPort>,
+) -> Result<(), &'static str> {
+    for port in found {
+        if let Some(http) = &port.http {
+            if ports.contains(&port) {
+                continue;
+            }
+            let mut others = ports.iter().filter(|other| origin(other) == origin(&port));
+            let is_same = |it: &HttpRoute| it.path == http.path && !it.options.is_exact_port;
+            if others.any(|other| other.http.as_ref().is_some_and(is_same)) {
+                return Err("another entry has the same host and path");
+            }
+        }
+        ports.push(port);
+    }
+    Ok(())
+}
+
+/// Options hold for one route. Other paths of its host are open on purpose; other ports are easily missed.
+fn warn_of_other_entrances(place: Place, ports: &[PublishedPort], notes: &mut Notes) {
+    let has = |port: &PublishedPort, test: fn(&RouteOptions) -> bool| {
+        port.http.as_ref().is_some_and(|http| test(&http.options))
+    };
+    let restricted: Vec<_> =
+        ports.iter().filter(|it| has(it, RouteOptions::is_restricted)).collect();
+    let is_open = |port: &&PublishedPort| {
+        !has(port, |options| options.redirect_to.is_some())
+            && restricted.iter().any(|it| (it.target, it.protocol) == (port.target, port.protocol))
+            && restricted.iter().all(|it| origin(it) != origin(port))
+    };
+    if let Some(PublishedPort { target, .. }) = ports.iter().find(is_open) {
+        let reason = format!("port {target} is also published without `allow` and `basic_auth`");
+        notes.warn(place, reason, "Visitors can go round them there");
+    }
+}
+
+/// The route with the options of its long form, and the one that `redirect_www` adds.
+fn with_options(
+    reader: &mut Reader<'_>,
+    map: &Map,
+    mut ports: Vec<PublishedPort>,
+) -> Result<Vec<PublishedPort>, &'static str> {
+    let [PublishedPort { http: Some(http), .. }] = ports.as_mut_slice() else {
+        let has_options = ROUTE_KEYS[1..].iter().any(|key| map.contains_key(*key));
+        return if has_options { Err("only http and https have options") } else { Ok(ports) };
+    };
+    let mut secret = |key: &str| map.get(key).and_then(|node| route_secret(reader, node));
+    let (chain, key, logins) =
+        (secret("certificate"), secret("certificate_key"), secret("basic_auth"));
+    http.certificate = match (chain, key) {
+        (None, None) => None,
+        (Some(chain), key) if http.https => {
+            Some(OwnCertificate { key: key.unwrap_or_else(|| chain.clone()), chain })
+        }
+        _ => return Err("a certificate needs https, and the key `certificate`"),
+    };
+    http.options.basic_auth = logins.map(|secret| BasicAuth { secret, ..BasicAuth::default() });
+    let notes = &mut reader.notes;
+    if let Some(node) = map.get("allow") {
+        for text in notes.strings(node) {
+            let range = text.parse().map_err(|why: String| notes.refuse(node.place, why, ""));
+            http.options.allow.extend(range);
+        }
+        if node.items().is_empty() {
+            return Err("`allow` names nobody");
+        }
+    }
+    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
+    http.options.strip_prefix = flag("strip_prefix");
+    if http.options.strip_prefix && http.path.trim_matches('/').is_empty() {
+        return Err("`strip_prefix` needs a path, as in example.org/api:8000/https");
+    }
+    if flag("redirect_www") {
+        if http.host.is_empty() || http.host.contains('*') || http.host.parse::<IpAddr>().is_ok() {
+            return Err("`redirect_www` needs a host name");
+        }
+        let bare = http.host.strip_prefix("www.").map(str::to_owned);
+        let host = bare.unwrap_or_else(|| format!("www.{}", http.host));
+        let options =
+            RouteOptions { redirect_to: Some(http.host.clone()), ..RouteOptions::default() };
+        let http = Some(HttpRoute { host, options, ..http.clone() });
+        ports.push(PublishedPort { http, ..ports[0].clone() });
+    }
+    Ok(ports)
 }
 
 fn route(text: &str) -> Result<PublishedPort, &'static str> {
@@ -197,6 +315,9 @@ fn route(text: &str) -> Result<PublishedPort, &'static str> {
     if !host.bytes().all(is_name) {
         return Err("the part before the port is no host name");
     }
+    if path.contains(['?', '#', ';', '\\']) || path.split('/').any(|it| [".", ".."].contains(&it)) {
+        return Err("a path has no `?`, `#`, `;`, `\\`, `.` or `..`");
+    }
     if https == Some(true) && (host.is_empty() || host.parse::<IpAddr>().is_ok()) {
         return Err("https needs a host name, for which the certificate is");
     }
@@ -204,6 +325,7 @@ fn route(text: &str) -> Result<PublishedPort, &'static str> {
         host: host.to_ascii_lowercase(),
         path: path.to_owned(),
         https,
+        ..HttpRoute::default()
     });
     Ok(PublishedPort { host_ip: None, published, target, protocol, http })
 }
@@ -255,7 +377,12 @@ mod tests {
         ] {
             let port = route(text).unwrap();
             assert_eq!((port.published, port.target), (published, target), "{text}");
-            let http = https.map(|https| HttpRoute { host: host.into(), path: path.into(), https });
+            let http = https.map(|https| HttpRoute {
+                host: host.into(),
+                path: path.into(),
+                https,
+                ..HttpRoute::default()
+            });
             assert_eq!(port.http, http, "{text}");
         }
         for text in ["a.org:80/tcp", "a b:80", "a.org", "80/ftp", "80/https", "10.0.0.1:80/https"] {

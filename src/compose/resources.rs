@@ -98,11 +98,14 @@ struct Grant<'r> {
 }
 
 fn grants<'r>(reader: &mut Reader<'r>, service: &Map, section: &str) -> Vec<Grant<'r>> {
+    service.get(section).map_or_else(Vec::new, |list| grants_of(reader, list.items(), section))
+}
+
+fn grants_of<'r>(reader: &mut Reader<'r>, items: &[Node], section: &str) -> Vec<Grant<'r>> {
     let mut grants = Vec::new();
-    let Some(list) = service.get(section) else { return grants };
     let declared = reader.root.get(section).and_then(Node::map);
     let notes = &mut reader.notes;
-    for item in list.items() {
+    for item in items {
         let known = ["gid", "mode", "source", "target", "uid"];
         let long = if item.text().is_some() { None } else { notes.section(item, &known) };
         let key = long.and_then(|map| map.get("source")).or(Some(item)).and_then(Node::text);
@@ -238,6 +241,19 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
         spec.secrets.retain(|other| other.target != mount.target);
         spec.secrets.push(mount);
     }
+}
+
+/// The cluster's name for the secret that an option of `x-ports` names. No task gets it.
+pub(super) fn route_secret(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
+    reader.notes.text(node)?;
+    let grant = grants_of(reader, std::slice::from_ref(node), "secrets").pop()?;
+    if let (true, name) = external(reader, grant.declared) {
+        return Some(secret_name(&name.unwrap_or(grant.key)));
+    }
+    let value = String::from_utf8_lossy(&secret_value(reader, &grant)?.content).into_owned();
+    let name = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
+    seal(reader, grant.place, &name, Zeroizing::new(value));
+    Some(name)
 }
 
 fn secret_value(reader: &mut Reader<'_>, grant: &Grant<'_>) -> Option<SecretFile> {

@@ -51,7 +51,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         spec.ports = ports::read(node, &mut reader.notes);
     }
     if let Some(node) = map.get("x-ports") {
-        spec.ports.extend(ports::read_routes(node, &mut reader.notes));
+        ports::read_routes(reader, node, &mut spec.ports);
     }
     if let Some(node) = map.get("expose") {
         spec.expose = expose(node, &spec.ports, &mut reader.notes);

@@ -6,6 +6,7 @@
 //!
 //! It must not know about apps, the document or the mesh, and nothing may block its one thread.
 
+pub mod access_log;
 pub mod client;
 mod container_network;
 mod control;
@@ -39,6 +40,11 @@ use crate::client::SOCKET_NAME;
 use crate::control::{Inherited, TakeoverError};
 use crate::running::{Gateway, TABLE_NAME};
 
+pub use tls::check_certificate;
+
+/// The file in its folder that gets its standard error, unless systemd runs it.
+pub const LOG_NAME: &str = "gateway.log";
+
 /// The gateway ends when its table has been empty for this long.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -47,6 +53,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The same after a newer gateway has taken over.
 const LEAVING_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often it checks the size and age of its logs.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
@@ -80,12 +89,26 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
     let has_successor = tokio::select! {
         has_successor = wait_until_unneeded(&gateway, folder) => has_successor,
         () = control::serve(control, Arc::clone(&gateway)) => true,
+        () = limit_logs(folder) => true,
     };
     if !has_successor {
         // It may be gone already.
         let _ = std::fs::remove_file(&socket);
     }
     Ok(())
+}
+
+/// Keeps the logs small, for ever.
+async fn limit_logs(folder: &Path) {
+    loop {
+        let folder = folder.to_owned();
+        tokio::task::spawn_blocking(move || {
+            access_log::remove_old(&folder);
+            // There is nowhere to report this.
+            let _ = files::shorten_log(&folder.join(LOG_NAME));
+        });
+        sleep(LOG_INTERVAL).await;
+    }
 }
 
 /// Whether a newer gateway has taken over.

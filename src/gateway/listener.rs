@@ -248,9 +248,8 @@ async fn serve(
         (stream, Mutex::new(first.map(|(lease, _)| lease)))
     };
     let address = client.ip().to_canonical();
-    // A web server or a tunnel of this machine may be in front of the gateway. Behind a TCP port, the task
-    // decides whom it believes.
-    let is_trusted = is_tcp || address.is_loopback();
+    // Behind a TCP port, the task decides whom it believes.
+    let is_trusted = is_tcp || routes.is_trusted(address);
     let is_direct = clients != Clients::Anybody;
     if protocol != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };

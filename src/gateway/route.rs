@@ -5,15 +5,20 @@
 //! expected time, which is the open requests times the usual time of an answer ("peak EWMA"). Quick requests
 //! thus stay on this machine until it is busy, and slow ones spread over all members at once.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raptor_model::gateway::Protocol;
+use raptor_model::route_options::{AddressRange, RouteOptions};
 use raptor_sys::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use crate::access_log::AccessLog;
+use crate::http::path;
 use crate::picker::ActiveHashing;
 use crate::table::RouteKey;
 use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
@@ -24,6 +29,37 @@ pub(crate) struct ActiveRoute {
     /// It passes to the route that takes this one's place, with the connections that wait in it.
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) totals: Totals,
+    settings: Mutex<Arc<RouteSettings>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct RouteSettings {
+    /// More than one while the members of this computer disagree.
+    pub(crate) options: BTreeSet<RouteOptions>,
+    /// Only where visitors enter.
+    pub(crate) log: Option<Arc<AccessLog>>,
+}
+
+impl ActiveRoute {
+    pub(crate) fn new(key: RouteKey, upstream: Arc<Upstream>) -> Self {
+        Self { key, upstream, totals: Totals::default(), settings: Mutex::default() }
+    }
+
+    pub(crate) fn settings(&self) -> Arc<RouteSettings> {
+        Arc::clone(&lock(&self.settings))
+    }
+
+    pub(crate) fn set_settings(&self, settings: RouteSettings) {
+        *lock(&self.settings) = Arc::new(settings);
+    }
+
+    /// `host` is in lower case, without a port.
+    pub(crate) fn covers(&self, host: &str) -> bool {
+        self.key.host.as_deref().is_none_or(|pattern| match pattern.strip_prefix("*.") {
+            Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest == parent),
+            None => host == pattern,
+        })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -66,11 +102,26 @@ pub(crate) enum Clients {
 pub(crate) struct Routes {
     clients: Clients,
     current: Mutex<(Protocol, Arc<[Arc<ActiveRoute>]>)>,
+    trusted_proxies: Mutex<BTreeSet<AddressRange>>,
 }
 
 impl Routes {
     pub(crate) fn new(protocol: Protocol, clients: Clients) -> Self {
-        Self { clients, current: Mutex::new((protocol, Arc::new([]))) }
+        Self {
+            clients,
+            current: Mutex::new((protocol, Arc::new([]))),
+            trusted_proxies: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn set_trusted_proxies(&self, ranges: BTreeSet<AddressRange>) {
+        *lock(&self.trusted_proxies) = ranges;
+    }
+
+    /// Whether a client may say whom it forwards for. A web server or a tunnel of this machine may be in
+    /// front of the gateway.
+    pub(crate) fn is_trusted(&self, address: IpAddr) -> bool {
+        address.is_loopback() || lock(&self.trusted_proxies).iter().any(|it| it.contains(address))
     }
 
     pub(crate) fn clients(&self) -> Clients {
@@ -100,32 +151,14 @@ impl Routes {
     }
 
     /// The route of a request: an exact host before `*.`, that before any host; then the longest path.
-    /// `host` is in lower case, without a port.
+    /// `host` is in lower case, without a port, and `path` has no dot segments.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<Arc<ActiveRoute>> {
         let routes = self.all();
         let fits = |route: &&Arc<ActiveRoute>| {
-            is_host_covered(route.key.host.as_deref(), host)
-                && is_path_covered(&route.key.path, path)
+            route.covers(host) && path::after(&route.key.path, path).is_some()
         };
         routes.iter().find(fits).cloned()
     }
-}
-
-fn is_host_covered(pattern: Option<&str>, host: &str) -> bool {
-    match pattern {
-        None => true,
-        Some(pattern) => match pattern.strip_prefix("*.") {
-            Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest == parent),
-            None => host == pattern,
-        },
-    }
-}
-
-fn is_path_covered(prefix: &str, path: &str) -> bool {
-    prefix == "/"
-        || path
-            .strip_prefix(prefix)
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
 }
 
 /// Limit of requests and connections that wait for a backend of one route.
@@ -295,7 +328,7 @@ mod tests {
             let host = Some((*host).to_owned()).filter(|host| !host.is_empty());
             let service = format!("{}{path}", host.as_deref().unwrap_or_default());
             let key = RouteKey { host, path: (*path).to_owned(), cluster: "x".into(), service };
-            Arc::new(ActiveRoute { key, upstream: Arc::default(), totals: Totals::default() })
+            Arc::new(ActiveRoute::new(key, Arc::default()))
         };
         let routes = Routes::new(Protocol::Http, Clients::Anybody);
         routes.set(Protocol::Http, places.iter().map(route).collect());

@@ -21,12 +21,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 
+use crate::access_log::AccessLogs;
 use crate::container_network;
 use crate::control::Predecessor;
 use crate::hashing::hash;
 use crate::listener::{Connections, Listening, bind, name_port_owners};
 use crate::picker::{ActiveHashing, ActiveReplica};
-use crate::route::{ActiveRoute, Routes, Totals};
+use crate::route::{ActiveRoute, Clients, RouteSettings, Routes};
 use crate::table::{self, Merged, MergedSocket, PortKey, SocketKey};
 use crate::target::Target;
 use crate::tls::{self, TlsParts, WebPorts};
@@ -62,6 +63,7 @@ pub(crate) struct State {
     targets: BTreeMap<TargetKey, Arc<Target>>,
     inherited: Vec<InheritedSocket>,
     predecessor: Option<Predecessor>,
+    access_logs: AccessLogs,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -81,7 +83,8 @@ impl Gateway {
         inherited: Vec<InheritedSocket>,
         tls: TlsParts,
     ) -> Result<Arc<Self>, FileError> {
-        let mut state = State { inherited, ..State::default() };
+        let access_logs = AccessLogs::new(table_file.parent().unwrap_or(&table_file));
+        let mut state = State { inherited, access_logs, ..State::default() };
         if table_file.exists() {
             let text = files::read_bounded(&table_file, TABLE_SIZE_MAX)?;
             match serde_json::from_slice::<SavedTable>(&text) {
@@ -336,13 +339,20 @@ impl State {
             let new = || Arc::new(Routes::new(socket.protocol, key.clients()));
             let routes = self.routes.entry(key.clone()).or_insert_with(new);
             let before = routes.all();
+            routes.set_trusted_proxies(socket.trusted_proxies.clone());
             let route = |(key, backends): (&table::RouteKey, &_)| {
                 let kept = before.iter().find(|route| route.key == *key).cloned();
                 let route = kept.unwrap_or_else(|| {
                     let renamed = before.iter().find(|route| route.key.is_same_entrance(key));
                     let upstream = renamed.map(|route| Arc::clone(&route.upstream));
-                    let (upstream, totals) = (upstream.unwrap_or_default(), Totals::default());
-                    Arc::new(ActiveRoute { key: key.clone(), upstream, totals })
+                    Arc::new(ActiveRoute::new(key.clone(), upstream.unwrap_or_default()))
+                });
+                // One of the members that share the gateway shows each line.
+                let owner = self.parts.iter().find(|(_, part)| part.cluster == key.cluster);
+                let owner = owner.filter(|_| routes.clients() == Clients::Anybody);
+                route.set_settings(RouteSettings {
+                    options: socket.options.get(key).cloned().unwrap_or_default(),
+                    log: owner.map(|(owner, _)| self.access_logs.get(owner, &key.service)),
                 });
                 let hashing = socket.hashings.get(key);
                 route.upstream.set_hashing(hashing.map(|it| activate(&self.targets, it)));
@@ -351,6 +361,7 @@ impl State {
             };
             routes.set(socket.protocol, socket.routes.iter().map(route).collect());
         }
+        self.access_logs.forget_unused();
     }
 
     async fn listen(

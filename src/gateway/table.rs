@@ -7,6 +7,7 @@ use raptor_model::gateway::{
     Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, GatewayPart, Hashing, Listener,
     ListenerError, Protocol, Route,
 };
+use raptor_model::route_options::{AddressRange, RouteOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::route::Clients;
@@ -46,11 +47,15 @@ pub(crate) struct MergedSocket {
     pub(crate) routes: BTreeMap<RouteKey, BTreeSet<Backend>>,
     /// Of those routes that have `balance: hash`.
     pub(crate) hashings: BTreeMap<RouteKey, Hashing>,
+    /// Members learn of a new revision one after the other. Meanwhile a request must satisfy all.
+    pub(crate) options: BTreeMap<RouteKey, BTreeSet<RouteOptions>>,
+    pub(crate) trusted_proxies: BTreeSet<AddressRange>,
 }
 
 impl MergedSocket {
     pub(crate) fn new(protocol: Protocol) -> Self {
-        Self { protocol, routes: BTreeMap::new(), hashings: BTreeMap::new() }
+        let (routes, hashings, options) = Default::default();
+        Self { protocol, routes, hashings, options, trusted_proxies: BTreeSet::new() }
     }
 
     pub(crate) fn backends(&self) -> impl Iterator<Item = &Backend> {
@@ -191,6 +196,14 @@ pub(crate) fn merge(parts: &BTreeMap<String, GatewayPart>, before: &Merged) -> M
         {
             key.clone_from(other);
         }
+        let proxies = parts.get(claim.owner).map_or(&[][..], |part| &part.trusted_proxies);
+        let new = || MergedSocket::new(claim.listener.protocol);
+        merged
+            .sockets
+            .entry(claim.socket.clone())
+            .or_insert_with(new)
+            .trusted_proxies
+            .extend(proxies);
         claim.add_to(&mut merged, &is_here);
     }
     merged
@@ -249,6 +262,7 @@ impl Claim<'_> {
             let merged = socket.hashings.entry(key.clone()).or_insert_with(new);
             merged.replicas.extend(replicas.cloned());
         }
+        socket.options.entry(key.clone()).or_default().insert(route.options.clone());
         let backends = route.backends.iter().filter(|backend| !is_here(backend));
         socket.routes.entry(key).or_default().extend(backends.cloned());
     }

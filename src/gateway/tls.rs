@@ -8,15 +8,17 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use raptor_model::gateway::{
-    GATEWAY_ENTRIES_MAX, GatewayPart, GatewayTls, HTTP_PORT, HTTPS_PORT, Protocol, TlsCertificate,
+    GATEWAY_ENTRIES_MAX, GatewayPart, GatewayTls, HTTP_PORT, HTTPS_PORT, Listener, Protocol,
+    TlsCertificate,
 };
 use raptor_sys::sync::lock;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -25,7 +27,10 @@ use tokio_rustls::server::TlsStream;
 
 use crate::table::{Merged, MergedSocket, PortKey, SocketKey, normal_host};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The name in the certificate for hosts that are not published.
+const NO_HOST: &str = "host.invalid";
 
 /// What the server offers, best first.
 const APPLICATION_PROTOCOLS: [&[u8]; 2] = [HTTP2, b"http/1.1"];
@@ -85,8 +90,10 @@ impl WebPorts {
     /// The same for one part.
     pub(crate) fn place_part(self, part: &GatewayPart) -> GatewayPart {
         let mut part = part.clone();
-        for listener in part.listeners.iter_mut().filter(|listener| listener.protocol.has_routes())
-        {
+        let is_web = |it: &&mut Listener| {
+            it.protocol.has_routes() && !it.routes.iter().any(|route| route.options.is_exact_port)
+        };
+        for listener in part.listeners.iter_mut().filter(is_web) {
             listener.port = listener.port.map(|port| match port {
                 HTTP_PORT => self.http,
                 HTTPS_PORT => self.https,
@@ -102,8 +109,9 @@ impl WebPorts {
             return;
         }
         for (key, protocol) in self.sockets() {
-            let is_taken =
-                merged.sockets.keys().any(|other| !other.is_udp && other.port == key.port);
+            // A network of containers has ports of its own.
+            let mut others = merged.sockets.keys().filter(|other| other.network.is_none());
+            let is_taken = others.any(|other| !other.is_udp && other.port == key.port);
             if !is_taken {
                 merged.sockets.insert(key, MergedSocket::new(protocol));
             }
@@ -129,9 +137,12 @@ pub(crate) struct CertificateStore {
 #[derive(Debug, Default)]
 struct Certificates {
     hosts: BTreeMap<String, TlsHost>,
-    /// For hosts without a certificate. Made when the first visitor comes.
-    self_signed: OnceLock<Option<Arc<CertifiedKey>>>,
+    /// For hosts that are not published.
+    self_signed: SelfSigned,
 }
+
+/// Made when the first visitor comes.
+type SelfSigned = OnceLock<Option<Arc<CertifiedKey>>>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct TlsHost {
@@ -139,6 +150,8 @@ pub(crate) struct TlsHost {
     pub(crate) port: u16,
     pub(crate) acme_thumbprint: Option<String>,
     certificate: Option<Arc<CertifiedKey>>,
+    /// While it has no other.
+    self_signed: SelfSigned,
 }
 
 impl CertificateStore {
@@ -162,7 +175,10 @@ impl CertificateStore {
             let earlier = hosts.remove(&host).and_then(|it: TlsHost| it.certificate);
             let certificate = certificate.or(earlier);
             let acme_thumbprint = tls.acme_thumbprint.clone();
-            hosts.insert(host, TlsHost { port: *port, acme_thumbprint, certificate });
+            hosts.insert(
+                host,
+                TlsHost { port: *port, acme_thumbprint, certificate, self_signed: OnceLock::new() },
+            );
         }
         let new = Certificates { hosts, self_signed: OnceLock::new() };
         *lock(&self.current) = Arc::new(new);
@@ -179,29 +195,39 @@ impl CertificateStore {
     /// What is known about a host; none if it is not published as `https`. `host` is in lower case, without
     /// a port.
     pub(crate) fn host(&self, host: &str) -> Option<TlsHost> {
-        self.current().find(host).cloned()
+        self.current().find(host).map(|(_, host)| host.clone())
     }
 }
 
 impl Certificates {
-    fn find(&self, host: &str) -> Option<&TlsHost> {
-        let wildcard = || self.hosts.get(&format!("*.{}", host.split_once('.')?.1));
-        self.hosts.get(host).or_else(wildcard)
+    fn find(&self, host: &str) -> Option<(&String, &TlsHost)> {
+        let wildcard = || self.hosts.get_key_value(&format!("*.{}", host.split_once('.')?.1));
+        self.hosts.get_key_value(host).or_else(wildcard)
     }
 
-    fn self_signed(&self) -> Option<Arc<CertifiedKey>> {
-        let make = || self_signed(self.hosts.keys().cloned().collect());
-        self.self_signed.get_or_init(make).clone()
+    /// No certificate of the gateway's own names another host than the one that was asked for.
+    fn choose(&self, name: Option<&str>) -> Option<Arc<CertifiedKey>> {
+        match name.and_then(|name| self.find(&normal_host(name))) {
+            Some((_, TlsHost { certificate: Some(it), .. })) => Some(Arc::clone(it)),
+            Some((name, host)) => host.self_signed.get_or_init(|| self_signed(name)).clone(),
+            None => self.self_signed.get_or_init(|| self_signed(NO_HOST)).clone(),
+        }
     }
 }
 
 impl ResolvesServerCert for CertificateStore {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let current = self.current();
-        let host = hello.server_name().and_then(|name| current.find(&normal_host(name)));
-        let certificate = host.and_then(|host| host.certificate.clone());
-        certificate.or_else(|| current.self_signed())
+        self.current().choose(hello.server_name())
     }
+}
+
+/// Whether a gateway can use the certificate, and whether it is for this host.
+pub fn check_certificate(host: &str, certificate: &TlsCertificate) -> Result<(), String> {
+    let certified = certified_key(certificate, &ring::default_provider())
+        .map_err(|why| format!("it is no certificate with its private key, as PEM ({why})"))?;
+    let name = ServerName::try_from(host.replace('*', "any")).map_err(|error| error.to_string())?;
+    let parsed = certified.end_entity_cert().and_then(ParsedCertificate::try_from);
+    parsed.and_then(|parsed| verify_server_name(&parsed, &name)).map_err(|error| error.to_string())
 }
 
 fn certified_key(
@@ -218,10 +244,10 @@ fn certified_key(
     CertifiedKey::from_der(chain, key, provider).map_err(|error| error.to_string())
 }
 
-fn self_signed(hosts: Vec<String>) -> Option<Arc<CertifiedKey>> {
+fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {
     let make = || -> Result<CertifiedKey, Box<dyn std::error::Error>> {
         let key = KeyPair::generate()?;
-        let certificate = CertificateParams::new(hosts)?.self_signed(&key)?;
+        let certificate = CertificateParams::new([host.to_owned()])?.self_signed(&key)?;
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
         let chain = vec![certificate.der().clone()];
         Ok(CertifiedKey::from_der(chain, key.into(), &ring::default_provider())?)
@@ -259,4 +285,51 @@ pub(crate) async fn accept(
 
 pub(crate) fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP2)
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::gateway::ContainerNetwork;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn port_80_in_a_network_of_containers_is_not_that_of_the_machine() {
+        let parts = vec![("a".to_owned(), GatewayTls::default())];
+        let (web, mut merged) = (WebPorts::of(&parts), Merged::default());
+        let [(http, _), _] = web.sockets();
+        let network = ContainerNetwork::new("br-0", "172.18.0.0/16");
+        let inner = SocketKey { address: [172, 18, 128, 1].into(), network, ..http.clone() };
+        merged.sockets.insert(inner, MergedSocket::new(Protocol::Tcp));
+        web.open(&parts, &mut merged);
+        assert!(merged.sockets.contains_key(&http));
+    }
+
+    #[test]
+    fn port_80_of_ports_stays_where_it_is() {
+        let placed = |is_exact_port: bool| {
+            let route = json!({"service": "web", "options": {"is_exact_port": is_exact_port}});
+            let listener = json!({
+                "name": "web", "address": "::", "port": 80, "protocol": "http", "routes": [route],
+            });
+            let part = serde_json::from_value(json!({"cluster": "x", "listeners": [listener]}));
+            WebPorts { http: 8080, https: 8443 }.place_part(&part.unwrap()).listeners[0].port
+        };
+        assert_eq!([placed(true), placed(false)], [Some(80), Some(8080)]);
+    }
+
+    #[test]
+    fn self_signed_certificate_names_no_other_host() {
+        let store = CertificateStore::default();
+        let hosts = [("shop.org".to_owned(), 443), ("hidden.org".to_owned(), 443)].into();
+        store.replace(&vec![("a".to_owned(), GatewayTls { hosts, ..GatewayTls::default() })]);
+        for (name, expected) in
+            [(None, false), (Some("other.org"), false), (Some("shop.org"), true)]
+        {
+            let certified = store.current().choose(name).unwrap();
+            let text = String::from_utf8_lossy(&certified.cert[0]);
+            assert_eq!((text.contains("shop.org"), text.contains("hidden")), (expected, false));
+        }
+    }
 }

@@ -13,6 +13,8 @@ use zeroize::Zeroize;
 
 use crate::hash_key::HashKey;
 use crate::identity::NodeId;
+use crate::route_options::{AddressRange, RouteOptions};
+use crate::service::is_default;
 
 /// Version of the control messages and of the table on disk.
 pub const GATEWAY_VERSION: u32 = 1;
@@ -34,6 +36,9 @@ pub struct GatewayPart {
     /// Members that have died. Everything that is open to them ends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dead: BTreeSet<NodeId>,
+    /// Clients of its listeners that may say whom they forward for, besides those on loopback.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_proxies: Vec<AddressRange>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +105,8 @@ pub struct Route {
     /// Requests with its key go to its replicas, and to `backends` only if none of those takes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashing: Option<Hashing>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: RouteOptions,
 }
 
 /// `balance: hash`.

@@ -25,6 +25,7 @@ pub mod platform;
 pub mod problem;
 pub mod progress;
 pub mod root_cause;
+pub mod route_options;
 pub mod scaling_rule;
 pub mod schedule;
 pub mod secret;

@@ -16,6 +16,7 @@ use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 use crate::json::Json;
 use crate::label::Labels;
+use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
@@ -289,6 +290,10 @@ impl ServiceSpec {
         self.mounts.iter().any(Mount::is_local_data)
     }
 
+    pub fn http_routes(&self) -> impl Iterator<Item = &HttpRoute> {
+        self.ports.iter().filter_map(|port| port.http.as_ref())
+    }
+
     /// Whether the file itself says how a task must show that it is ready.
     pub fn has_healthcheck(&self) -> bool {
         !matches!(self.healthcheck.test, HealthTest::Default | HealthTest::Disabled)
@@ -359,7 +364,7 @@ impl ServiceSpec {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -524,6 +529,31 @@ pub struct HttpRoute {
     /// Whether the gateway speaks TLS, with a certificate for the host.
     #[serde(skip_serializing_if = "is_default")]
     pub https: bool,
+    /// None: the cluster gets one for the host.
+    #[serde(skip_serializing_if = "is_default")]
+    pub certificate: Option<OwnCertificate>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub options: RouteOptions,
+}
+
+/// The secrets of the cluster that hold a certificate, as PEM. One may hold both parts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OwnCertificate {
+    pub chain: String,
+    pub key: String,
+}
+
+impl HttpRoute {
+    fn secrets(&self) -> impl Iterator<Item = &str> {
+        let certificate = self.certificate.iter().flat_map(|own| [&own.chain, &own.key]);
+        certificate.chain(self.options.basic_auth.iter().map(|it| &it.secret)).map(String::as_str)
+    }
+
+    pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let certificate =
+            self.certificate.iter_mut().flat_map(|own| [&mut own.chain, &mut own.key]);
+        certificate.chain(self.options.basic_auth.iter_mut().map(|it| &mut it.secret))
+    }
 }
 
 impl fmt::Display for PortProtocol {
@@ -614,6 +644,7 @@ impl AppSpec {
             .flat_map(|service| {
                 let files = service.secrets.iter().map(|mount| mount.secret.as_str());
                 let variables = service.environment.values();
+                let files = files.chain(service.http_routes().flat_map(HttpRoute::secrets));
                 files.chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
             })
             .collect()

@@ -9,6 +9,7 @@ pub mod error;
 pub mod file_lock;
 pub mod files;
 pub mod http;
+pub mod log_files;
 pub mod os;
 pub mod process;
 pub mod retry;

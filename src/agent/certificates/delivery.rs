@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::certificates::acme::thumbprint;
-use crate::certificates::{Sources, held};
+use crate::certificates::{Sources, held, open_own};
 use crate::core::send_if_changed;
 use crate::services::start_gateway;
 
@@ -79,7 +79,11 @@ impl Delivery {
         let settings = self.sources.settings().await;
         let hosts = self.sources.hosts();
         let secrets = self.sources.secrets();
+        let own = self.sources.own_certificates();
         let certificate = |host: &String| {
+            if let Some(own) = own.get(host) {
+                return Some((host.clone(), open_own(&self.sources.vault, host, own).ok()?));
+            }
             let chain = held(&secrets, host)?.1.public.clone()?;
             // Members that may not read secrets answer with a self-signed certificate.
             let key = self.sources.vault.open(&secret_name(host)).ok()?;

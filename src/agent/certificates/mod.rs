@@ -15,15 +15,18 @@ use std::time::Duration;
 
 use raptor_api::metrics::count;
 use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
+use raptor_gateway::check_certificate;
 use raptor_machines::config::{CertificatesConfig, Home, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::certificate::secret_name;
-use raptor_model::gateway::HTTPS_PORT;
+use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
+use raptor_model::service::OwnCertificate;
 use raptor_model::{
     AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Genesis, Name, NodeId,
-    Problem, ProblemKind, SecretRecords,
+    Problem, ProblemKind, SecretRecords, ServiceSpec,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
+use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -41,6 +44,9 @@ pub(crate) use delivery::retire;
 
 /// Changes often come together.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// How long before its end an own certificate is a problem.
+const NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// Both parts are in PEM format.
 struct IssuedCertificate {
@@ -133,6 +139,10 @@ impl Sources {
         self.apps.borrow().as_deref().map(https_hosts).unwrap_or_default()
     }
 
+    fn own_certificates(&self) -> BTreeMap<String, OwnCertificate> {
+        self.apps.borrow().as_deref().map(own_certificates).unwrap_or_default()
+    }
+
     /// The settings of the document and of this machine's own file.
     async fn settings(&mut self) -> CertificatesConfig {
         let layer = self.state.borrow().settings.clone();
@@ -188,6 +198,45 @@ fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     hosts
 }
 
+/// The hosts whose certificate comes from the Compose file. Nothing is ordered for them.
+fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
+    let mut hosts = BTreeMap::new();
+    for app in apps.values() {
+        let is_rolled_back =
+            app.failed.contains_key(&app.desired) && app.current_specs().count() > 1;
+        let specs = app.current_specs().skip(usize::from(is_rolled_back));
+        for route in
+            specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::http_routes)
+        {
+            if let Some(own) = &route.certificate {
+                hosts.entry(route.host.clone()).or_insert_with(|| own.clone());
+            }
+        }
+    }
+    hosts
+}
+
+fn open_own(vault: &Vault, host: &str, own: &OwnCertificate) -> Result<TlsCertificate, String> {
+    let open = |name| vault.open(name).map_err(|error| format!("the secret {name}: {error}"));
+    let (chain, key) = (open(&own.chain)?.to_string(), open(&own.key)?.to_string());
+    // One secret may hold both, and the chain is no secret to whoever gets it.
+    let blocks = chain.split_inclusive("-----END CERTIFICATE-----");
+    let chain =
+        blocks.filter_map(|it| Some(format!("{}\n", &it[it.find("-----BEGIN CERTIFICATE-")?..])));
+    let certificate = TlsCertificate { chain: chain.collect(), key: PrivateKeyPem::new(key) };
+    check_certificate(host, &certificate).map(|()| certificate)
+}
+
+fn own_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {
+    let opened = open_own(vault, &host, own);
+    let expires_at = opened.as_ref().ok().and_then(|it| Some(Validity::of_pem(&it.chain)?.until));
+    let ends_soon = expires_at.is_some_and(|end| end < wall_clock().after(NOTICE));
+    let error =
+        opened.err().or_else(|| ends_soon.then(|| "it is your own; deploy a new one".into()));
+    let issuer = CertificateStatus::OWN.to_owned();
+    CertificateStatus { host, issuer, expires_at, renews_at: None, error }
+}
+
 /// The secret with the certificate of a host, and what is known about it without decrypting it.
 fn held<'s>(
     secrets: &'s SecretRecords,
@@ -204,11 +253,15 @@ fn held<'s>(
 fn build_statuses(
     apps: &AppRecords,
     state: &CertificateState,
-    secrets: &SecretRecords,
+    vault: &Vault,
 ) -> Vec<CertificateStatus> {
+    let (secrets, own) = (vault.subscribe().borrow().clone(), own_certificates(apps));
     let status = |host: String| {
+        if let Some(own) = own.get(&host) {
+            return own_status(vault, host, own);
+        }
         let record = state.records.get(&host).cloned().unwrap_or_default();
-        let validity = held(secrets, &host).map(|(held, _)| held.validity);
+        let validity = held(&secrets, &host).map(|(held, _)| held.validity);
         CertificateStatus {
             issuer: if validity.is_some() { record.issuer } else { record.asked },
             expires_at: validity.map(|validity| validity.until),
@@ -222,8 +275,7 @@ fn build_statuses(
 
 pub fn statuses(controller: &ControllerHandle) -> Vec<CertificateStatus> {
     let apps = controller.apps.records.borrow().clone().unwrap_or_default();
-    let secrets = controller.vault.subscribe().borrow().clone();
-    build_statuses(&apps, &controller.certificates.state.borrow(), &secrets)
+    build_statuses(&apps, &controller.certificates.state.borrow(), &controller.vault)
 }
 
 /// When each certificate ends, for `raptor agent metrics`.
@@ -243,11 +295,15 @@ pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
 /// The orders that have failed.
 pub fn problems(controller: &ControllerHandle) -> Vec<Problem> {
     let failed = statuses(controller).into_iter().filter(|certificate| certificate.error.is_some());
-    let effect = "shows more; check that the name leads to a member, and port 80";
-    let problem = |text: String| {
-        Problem::with_command(ProblemKind::Certificate, text, "service certificates", effect)
+    let problem = |certificate: CertificateStatus| {
+        let effect = match certificate.issuer.as_str() {
+            CertificateStatus::OWN => "shows more",
+            _ => "shows more; check that the name leads to a member, and port 80",
+        };
+        let text = certificate.problem()?;
+        Some(Problem::with_command(ProblemKind::Certificate, text, "service certificates", effect))
     };
-    failed.filter_map(|certificate| certificate.problem()).map(problem).collect()
+    failed.filter_map(problem).collect()
 }
 
 /// Adds to each service what is wrong with the certificates of its hosts.
@@ -255,7 +311,7 @@ pub(crate) fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatu
     for service in apps.iter_mut().flat_map(|app| &mut app.services) {
         for url in &service.published {
             let Some(authority) = url.strip_prefix("https://") else { continue };
-            let host = authority.split(':').next().unwrap_or_default();
+            let host = authority.split([':', '/']).next().unwrap_or_default();
             let certificate = certificates.iter().find(|certificate| certificate.host == host);
             let Some(problem) = certificate.and_then(CertificateStatus::problem) else { continue };
             if !service.note.is_empty() {

@@ -66,7 +66,8 @@ impl Orders {
 
     /// Orders what is due. Returns the longest time until the next round.
     async fn round(&mut self) -> Duration {
-        let hosts = self.sources.hosts();
+        let (mut hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
+        hosts.retain(|host, _| !own.contains_key(host));
         if hosts.is_empty() {
             return IDLE_INTERVAL;
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raptor_api::error::chain;
 use raptor_api::{AgentError, member_overview};
+use raptor_machines::config::GatewayConfig;
 use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
 use raptor_model::{
@@ -85,6 +86,7 @@ pub(super) struct FleetRecords {
     /// The members that have data of services, and the name of some of it.
     pub(super) data: BTreeMap<NodeId, String>,
     pub(super) certificates: CertificateState,
+    gateway: GatewayConfig,
 }
 
 impl FleetRecords {
@@ -108,7 +110,19 @@ impl FleetRecords {
         };
         let (machines, tombstones) = (document.machines(), document.retired());
         let (drained, data) = (document.drained(), data_by_member(&apps, &machines));
-        Self { machines, tombstones, config, backups, artefacts, apps, drained, data, certificates }
+        let gateway = of_document(&config, &["gateway"]).gateway;
+        Self {
+            machines,
+            tombstones,
+            config,
+            backups,
+            artefacts,
+            apps,
+            drained,
+            data,
+            certificates,
+            gateway,
+        }
     }
 }
 
@@ -167,6 +181,7 @@ impl Core {
         }
         send_if_changed(&controller.backups, &records.backups);
         send_if_changed(&controller.certificates.state, &records.certificates);
+        send_if_changed(&controller.apps.trusted_proxies, &records.gateway.trusted_proxies);
         // Without the document it is unknown which tasks must run.
         if self.is_ready() {
             send_if_changed(&controller.apps.records, &Some(Arc::clone(&records.apps)));

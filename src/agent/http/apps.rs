@@ -407,9 +407,10 @@ async fn logs(
     }
     let names = nodes(report);
     let members = agent.handle().ask(Command::Members).await?;
-    // Tasks that are gone may have run anywhere.
+    // Tasks that are gone may have run anywhere, and visitors enter anywhere.
     let is_asked = |member: &&Member| {
-        names.contains(&member.name) || (query.previous && member.status == Status::Alive)
+        names.contains(&member.name)
+            || ((query.previous || query.access) && member.status == Status::Alive)
     };
     let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|member| member.id).collect();
     Ok(app_logs::merged(agent, query, nodes))

@@ -20,8 +20,9 @@ use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
 use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
+use raptor_model::route_options::AddressRange;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
-use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::files::{OWN_PROGRAM, create_folder, installed_program};
 use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
 use tokio::sync::{Notify, watch};
@@ -61,6 +62,7 @@ pub(super) struct Table {
     pub(super) listeners: Vec<Listener>,
     /// What is open to these members ends.
     pub(super) dead: BTreeSet<NodeId>,
+    pub(super) trusted_proxies: Vec<AddressRange>,
 }
 
 /// What became of a table.
@@ -112,8 +114,13 @@ impl GatewayLink {
     }
 
     /// Returns the table's number at once. An equal table keeps its number.
-    pub(super) fn publish(&self, listeners: Vec<Listener>, dead: BTreeSet<NodeId>) -> u64 {
-        let next = Table { listeners, dead };
+    pub(super) fn publish(
+        &self,
+        listeners: Vec<Listener>,
+        dead: BTreeSet<NodeId>,
+        trusted_proxies: Vec<AddressRange>,
+    ) -> u64 {
+        let next = Table { listeners, dead, trusted_proxies };
         self.wanted.send_if_modified(|(number, table)| {
             let is_new = *number == 0 || *table != next;
             if is_new {
@@ -270,10 +277,10 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead } = table.clone();
+        let Table { listeners, dead, trusted_proxies } = table.clone();
         let (owner, part) = (
             self.me.to_string(),
-            GatewayPart { cluster: self.cluster.to_string(), listeners, dead },
+            GatewayPart { cluster: self.cluster.to_string(), listeners, dead, trusted_proxies },
         );
         let deadline = Instant::now() + START_TIMEOUT;
         let reports = loop {
@@ -330,6 +337,11 @@ pub(crate) fn start_gateway(home: &Home) -> io::Result<()> {
         command
     };
     command.arg("--home").arg(home.root()).args(["agent", "gateway"]).current_dir("/");
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    // A full disk must not keep the ports closed.
+    let _ = create_folder(&home.gateway_folder());
+    let log = home.gateway_folder().join(raptor_gateway::LOG_NAME);
+    let log = std::fs::File::options().append(true).create(true).open(log);
+    command.stdin(Stdio::null()).stdout(Stdio::null());
+    command.stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));
     command.spawn().map(drop)
 }

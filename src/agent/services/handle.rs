@@ -13,6 +13,7 @@ use raptor_api::{
     ReportedState, TaskAction,
 };
 use raptor_model::gateway::GatewayStatus;
+use raptor_model::route_options::AddressRange;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
 };
@@ -29,7 +30,7 @@ use crate::secrets::Vault;
 use crate::services::app::KnownApp;
 use crate::services::gateway::{Gateway, Table};
 use crate::services::known_task::OwnTasks;
-use crate::services::logs::PreviousLogs;
+use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::member_link::Membership;
 use crate::services::one_off::{OneOff, exec_with_options};
 
@@ -57,6 +58,8 @@ pub struct AppsHandle {
     pub changed: Arc<Notify>,
     /// Set by the event loop.
     pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
+    /// `gateway.trusted_proxies` of the document.
+    pub trusted_proxies: Arc<watch::Sender<Vec<AddressRange>>>,
     pub reports: Arc<watch::Sender<AppReports>>,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,
@@ -72,6 +75,7 @@ pub(super) struct LocalTasks {
     pub(super) runtimes: Runtimes,
     pub(super) gateway: Arc<dyn Gateway>,
     pub(super) previous_logs: PreviousLogs,
+    pub(super) access_logs: AccessLogs,
 }
 
 pub(super) struct Orders {

@@ -10,8 +10,10 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use raptor_api::error::chain;
 use raptor_api::{LogRecord, LogsRequest};
-use raptor_model::{LogLine, LogQuery, TaskId, Timestamp};
-use raptor_runtime::{RuntimeKind, TaskRuntime};
+use raptor_gateway::access_log;
+use raptor_model::{AppRecord, LogLine, LogQuery, TaskId, Timestamp};
+use raptor_runtime::TaskRuntime;
+use raptor_runtime::process::read_log;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, write_atomic};
 use tokio::sync::mpsc;
@@ -27,6 +29,21 @@ pub enum LogEvent {
     Line(LogRecord),
     /// All lines before this one were there when the log was asked for, and are sorted.
     Past,
+}
+
+/// Where the gateway keeps access logs for this member.
+#[derive(Debug, Default)]
+pub(super) struct AccessLogs {
+    /// The gateway's folder.
+    pub(super) gateway: PathBuf,
+    pub(super) owner: String,
+}
+
+/// Who has a log.
+#[derive(Clone, Copy)]
+enum Source<'a> {
+    Task(&'a dyn TaskRuntime),
+    Gateway(&'a AccessLogs),
 }
 
 pub struct MergedLogs<'a> {
@@ -74,22 +91,34 @@ impl AppsHandle {
         receiver
     }
 
-    /// The tasks that a runtime knows. One that is about to start has no log yet.
-    fn tasks_with_logs(
+    /// The tasks that a runtime knows: one that is about to start has no log yet. Or the access logs.
+    fn sources<'a>(
         &self,
+        local: &'a LocalTasks,
         app: &str,
-        service: Option<&String>,
-    ) -> BTreeMap<TaskId, RuntimeKind> {
-        let own = self.own.borrow();
-        let tasks = own
-            .tasks
-            .values()
-            .filter(|task| task.status.is_some() && is_meant(&task.id, app, service));
-        tasks.map(|task| (task.id.clone(), task.runtime)).collect()
+        request: &LogsRequest,
+    ) -> BTreeMap<TaskId, Source<'a>> {
+        let mut sources = BTreeMap::new();
+        if request.access {
+            let records = self.records.borrow().clone().unwrap_or_default();
+            let specs = records.get(app).into_iter().flat_map(AppRecord::current_specs);
+            let names = specs.flat_map(|spec| spec.services.keys());
+            let ids = names.filter_map(|service| TaskId::new(app, service, 0, 0).ok());
+            sources.extend(ids.map(|id| (id, Source::Gateway(&local.access_logs))));
+        } else {
+            for task in self.own.borrow().tasks.values().filter(|task| task.status.is_some()) {
+                sources.insert(
+                    task.id.clone(),
+                    Source::Task(local.runtimes.get(task.runtime).as_ref()),
+                );
+            }
+        }
+        sources.retain(|id, _| is_meant(id, app, request.service.as_ref()));
+        sources
     }
 
     async fn send_logs(&self, app: &str, request: &LogsRequest, lines: &mpsc::Sender<LogEvent>) {
-        let Some(LocalTasks { runtimes, .. }) = self.local.get() else { return };
+        let Some(local) = self.local.get() else { return };
         let mut own = self.own.subscribe();
         let now = wall_clock();
         let since = request
@@ -102,17 +131,16 @@ impl AppsHandle {
         if request.previous {
             sources = self.previous_lines(app, request, since).await;
         } else {
-            known = self.tasks_with_logs(app, request.service.as_ref());
+            known = self.sources(local, app, request);
         }
-        for (id, kind) in &known {
-            let runtime = runtimes.get(*kind).as_ref();
+        for (id, &source) in &known {
             if let Some(tail) = request.tail {
-                let (skipped, rest) = last_lines(runtime, id, since, tail).await;
+                let (skipped, rest) = last_lines(source, id, since, tail).await;
                 last.insert(id.clone(), skipped);
                 sources.push(stream::iter(rest).boxed());
             } else {
                 let query = LogQuery { since, ..LogQuery::default() };
-                sources.push(read(runtime, id, query));
+                sources.push(read(source, id, query));
             }
         }
         let mut past = MergedLogs::new(sources).await;
@@ -128,10 +156,10 @@ impl AppsHandle {
             return;
         }
         let mut followed = SelectAll::new();
-        for (id, kind) in &known {
+        for (id, &source) in &known {
             let start = Sent { at: since.unwrap_or_default(), count: 0 };
             let sent = last.get(id).copied().filter(|sent| sent.count > 0).unwrap_or(start);
-            followed.push(follow(runtimes.get(*kind).as_ref(), id, sent));
+            followed.push(follow(source, id, sent));
         }
         own.mark_changed();
         loop {
@@ -142,9 +170,9 @@ impl AppsHandle {
                     }
                 }
                 Ok(()) = own.changed() => {
-                    for (id, kind) in self.tasks_with_logs(app, request.service.as_ref()) {
-                        if known.insert(id.clone(), kind).is_none() {
-                            followed.push(follow(runtimes.get(kind).as_ref(), &id, Sent::default()));
+                    for (id, source) in self.sources(local, app, request) {
+                        if known.insert(id.clone(), source).is_none() {
+                            followed.push(follow(source, &id, Sent::default()));
                         }
                     }
                 }
@@ -180,18 +208,18 @@ fn is_meant(id: &TaskId, app: &str, service: Option<&String>) -> bool {
 
 /// The last lines of a task, and those of the same time as the first of them that are left out.
 async fn last_lines(
-    runtime: &dyn TaskRuntime,
+    source: Source<'_>,
     id: &TaskId,
     since: Option<Timestamp>,
     tail: usize,
 ) -> (Sent, Vec<LogRecord>) {
     let query = LogQuery { since, tail: Some(tail.max(1)), follow: false };
-    let mut lines: Vec<LogRecord> = read(runtime, id, query).collect().await;
+    let mut lines: Vec<LogRecord> = read(source, id, query).collect().await;
     if let Some(at) = lines.last().map(|line| line.at) {
         // A follower must know how many lines have the last time. Some may be older than these.
         let query = LogQuery { since: Some(at), ..LogQuery::default() };
         lines.retain(|line| line.at < at);
-        lines.extend(read(runtime, id, query).collect::<Vec<_>>().await);
+        lines.extend(read(source, id, query).collect::<Vec<_>>().await);
     }
     let rest = lines.split_off(lines.len().saturating_sub(tail));
     let mut skipped = Sent::default();
@@ -201,8 +229,15 @@ async fn last_lines(
     (skipped, rest)
 }
 
-fn read(runtime: &dyn TaskRuntime, id: &TaskId, query: LogQuery) -> BoxStream<'static, LogRecord> {
-    let (mut lines, task) = (runtime.logs(id, query), id.clone());
+fn read(source: Source<'_>, id: &TaskId, query: LogQuery) -> BoxStream<'static, LogRecord> {
+    let mut lines = match source {
+        Source::Task(runtime) => runtime.logs(id, query),
+        Source::Gateway(AccessLogs { gateway, owner }) => {
+            let service = format!("{}/{}", id.app(), id.service());
+            read_log(access_log::folder(gateway, owner, &service), query)
+        }
+    };
+    let task = id.clone();
     stream::poll_fn(move |context| lines.poll_recv(context))
         .map(move |LogLine { at, stream, text }| LogRecord { task: task.clone(), at, stream, text })
         .boxed()
@@ -223,14 +258,14 @@ impl Sent {
 }
 
 /// The new lines of a task, beginning after those that were sent.
-fn follow(runtime: &dyn TaskRuntime, id: &TaskId, mut sent: Sent) -> BoxStream<'static, LogRecord> {
+fn follow(source: Source<'_>, id: &TaskId, mut sent: Sent) -> BoxStream<'static, LogRecord> {
     let query = LogQuery { since: Some(sent.at), tail: None, follow: true };
     let is_new = move |line: &LogRecord| {
         let is_repeated = sent.count > 0 && line.at == sent.at;
         sent.count -= usize::from(is_repeated);
         std::future::ready(!is_repeated)
     };
-    read(runtime, id, query).filter(is_new).boxed()
+    read(source, id, query).filter(is_new).boxed()
 }
 
 const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);

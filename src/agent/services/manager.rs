@@ -28,7 +28,7 @@ use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
-use crate::services::publish::{Publisher, listeners, merge_listeners};
+use crate::services::publish::{Publisher, add_logins, listeners, merge_listeners};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
@@ -132,6 +132,8 @@ impl TaskManager {
 
     /// Runs as long as the agent. Dropping it leaves the tasks as they are, for the next agent.
     pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
+        let mut proxies = self.apps.trusted_proxies.subscribe();
+        let mut secrets = self.context.preparer.vault.subscribe();
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
         // Without the document, all tasks would seem to belong to removed apps.
@@ -149,6 +151,8 @@ impl TaskManager {
                 () = wake.notified() => {}
                 Ok(()) = records.changed() => self.read_apps(),
                 Ok(()) = deaths.changed() => {}
+                Ok(()) = proxies.changed() => {}
+                Ok(()) = secrets.changed() => {}
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
@@ -469,7 +473,9 @@ impl TaskManager {
                 known.replaced_spec().map(|app| listeners_of(&Publisher { app, ..publisher }));
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
-        self.context.gateway.publish(table, self.apps.dead_members.borrow().clone())
+        add_logins(&mut table, &self.context.preparer.vault);
+        let (dead, proxies) = (self.apps.dead_members.borrow(), self.apps.trusted_proxies.borrow());
+        self.context.gateway.publish(table, dead.clone(), proxies.clone())
     }
 
     /// Lets the tasks go on that depend on the gateway's table.

@@ -58,7 +58,7 @@ use crate::services::coordinator::Coordinator;
 use crate::services::gateway::LocalGateway;
 use crate::services::handle::LocalTasks;
 use crate::services::hooks::{AppHooks, run_hooks};
-use crate::services::logs::PreviousLogs;
+use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::manager::{ManagerParts, TaskManager};
 use crate::services::project_folder::ProjectFolders;
 use crate::services::service_names::ServiceNames;
@@ -168,6 +168,7 @@ impl AppController {
             runtimes,
             gateway,
             previous_logs,
+            access_logs: AccessLogs { gateway: home.gateway_folder(), owner: me.to_string() },
         });
         tokio::join!(
             TaskManager::new(parts, local).run(queue),

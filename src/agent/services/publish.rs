@@ -10,10 +10,12 @@ use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
     ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
 };
+use raptor_model::route_options::{BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
 use raptor_planner::services::{TaskState, Traffic};
 
+use crate::secrets::Vault;
 use crate::services::known_task::KnownTask;
 
 /// Ports on which programs usually speak HTTP.
@@ -50,7 +52,9 @@ impl fmt::Display for ListenerKey<'_> {
                     write!(formatter, "{published}:")?;
                 }
                 write!(formatter, "{}/{}", port.target, port.protocol)?;
-                if let Some(http) = &port.http {
+                if port.http.as_ref().is_some_and(|http| http.options.is_exact_port) {
+                    formatter.write_str(" http")?;
+                } else if let Some(http) = &port.http {
                     let scheme = if http.https { "https" } else { "http" };
                     write!(formatter, " {scheme}://{}{}", http.host, http.path)?;
                 }
@@ -143,7 +147,7 @@ pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
         )
     };
     let mut kept = Vec::new();
-    for listener in old {
+    for mut listener in old {
         let is_same = |other: &&mut Listener| {
             other.name == listener.name
                 || (has_same_socket(other, &listener) && entry(other) == entry(&listener))
@@ -151,6 +155,7 @@ pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
         if let Some(same) = new.iter_mut().find(is_same) {
             // The service has another name or port, and both answer.
             for (route, old) in same.routes.iter_mut().zip(listener.routes) {
+                route.options.restrict_like(&old.options);
                 for backend in old.backends {
                     if !route.backends.contains(&backend) {
                         route.backends.push(backend);
@@ -158,6 +163,9 @@ pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
                 }
             }
         } else {
+            if is_http(&listener) && !listener.is_internal {
+                restrict_old_routes(&mut listener, &new);
+            }
             // Only routes of HTTP can share a socket.
             let shares = |other: &Listener| {
                 is_http(other)
@@ -169,6 +177,32 @@ pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
     }
     new.extend(kept);
     new
+}
+
+/// A route that goes away leads to the new tasks, too. They may count on what all their routes demand.
+fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
+    let published = new.iter().filter(|it| !it.is_internal && it.network.is_none());
+    let routes = published.flat_map(|it| &it.routes).filter(|it| it.options.redirect_to.is_none());
+    for old in &mut old.routes {
+        let mut same = routes.clone().filter(|route| route.service == old.service);
+        if same.clone().all(|route| route.options.is_restricted())
+            && let Some(route) = same.next()
+        {
+            old.options.restrict_like(&route.options);
+        }
+    }
+}
+
+/// Gives each route with `basic_auth` the digests of its logins. Without them it lets nobody in.
+pub(super) fn add_logins(listeners: &mut [Listener], vault: &Vault) {
+    let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
+    for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
+        let Ok(text) = vault.open(&auth.secret) else { continue };
+        // The id of a value is random, and the same on all members.
+        auth.salt = vault.version(&auth.secret).unwrap_or_default();
+        let logins = BasicAuth::logins(&text).unwrap_or_default();
+        auth.digests = logins.iter().map(|login| auth.digest(login.as_bytes())).collect();
+    }
 }
 
 /// Whether containers find the service at the gateway.
@@ -228,7 +262,8 @@ impl Publisher<'_> {
 
     fn route_to(&self, service: &str, backends: Vec<Backend>) -> Route {
         let service = format!("{}/{service}", self.app.name);
-        Route { host: None, path: "/".to_owned(), service, backends, hashing: None }
+        let options = RouteOptions::default();
+        Route { host: None, path: "/".to_owned(), service, backends, hashing: None, options }
     }
 
     /// The slots that this member has tasks in, each with the oldest that is ready. So an update hands the
@@ -274,6 +309,7 @@ impl Publisher<'_> {
         let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
         let mut route = self.route(service, port.target, protocol, !is_checked);
         if let Some(http) = &port.http {
+            route.options = http.options.clone();
             route.hashing = self.hashing(service, port.target);
             route.host = Some(http.host.clone()).filter(|host| !host.is_empty());
             if !http.path.is_empty() {
@@ -283,7 +319,7 @@ impl Publisher<'_> {
         Listener {
             name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
             address: port.host_ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
-            port: port.published.or(port.http.as_ref().map(usual_port)),
+            port: port.published.or(port.http.as_ref().and_then(usual_port)),
             // Encryption ends here: the tasks get plain HTTP.
             protocol: match &port.http {
                 Some(http) if http.https => Protocol::Https,
@@ -308,8 +344,8 @@ fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener 
     }
 }
 
-fn usual_port(http: &HttpRoute) -> u16 {
-    if http.https { HTTPS_PORT } else { HTTP_PORT }
+fn usual_port(http: &HttpRoute) -> Option<u16> {
+    (!http.options.is_exact_port).then_some(if http.https { HTTPS_PORT } else { HTTP_PORT })
 }
 
 /// What the tasks speak.
@@ -370,7 +406,7 @@ pub(super) fn published(
         problems.extend(report.error.as_ref().map(ToString::to_string));
         let Some(address) = report.address else { continue };
         // A router may forward the usual ports to others of this machine.
-        let usual = port.http.as_ref().map(usual_port);
+        let usual = port.http.as_ref().and_then(usual_port);
         let number = port.published.or(usual).unwrap_or_else(|| address.port());
         let host = match (&port.http, address.ip()) {
             (Some(http), _) if !http.host.is_empty() => http.host.clone(),
@@ -382,11 +418,12 @@ pub(super) fn published(
         let is_http = port.http.is_some()
             || (port.protocol == PortProtocol::Tcp && HTTP_TARGETS.contains(&port.target));
         let is_https = port.http.as_ref().is_some_and(|http| http.https);
+        let path = port.http.as_ref().map_or("", |http| &http.path);
         places.push(match (is_http, number) {
-            (true, HTTPS_PORT) if is_https => format!("https://{host}"),
-            (true, _) if is_https => format!("https://{host}:{number}"),
-            (true, HTTP_PORT) => format!("http://{host}"),
-            (true, _) => format!("http://{host}:{number}"),
+            (true, HTTPS_PORT) if is_https => format!("https://{host}{path}"),
+            (true, _) if is_https => format!("https://{host}:{number}{path}"),
+            (true, HTTP_PORT) => format!("http://{host}{path}"),
+            (true, _) => format!("http://{host}:{number}{path}"),
             (false, _) => format!("{host}:{number}/{}", port.protocol),
         });
     }
@@ -468,5 +505,52 @@ mod tests {
                 ("shop/web:8000/udp".to_owned(), vec![task]),
             ]
         );
+    }
+
+    fn route(http: serde_json::Value) -> PublishedPort {
+        let mut port = serde_json::json!({"target": 8000});
+        port["http"] = http;
+        serde_json::from_value(port).unwrap()
+    }
+
+    fn listeners_of(port: PublishedPort) -> Vec<Listener> {
+        let (app, record, socket) = (&app(port), &AppRecord::default(), Path::new("/agent.sock"));
+        listeners(&Publisher {
+            app,
+            tasks: &[],
+            now: Moment::START,
+            record,
+            me: key(1).node_id(),
+            socket,
+        })
+    }
+
+    #[test]
+    fn restriction_of_either_revision_holds_during_an_update() {
+        let open = |host: &str| listeners_of(route(serde_json::json!({"host": host})));
+        let options =
+            serde_json::json!({"allow": ["10.0.0.0/8"], "basic_auth": {"secret": "users"}});
+        let closed = || listeners_of(route(serde_json::json!({"host": "a", "options": options})));
+        for (old, new) in [(open("a"), closed()), (closed(), open("a")), (open("b"), closed())] {
+            for listener in merge_listeners(old, new) {
+                assert_eq!(listener.routes[0].options, closed()[0].routes[0].options);
+            }
+        }
+    }
+
+    #[test]
+    fn link_has_the_path_and_a_port_of_ports_is_any_free_one() {
+        let link = |port: PublishedPort| {
+            let Listener { name, port: wanted, .. } = listeners_of(port.clone()).remove(0);
+            let address = Some(([127, 0, 0, 1], wanted.unwrap_or(4711)).into());
+            let reports = [ListenerReport { name, address, error: None }];
+            super::published("shop", "web", &app(port).services["web"], &reports).0.concat()
+        };
+        assert_eq!(
+            link(route(serde_json::json!({"host": "a", "path": "/public"}))),
+            "http://a/public"
+        );
+        let exact = route(serde_json::json!({"options": {"is_exact_port": true}}));
+        assert_eq!(link(exact), "http://127.0.0.1:4711");
     }
 }

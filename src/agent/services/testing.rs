@@ -432,6 +432,7 @@ impl Cluster {
         let (gateway, previous_logs) =
             (member.gateway.clone(), PreviousLogs::new(folder.join("logs")));
         let local = apps.local.get_or_init(|| LocalTasks {
+            access_logs: crate::services::logs::AccessLogs::default(),
             cluster: cluster(),
             orders,
             runtimes,

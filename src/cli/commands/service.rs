@@ -569,6 +569,10 @@ fn renewal(certificates: &[CertificateStatus], host: &str) -> Result<WriteReques
         let error = CliError::user(format!("no service is published as https://{host}"));
         return Err(error.with_hint(hint));
     }
+    if certificates.iter().any(|it| it.host == host && it.issuer == CertificateStatus::OWN) {
+        let error = CliError::user(format!("the certificate of {host} is your own"));
+        return Err(error.with_hint("put a new one into its secret, and deploy again"));
+    }
     let record = FieldPath::root().join(CERTIFICATES).join(host);
     let set = |key: &str, value| DocumentChange::Set { path: record.join(key).to_string(), value };
     let changes = vec![set("replace_before", json!(wall_clock())), set("failures", json!(0))];

@@ -181,6 +181,10 @@ pub struct LogsArguments {
     #[arg(long, conflicts_with = "follow")]
     pub previous: bool,
 
+    /// Show the HTTP requests that the gateways of all members got
+    #[arg(long, conflicts_with = "previous")]
+    pub access: bool,
+
     /// Only the last lines of each task
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<usize>,
@@ -201,13 +205,22 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         since_ms: arguments.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
         follow: arguments.follow,
         previous: arguments.previous,
+        access: arguments.access,
     };
     let (mut lines, mut is_empty) = (client.lines(&request).await?, true);
     while let Some(line) = lines.next().await? {
-        print_line(&line, globals.style())?;
+        if arguments.access {
+            print_line(&AccessLine(line), globals.style())?;
+        } else {
+            print_line(&line, globals.style())?;
+        }
         is_empty = false;
     }
-    if is_empty && let Some(why) = why_no_lines(app, service, arguments.previous) {
+    if is_empty && arguments.access {
+        globals.note_for_people(
+            "found no requests; only `x-ports` and `app_protocol: http` have a log",
+        );
+    } else if is_empty && let Some(why) = why_no_lines(app, service, arguments.previous) {
         globals.note_for_people(&why);
     }
     Ok(Outcome::ENDED)
@@ -230,6 +243,16 @@ fn why_no_lines(
              lines of those that raptor has removed in the last day"
         )
     })
+}
+
+#[derive(serde::Serialize)]
+struct AccessLine(LogRecord);
+
+impl Report for AccessLine {
+    fn text(&self, text: &mut Text) {
+        let Self(line) = self;
+        text.line(format!("{}  {} {}", line.task.service(), line.at, printable(&line.text)));
+    }
 }
 
 impl Report for LogRecord {

@@ -209,3 +209,40 @@ fn settings_that_endanger_data_get_a_warning() {
         assert!(warnings.contains(part), "{warnings}");
     }
 }
+
+#[test]
+fn only_app_protocol_http_makes_a_port_http() {
+    let web = service(
+        "{image: x, ports: [{target: 80, host_ip: 127.0.0.1, app_protocol: HTTP},
+                            {target: 443, app_protocol: https}]}",
+    );
+    assert!(
+        web.ports[0].http.as_ref().is_some_and(|it| it.host.is_empty() && it.options.is_exact_port)
+    );
+    assert!(web.ports[0].published.is_none() && web.ports[0].host_ip.is_some());
+    assert_eq!(web.ports[1].http, None);
+}
+
+#[test]
+fn long_form_of_a_route_has_options_and_its_secrets_go_to_no_task() {
+    let text = "\
+services:
+  web:
+    image: x
+    ports: ['8080:80']
+    x-ports:
+      - {route: 'www.a.org/api:80', certificate: pem, basic_auth: users, allow: 10.0.0.0/8,
+         strip_prefix: true, redirect_www: true}
+secrets: {pem: {external: true}, users: {file: users}}
+";
+    let reading = Project::new(&[("compose.yaml", text), ("users", "ann:hunter2")]).read();
+    assert_eq!(reading.refusals, []);
+    let web = &reading.app.services["web"];
+    let [route, redirect] = web.http_routes().collect::<Vec<_>>()[..] else { panic!("{web:?}") };
+    assert!(route.options.strip_prefix && route.options.allow.len() == 1 && web.secrets.is_empty());
+    assert_eq!((redirect.host.as_str(), &redirect.certificate), ("a.org", &route.certificate));
+    assert_eq!(redirect.options.redirect_to.as_deref(), Some("www.a.org"));
+    assert_eq!(reading.app.secrets(), ["pem", &reading.secrets[0].name].into());
+    assert!(!reading.app.to_canonical_json().contains("hunter2"));
+    assert!(reading.warnings.iter().any(|it| it.to_string().contains("also published without")));
+}

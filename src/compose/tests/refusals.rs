@@ -161,3 +161,25 @@ proptest! {
         let _ = read_text(&lines.collect::<String>());
     }
 }
+
+#[test]
+fn option_of_a_route_that_would_have_no_effect_is_refused() {
+    for (entry, reason) in [
+        ("{allow: [10.0.0.1]}", "has no `route`"),
+        ("{route: '53:53/tcp', allow: [10.0.0.1]}", "only http and https have options"),
+        ("{route: 'a.org:80', allow: []}", "names nobody"),
+        ("{route: 'a.org:80', allow: [office]}", "is no address"),
+        ("{route: 'a.org:80', alow: [10.0.0.1]}", "Did you mean `allow`"),
+        ("{route: 'a.org:80', basic_auth: users}", "is not declared"),
+        ("{route: 'a.org:80/http', certificate: pem}", "needs https"),
+        ("{route: 'a.org:80', strip_prefix: true}", "needs a path"),
+        ("{route: '80/http', redirect_www: true}", "needs a host name"),
+        ("'a.org:80', {route: 'a.org:80', allow: [10.0.0.1]}", "the same host and path"),
+        ("'a.org/x/../y:80'", "a path has no"),
+    ] {
+        let secrets = "secrets: {pem: {external: true}}";
+        let found =
+            refusals(&format!("services: {{a: {{image: x, x-ports: [{entry}]}}}}\n{secrets}"));
+        assert!(found.len() == 1 && found[0].contains(reason), "{entry}: {found:?}");
+    }
+}

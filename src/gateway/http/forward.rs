@@ -2,17 +2,19 @@
 //! to backends are used again.
 
 use std::error::Error;
+use std::future::poll_fn;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use http_body_util::BodyExt as _;
 use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
 use hyper::client::conn::{TrySendError, http1, http2};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
+use hyper::http::uri::Scheme;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -23,10 +25,11 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::hashing::hash_request;
 use crate::http::headers::{self, Refused};
-use crate::http::{HttpConnection, own_answer};
+use crate::http::http2::{SHARED_WINDOW, STREAM_WINDOW, note_waiting};
+use crate::http::{HEADERS_MAX, HttpConnection, admission, own_answer, redirect};
 use crate::listener::ConnectionGuard;
 use crate::picker::Picker;
-use crate::route::{ActiveRoute, Clients, WAITING_TIME};
+use crate::route::{ActiveRoute, Clients, RouteSettings, WAITING_TIME};
 use crate::stream::Stream;
 use crate::target::{Lease, Target};
 use crate::tcp;
@@ -49,10 +52,18 @@ const BROKEN_OFF: Refused =
     (StatusCode::BAD_GATEWAY, "the task closed the connection without an answer");
 const MEMBER_DIED: Refused =
     (StatusCode::BAD_GATEWAY, "the machine that had this request does not answer any more");
-const BODY_ENDED: Refused = (StatusCode::BAD_REQUEST, "the request is not complete");
+const UNREADABLE: Refused =
+    (StatusCode::BAD_GATEWAY, "the answer of the task is not HTTP, or its header is too large");
+const BODY_BROKEN: Refused =
+    (StatusCode::BAD_REQUEST, "the body of the request is malformed or not complete");
+const BODY_STALLED: Refused =
+    (StatusCode::REQUEST_TIMEOUT, "the body of the request came too slowly");
 
 /// How long a client may pause in the middle of a body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How much of that time a byte gives back, so that a trickle does not hold a request for ever.
+const PATIENCE_PER_BYTE: Duration = Duration::from_millis(10);
 
 /// Longest body that is kept so that it can be sent a second time, in bytes.
 const BUFFERED_MAX: u64 = 16 * 1024;
@@ -63,13 +74,22 @@ pub(super) async fn answer(
 ) -> Response<AnswerBody> {
     let started = Instant::now();
     let version = request.version();
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let own = own_answer(connection, &parts);
-    let mut answer = match own.map_or_else(|| find(connection, &parts).map_err(text), Err) {
+    let mut answer = match own.map_or_else(|| find(connection, &mut parts).map_err(text), Err) {
         Err(answer) => answer,
         Ok((route, host)) => {
-            let passed = pass_on(connection, &route, host, parts, body).await;
+            let (settings, routes) = (route.settings(), &connection.routes);
+            let client = connection.visitor.client(&parts.headers, |it| routes.is_trusted(it));
+            let name = host.to_str().unwrap_or_default();
+            let mut entry = settings.log.as_ref().map(|log| log.begin(client, name, &parts));
+            let request = Routed { route: &route, settings: &settings, host, client };
+            let passed = pass_on(connection, request, parts, body).await;
+            let why = passed.as_ref().err().map_or("", |refused| refused.1);
             let answer = passed.unwrap_or_else(text);
+            if let Some(entry) = &mut entry {
+                (entry.status, entry.why) = (Some(answer.status()), why);
+            }
             route.totals.add(started.elapsed(), answer.status().is_server_error());
             answer
         }
@@ -90,6 +110,10 @@ fn text((status, why): Refused) -> Response<AnswerBody> {
     if status == StatusCode::SERVICE_UNAVAILABLE {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
+    if status == StatusCode::UNAUTHORIZED {
+        let challenge = HeaderValue::from_static("Basic realm=\"restricted\", charset=\"UTF-8\"");
+        headers.insert(WWW_AUTHENTICATE, challenge);
+    }
     if status == NOT_HERE.0 {
         headers.insert(NOT_HERE_HEADER, HeaderValue::from_static("1"));
     }
@@ -98,32 +122,58 @@ fn text((status, why): Refused) -> Response<AnswerBody> {
 
 type Found = (Arc<ActiveRoute>, HeaderValue);
 
-fn find(connection: &HttpConnection, parts: &Parts) -> Result<Found, Refused> {
+fn find(connection: &HttpConnection, parts: &mut Parts) -> Result<Found, Refused> {
     headers::check(parts)?;
     let host = headers::host(parts)?;
-    let route = connection.routes.find(&headers::host_name(&host), parts.uri.path());
+    let route = admission::route(&connection.routes, &headers::host_name(&host), parts)?;
     // The listener for other members goes with the last task, and their connections stay.
     let is_internal = connection.routes.clients() == Clients::Gateways;
     Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host))
 }
 
+/// What is known about a request once it has a route.
+struct Routed<'a> {
+    route: &'a ActiveRoute,
+    settings: &'a RouteSettings,
+    host: HeaderValue,
+    client: IpAddr,
+}
+
+/// The same scheme and port at another host.
+fn origin(scheme: &Scheme, host: &HeaderValue, other: &str) -> String {
+    let port = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
+    format!("{scheme}://{other}{}", port.map(|port| format!(":{port}")).unwrap_or_default())
+}
+
 async fn pass_on(
     connection: &HttpConnection,
-    route: &ActiveRoute,
-    host: HeaderValue,
+    Routed { route, settings, host, client: address }: Routed<'_>,
     mut parts: Parts,
     body: Incoming,
 ) -> Result<Response<AnswerBody>, Refused> {
+    for options in &settings.options {
+        if let Some(other) = &options.redirect_to {
+            return redirect(&origin(&connection.visitor.scheme, &host, other), &parts)
+                .ok_or(NO_ROUTE);
+        }
+        admission::admit(options, address, &parts.headers)?;
+    }
     let protocol = headers::wanted_upgrade(&parts);
     let client = parts.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
     parts.extensions.clear();
     let is_http2 = headers::is_grpc(&parts);
     let is_repeatable = parts.method.is_idempotent();
+    let is_bound = headers::binds_connection(&parts.headers);
+    let strips = settings.options.iter().any(|options| options.strip_prefix);
+    let prefix = strips.then(|| admission::strip_prefix(route, &mut parts)).transpose()?;
     headers::to_backend(&mut parts, &connection.visitor, host, protocol, is_http2)?;
+    if let Some(prefix) = prefix {
+        headers::add_prefix(&mut parts.headers, &prefix);
+    }
     let hashing = route.upstream.hashing();
-    let hash = hashing.and_then(|it| hash_request(&it.key, &parts, connection.visitor.address));
-    let may_repeat = is_repeatable || route.upstream.has_members();
-    let body = RequestBody::new(body, may_repeat).await.map_err(|_| BODY_ENDED)?;
+    let hash = hashing.and_then(|it| hash_request(&it.key, &parts, address));
+    let body = RequestBody::new(body, is_http2).await?;
+    let fault = body.fault();
     let request = Request::from_parts(parts, body);
     let is_internal = connection.routes.clients() == Clients::Gateways;
     let waiting_time = if is_internal { Duration::ZERO } else { WAITING_TIME };
@@ -131,6 +181,7 @@ async fn pass_on(
     let reserved = if is_internal { lock(&connection.reserved).take() } else { None };
     let picker = Picker::new(&route.upstream, hash, deadline, reserved);
     let sent = send(picker, request, is_http2, is_repeatable).await;
+    let sent = sent.map_err(|why| fault.and_then(|it| it.get().copied()).unwrap_or(why));
     let (answer, sender, lease) =
         sent.map_err(|why| if is_internal && why == NONE_READY { NOT_HERE } else { why })?;
 
@@ -144,7 +195,7 @@ async fn pass_on(
         return Ok(Response::from_parts(head, AnswerBody::Text(Bytes::new())));
     }
     headers::to_client(&mut head.headers, false);
-    let body = BackendBody::new(body, sender.into_http1(), lease);
+    let body = BackendBody::new(body, sender.into_http1().filter(|_| !is_bound), lease);
     Ok(Response::from_parts(head, AnswerBody::Backend(body)))
 }
 
@@ -208,7 +259,7 @@ async fn send(
                 repeats += 1;
                 copy
             }
-            _ => return Err(BROKEN_OFF),
+            _ => return Err(if is_answered { UNREADABLE } else { BROKEN_OFF }),
         };
         picker.broke_off(target, is_new);
     }
@@ -282,26 +333,76 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub(super) enum RequestBody {
     /// All of it.
     Buffered(Bytes),
-    /// As it comes from the client.
-    Stream(Incoming, Option<Pin<Box<Sleep>>>),
+    Stream(ClientBody),
+}
+
+/// A body as it comes from the client.
+#[derive(Debug)]
+pub(super) struct ClientBody {
+    body: Incoming,
+    /// How long the client may pause now. None: as long as it likes.
+    patience: Option<Duration>,
+    pause: Option<Pin<Box<Sleep>>>,
+    /// What the client has done wrong. The task's connection only knows that the body broke off.
+    fault: Arc<OnceLock<Refused>>,
+}
+
+impl ClientBody {
+    fn poll_frame(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Refused>>> {
+        let fault = match (Pin::new(&mut self.body).poll_frame(context), &mut self.patience) {
+            (Poll::Ready(None), _) => return Poll::Ready(None),
+            (Poll::Ready(Some(Ok(frame))), patience) => {
+                if let Some(patience) = patience {
+                    let left = |it: Pin<Box<Sleep>>| it.deadline().duration_since(Instant::now());
+                    let bytes = frame.data_ref().map_or(0, Bytes::len);
+                    let earned = PATIENCE_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
+                    *patience =
+                        STALL_TIMEOUT.min(self.pause.take().map_or(*patience, left) + earned);
+                }
+                return Poll::Ready(Some(Ok(frame)));
+            }
+            (Poll::Ready(Some(Err(_))), _) => BODY_BROKEN,
+            (Poll::Pending, None) => return Poll::Pending,
+            (Poll::Pending, Some(patience)) => {
+                let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(*patience)));
+                ready!(pause.as_mut().poll(context));
+                BODY_STALLED
+            }
+        };
+        Poll::Ready(Some(Err(*self.fault.get_or_init(|| fault))))
+    }
 }
 
 impl RequestBody {
-    /// Reads a short body whole if `is_repeatable`.
-    pub(super) async fn new(mut body: Incoming, is_repeatable: bool) -> Result<Self, BoxError> {
+    /// Reads a short body whole: then it can be sent again, and no task sees one of the wrong length. A gRPC
+    /// client may send one message and then listen for hours.
+    async fn new(body: Incoming, is_grpc: bool) -> Result<Self, Refused> {
         if body.is_end_stream() {
             return Ok(Self::Buffered(Bytes::new()));
         }
-        if !is_repeatable || body.size_hint().upper().is_none_or(|size| size > BUFFERED_MAX) {
-            return Ok(Self::Stream(body, None));
+        let is_short = body.size_hint().upper().is_some_and(|size| size <= BUFFERED_MAX);
+        let patience = (is_short || !is_grpc).then_some(STALL_TIMEOUT);
+        let mut body = ClientBody { body, patience, pause: None, fault: Arc::default() };
+        if !is_short {
+            return Ok(Self::Stream(body));
         }
         let mut buffer = Vec::new();
-        while let Some(frame) = timeout(STALL_TIMEOUT, body.frame()).await? {
+        while let Some(frame) = poll_fn(|context| body.poll_frame(context)).await {
             if let Ok(data) = frame?.into_data() {
                 buffer.extend_from_slice(&data);
             }
         }
         Ok(Self::Buffered(buffer.into()))
+    }
+
+    fn fault(&self) -> Option<Arc<OnceLock<Refused>>> {
+        match self {
+            Self::Buffered(_) => None,
+            Self::Stream(body) => Some(Arc::clone(&body.fault)),
+        }
     }
 
     pub(super) fn is_buffered(&self) -> bool {
@@ -325,33 +426,24 @@ impl Body for RequestBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let (body, stall) = match &mut *self {
-            Self::Buffered(bytes) if bytes.is_empty() => return Poll::Ready(None),
-            Self::Buffered(bytes) => {
-                return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes)))));
-            }
-            Self::Stream(body, stall) => (body, stall),
-        };
-        if let Poll::Ready(frame) = Pin::new(body).poll_frame(context) {
-            *stall = None;
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+        match &mut *self {
+            Self::Buffered(bytes) if bytes.is_empty() => Poll::Ready(None),
+            Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Self::Stream(body) => body.poll_frame(context).map_err(|(_, why)| why.into()),
         }
-        let stall = stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
-        ready!(stall.as_mut().poll(context));
-        Poll::Ready(Some(Err("the client stopped in the middle of the request".into())))
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Buffered(bytes) => bytes.is_empty(),
-            Self::Stream(body, _) => body.is_end_stream(),
+            Self::Stream(stream) => stream.body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Buffered(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Stream(body, _) => body.size_hint(),
+            Self::Stream(stream) => stream.body.size_hint(),
         }
     }
 }
@@ -413,11 +505,13 @@ impl Body for AnswerBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match &mut *self {
+        let frame = match &mut *self {
             Self::Text(bytes) if bytes.is_empty() => Poll::Ready(None),
             Self::Text(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Self::Backend(backend) => backend.poll_frame(context),
-        }
+        };
+        note_waiting(frame.is_ready());
+        frame
     }
 
     fn is_end_stream(&self) -> bool {
@@ -529,7 +623,12 @@ impl Lease {
         }
         let stream = self.connect().await?;
         let mut builder = http1::Builder::new();
-        builder.max_buf_size(BUFFER_MAX);
+        builder
+            .max_buf_size(BUFFER_MAX)
+            .max_headers(HEADERS_MAX)
+            .title_case_headers(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .allow_spaces_after_header_name_in_responses(true);
         let (sender, connection) =
             builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         // Whoever sent a request hears of its errors.
@@ -544,7 +643,10 @@ impl Lease {
             return Ok((Sender::Http2(sender), false));
         }
         let stream = self.connect().await?;
-        let builder = http2::Builder::new(TokioExecutor::new());
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(SHARED_WINDOW);
         let (sender, connection) =
             builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         tokio::spawn(async move { connection.await.ok() });

@@ -1,10 +1,10 @@
 //! What changes in the headers of a request and of its answer. Pure.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use hyper::header::{
-    CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, Entry, HOST, HeaderMap, HeaderName, HeaderValue, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    AUTHORIZATION, CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, Entry, HOST, HeaderMap, HeaderName,
+    HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
@@ -23,10 +23,24 @@ const HOP_BY_HOP: [HeaderName; 7] = [
     UPGRADE,
 ];
 
-const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
+/// How the names of headers begin from which tasks learn who has asked, and for what.
+const FORWARDING: [&str; 10] = [
+    "forwarded",
+    "x-forwarded",
+    "x-original-url",
+    "x-rewrite-url",
+    "x-real-ip",
+    "x-client-ip",
+    "client-ip",
+    "x-cluster-client-ip",
+    "true-client-ip",
+    "cf-connecting-ip",
+];
+
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// Why a request is refused before anybody else sees it.
 pub(super) type Refused = (StatusCode, &'static str);
@@ -40,6 +54,28 @@ pub(crate) struct Visitor {
     /// Whether to change nothing of that: the client is another member's gateway, or a container that would
     /// reach the task directly without this one.
     pub(crate) is_direct: bool,
+}
+
+impl Visitor {
+    /// Who has sent a request: the nearest on its way that is no trusted proxy.
+    pub(super) fn client(
+        &self,
+        headers: &HeaderMap,
+        is_trusted: impl Fn(IpAddr) -> bool,
+    ) -> IpAddr {
+        let values = headers.get_all(FORWARDED_FOR).iter().rev().filter(|_| self.is_trusted);
+        let mut client = self.address;
+        for entry in values.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b',')) {
+            let text = str::from_utf8(entry).unwrap_or_default().trim();
+            let address = text.parse().or_else(|_| text.parse().map(|it: SocketAddr| it.ip()));
+            // An unknown client must not get the rights of its proxy.
+            client = address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()).to_canonical();
+            if !is_trusted(client) {
+                break;
+            }
+        }
+        client
+    }
 }
 
 /// The host that a request is for, as the client wrote it, with a port if it has one.
@@ -95,11 +131,17 @@ pub(super) fn wanted_upgrade(parts: &Parts) -> Option<HeaderValue> {
     (!protocol.as_bytes().eq_ignore_ascii_case(b"h2c")).then(|| protocol.clone())
 }
 
-/// gRPC needs HTTP/2 all the way.
+/// gRPC needs HTTP/2 all the way. gRPC-Web does not.
 pub(super) fn is_grpc(parts: &Parts) -> bool {
     let content = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-    parts.version == Version::HTTP_2
-        && content.is_some_and(|content| content.starts_with(b"application/grpc"))
+    let rest = content.and_then(|content| content.strip_prefix(b"application/grpc"));
+    parts.version == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
+}
+
+/// Whether the request logs in for its whole connection, which no other client may get then.
+pub(super) fn binds_connection(headers: &HeaderMap) -> bool {
+    let mut schemes = headers.get_all(AUTHORIZATION).iter().filter_map(|it| it.as_bytes().get(..4));
+    schemes.any(|start| start.eq_ignore_ascii_case(b"ntlm") || start.eq_ignore_ascii_case(b"nego"))
 }
 
 fn options(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
@@ -168,6 +210,21 @@ pub(super) fn to_backend(
     Ok(())
 }
 
+/// CGI and its heirs read `_` and other signs in a name as `-`.
+fn is_forwarding(name: &HeaderName) -> bool {
+    let name = name.as_str().as_bytes();
+    let plain = name.iter().map(|byte| if byte.is_ascii_alphanumeric() { *byte } else { b'-' });
+    FORWARDING.iter().any(|start| plain.clone().take(start.len()).eq(start.bytes()))
+}
+
+/// Tells the task what was taken off the path, after what a trusted proxy has taken.
+pub(super) fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
+    let before = headers.get(FORWARDED_PREFIX).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    if let Ok(value) = HeaderValue::try_from(format!("{}{prefix}", before.trim_end_matches('/'))) {
+        headers.insert(FORWARDED_PREFIX, value);
+    }
+}
+
 fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue) {
     let address = visitor.address.to_string();
     let mut chain = String::new();
@@ -179,7 +236,9 @@ fn add_forwarded(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue)
             }
         }
     } else {
-        for name in [FORWARDED, FORWARDED_HOST, FORWARDED_PROTO] {
+        let forged: Vec<HeaderName> =
+            headers.keys().filter(|it| is_forwarding(it)).cloned().collect();
+        for name in forged {
             headers.remove(name);
         }
     }
@@ -320,5 +379,29 @@ mod tests {
         };
         assert!(encoded(&[]) && encoded(&["Chunked"]));
         assert!(!encoded(&["gzip, chunked"]) && !encoded(&["chunked", "chunked"]));
+    }
+
+    #[test]
+    fn no_forged_forwarding_header_arrives_however_it_is_spelled() {
+        let names = [
+            "x-real-ip",
+            "x_real_ip",
+            "x-forwarded-port",
+            "x-forwarded-prefix",
+            "x_forwarded_for",
+            "x.forwarded.ssl",
+            "forwarded",
+            "true-client-ip",
+        ];
+        for name in names {
+            let request = || parts(Version::HTTP_11, "/", &[("host", "a"), (name, "forged")]);
+            assert!(!sent("1.2.3.4", request()).concat().contains("forged"), "{name}");
+            assert!(sent("127.0.0.1", request()).concat().contains("forged"), "{name}");
+        }
+        let address = IpAddr::from([1, 2, 3, 4]);
+        let visitor =
+            Visitor { address, scheme: Scheme::HTTP, is_trusted: false, is_direct: false };
+        let request = parts(Version::HTTP_11, "/", &[("x-forwarded-for", "9.9.9.9")]);
+        assert_eq!(visitor.client(&request.headers, |_| false), address);
     }
 }

@@ -1,8 +1,11 @@
 //! Serves HTTP/1.1 and HTTP/2 on one port. For a host that is published as `https`, the gateway answers
 //! plain HTTP itself: the challenges of ACME (RFC 8555, 8.3), and a redirect for everything else.
 
+mod admission;
 mod forward;
 mod headers;
+mod http2;
+pub(crate) mod path;
 
 use std::convert::Infallible;
 use std::io;
@@ -13,12 +16,13 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use hyper::http::uri::Scheme;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTPS_PORT};
 use raptor_sys::os::set_tcp_user_timeout;
+use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -38,19 +42,13 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a client may take no more of an answer, in milliseconds.
 const SEND_TIMEOUT_MS: u32 = 120_000;
+const SEND_TIMEOUT: Duration = Duration::from_millis(SEND_TIMEOUT_MS as u64);
 
 /// Longest header of a request, in bytes.
 const HEADER_SIZE_MAX: u16 = u16::MAX;
 
-/// Limit of open requests of an HTTP/2 connection.
-const STREAMS_MAX: u32 = 128;
-
-/// How much of a body waits in the gateway for each HTTP/2 request, and for all of a connection, in bytes.
-const STREAM_WINDOW: u32 = 256 * 1024;
-const CONNECTION_WINDOW: u32 = 1024 * 1024;
-
-/// How often the gateway asks a silent HTTP/2 client whether it is there.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Most headers of a request or an answer over HTTP/1.1. Room for all is set up for each message.
+const HEADERS_MAX: usize = 256;
 
 /// What the first bytes of an HTTP/2 connection are. No method of HTTP/1.1 begins so.
 const HTTP2_PREFACE: &[u8] = b"PRI ";
@@ -86,9 +84,10 @@ pub(crate) async fn serve(stream: TcpStream, connection: HttpConnection) {
     let connection = Arc::new(connection);
     // Errors are the client's: it sent no HTTP, or went away.
     if is_http2 {
-        let _ = serve_http2(stream, connection).await;
+        let _ = http2::serve(stream, connection).await;
     } else {
-        let _ = serve_http1(stream, connection).await;
+        let may_half_close = has_one_request(&stream);
+        let _ = serve_http1(stream, connection, may_half_close).await;
     }
 }
 
@@ -97,9 +96,9 @@ pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, connection: HttpConn
     let _ = set_tcp_user_timeout(stream.get_ref().0, SEND_TIMEOUT_MS);
     let connection = Arc::new(connection);
     if tls::is_http2(&stream) {
-        let _ = serve_http2(stream, connection).await;
+        let _ = http2::serve(stream, connection).await;
     } else {
-        let _ = serve_http1(stream, connection).await;
+        let _ = serve_http1(stream, connection, false).await;
     }
 }
 
@@ -143,9 +142,20 @@ fn known_prefix(start: &[u8], prefix: &[u8]) -> Option<bool> {
         .then(|| start.starts_with(prefix))
 }
 
+/// Whether the client says that its first request is its last. Such a one may end its half of the connection
+/// and wait for the answer, as `nc` does. Of any other that means that it has gone.
+fn has_one_request(stream: &TcpStream) -> bool {
+    let mut start = [0; 512];
+    let length = recv(stream, &mut start, RecvFlags::PEEK).map_or(0, |(length, _)| length);
+    let lines = start[..length].split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+    let mut head = lines.take_while(|line| !line.is_empty());
+    head.any(|line| line.ends_with(b" HTTP/1.0") || line.eq_ignore_ascii_case(b"connection: close"))
+}
+
 async fn serve_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     connection: Arc<HttpConnection>,
+    may_half_close: bool,
 ) -> hyper::Result<()> {
     let service = service_fn(move |request: Request<Incoming>| {
         let connection = Arc::clone(&connection);
@@ -154,35 +164,13 @@ async fn serve_http1(
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())
+        .half_close(may_half_close)
+        .title_case_headers(true)
+        .max_headers(HEADERS_MAX)
         .header_read_timeout(HEADER_TIMEOUT)
         .max_header_size(usize::from(HEADER_SIZE_MAX))
         .max_buf_size(usize::from(HEADER_SIZE_MAX));
     builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await
-}
-
-async fn serve_http2(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    connection: Arc<HttpConnection>,
-) -> hyper::Result<()> {
-    let guard = connection.guard.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
-        let connection = Arc::clone(&connection);
-        async move { Ok::<_, Infallible>(forward::answer(&connection, request).await) }
-    });
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(u32::from(HEADER_SIZE_MAX))
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    let mut serving = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-    tokio::select! {
-        ended = serving.as_mut() => return ended,
-        () = guard.leaving() => serving.as_mut().graceful_shutdown(),
-    }
-    serving.await
 }
 
 /// The gateway's own answer; none if the request is for a service.
@@ -202,12 +190,18 @@ fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<Ans
         answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         return Some(answer);
     }
-    if connection.routes.find(&host, path).is_some() {
+    if connection.routes.find(&host, &path::without_dots(path)).is_some() {
         return None;
     }
-    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     let port = if tls.port == HTTPS_PORT { String::new() } else { format!(":{}", tls.port) };
-    let place = HeaderValue::try_from(format!("https://{host}{port}{target}")).ok()?;
+    redirect(&format!("https://{host}{port}"), parts)
+}
+
+/// Sends the client to the same target at `origin`.
+fn redirect(origin: &str, parts: &Parts) -> Option<Response<AnswerBody>> {
+    let target = parts.uri.path_and_query().map(|target| target.as_str());
+    let target = target.filter(|target| target.starts_with('/')).unwrap_or("/");
+    let place = HeaderValue::try_from(format!("{origin}{target}")).ok()?;
     let mut answer = Response::new(text(String::new()));
     // Unlike 301, this keeps the method and the body.
     *answer.status_mut() = StatusCode::PERMANENT_REDIRECT;

@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use raptor_model::gateway::{
     Backend, BackendState, GatewayPart, Listener, ListenerReport, Protocol, Route,
 };
+use raptor_model::route_options::RouteOptions;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -87,6 +88,7 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
         service: "shop/web".to_owned(),
         backends: backends.to_vec(),
         hashing: None,
+        options: RouteOptions::default(),
     };
     let listener = Listener {
         name: "shop/web:80".to_owned(),

@@ -246,6 +246,6 @@ async fn answer_to_head_keeps_its_length() {
     for _ in 0..2 {
         client.write_all(b"HEAD / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
         let head = read_until(&mut client, "\r\n\r\n").await;
-        assert!(head.contains("content-length: 5"), "{head}");
+        assert!(head.contains("Content-Length: 5"), "{head}");
     }
 }

@@ -5,6 +5,8 @@ mod hashing;
 mod http;
 mod member_ways;
 mod members;
+mod odd_peers;
+mod routes;
 mod tls;
 mod transport;
 mod update;

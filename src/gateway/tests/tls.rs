@@ -154,7 +154,7 @@ async fn ask_plainly(port: u16, host: &str, path: &str) -> String {
     let mut answer = String::new();
     timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    let location = head.lines().find_map(|line| line.strip_prefix("location: "));
+    let location = head.lines().find_map(|line| line.strip_prefix("Location: "));
     format!("{} {}", &head[9..12], location.unwrap_or(body.trim_end()))
 }
 

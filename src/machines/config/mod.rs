@@ -22,5 +22,5 @@ pub use module::manifest::{ModuleStep, PlacedFile, Script};
 pub use module::{InlineModule, Modules, ProvisioningModule};
 pub use schema::{
     ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, Artefact, BackupConfig, BackupTarget, CertificateIssuer,
-    CertificatesConfig, Config, DnsMode, DnsResolver, InterfaceMode, MeshEngine,
+    CertificatesConfig, Config, DnsMode, DnsResolver, GatewayConfig, InterfaceMode, MeshEngine,
 };

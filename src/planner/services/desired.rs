@@ -256,6 +256,8 @@ fn content(
     for port in &mut task.ports {
         (port.host_ip, port.published, port.http) = (None, None, None);
     }
+    // A task does not notice another route to a port that it has.
+    task.ports.dedup();
     let volumes: Vec<_> = service
         .mounts
         .iter()

@@ -1,39 +1,26 @@
 //! The log of a process task: `log/1`, `log/2`, ... with the time of each line. The supervisor writes it and
 //! deletes the oldest file first; the agent reads it, also while it grows.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::mem;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use raptor_model::{LogLine, LogQuery, LogStream, Timestamp};
+use raptor_sys::log_files::{LogWriter, file_numbers, file_path};
 use tokio::net::unix::pipe::Receiver;
 use tokio::sync::mpsc;
 
 use crate::process::folder::TaskFolder;
-use crate::take_overlong;
+use crate::{LOG_QUEUE, take_overlong};
 
 /// Size of one file, as of Docker's logs.
 const FILE_SIZE_MAX: u64 = 10 * 1024 * 1024;
-const FILES_MAX: u64 = 3;
 const CHUNK_SIZE: usize = 4 * 1024;
 /// A pipe holds 16 chunks. A program that writes without a pause must not keep the supervisor from its work.
 const CHUNKS_AT_ONCE: usize = 32;
-
-/// The numbers of the log's files, oldest first.
-pub(super) fn file_numbers(folder: &Path) -> Vec<u64> {
-    let entries = fs::read_dir(folder.join("log")).into_iter().flatten().flatten();
-    let mut numbers: Vec<u64> =
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    numbers.sort_unstable();
-    numbers
-}
-
-pub(super) fn file_path(folder: &Path, number: u64) -> PathBuf {
-    folder.join("log").join(number.to_string())
-}
 
 pub(super) struct LogCopier {
     stdout: OutputPipe,
@@ -46,14 +33,6 @@ struct OutputPipe {
     stream: LogStream,
     /// The beginning of a line whose end has not arrived.
     line: Vec<u8>,
-}
-
-struct LogWriter {
-    folder: PathBuf,
-    file: File,
-    number: u64,
-    size: u64,
-    file_size_max: u64,
 }
 
 impl LogCopier {
@@ -97,7 +76,7 @@ impl LogCopier {
     }
 
     pub(super) fn note(&mut self, text: &str) {
-        self.log.append(LogStream::Stderr, text.as_bytes());
+        append(&mut self.log, LogStream::Stderr, text.as_bytes());
     }
 }
 
@@ -114,7 +93,7 @@ impl OutputPipe {
             }
             self.line.extend_from_slice(rest);
             while let Some(part) = take_overlong(&mut self.line) {
-                log.append(self.stream, &part);
+                append(log, self.stream, &part);
             }
         }
     }
@@ -126,53 +105,21 @@ impl OutputPipe {
     }
 
     fn end_line_always(&mut self, log: &mut LogWriter) {
-        log.append(self.stream, &self.line);
+        append(log, self.stream, &self.line);
         self.line.clear();
     }
 }
 
-impl LogWriter {
-    fn open(folder: &Path, file_size_max: u64) -> io::Result<Self> {
-        let number = file_numbers(folder).last().copied().unwrap_or(1);
-        let (file, size) = open_file(folder, number)?;
-        Ok(Self { folder: folder.to_owned(), file, number, size, file_size_max })
-    }
-
-    /// Adds a line. If the disk is full, the line is lost and the program goes on.
-    fn append(&mut self, stream: LogStream, text: &[u8]) {
-        let stream = match stream {
-            LogStream::Stdout => "out",
-            LogStream::Stderr => "err",
-        };
-        let mut line = format!("{} {stream} ", Timestamp::from(SystemTime::now())).into_bytes();
-        line.extend_from_slice(text);
-        line.push(b'\n');
-        if self.size >= self.file_size_max {
-            self.rotate();
-        }
-        if self.file.write_all(&line).is_ok() {
-            self.size += line.len() as u64;
-        }
-    }
-
-    fn rotate(&mut self) {
-        let Ok((file, size)) = open_file(&self.folder, self.number + 1) else { return };
-        (self.file, self.size) = (file, size);
-        self.number += 1;
-        for number in file_numbers(&self.folder) {
-            if number + FILES_MAX <= self.number {
-                let _ = fs::remove_file(file_path(&self.folder, number));
-            }
-        }
-    }
-}
-
-fn open_file(folder: &Path, number: u64) -> io::Result<(File, u64)> {
-    let mut options = OpenOptions::new();
-    let options = options.append(true).create(true).mode(0o600);
-    let file = options.open(file_path(folder, number))?;
-    let size = file.metadata()?.len();
-    Ok((file, size))
+/// Adds a line. If the disk is full, the line is lost and the program goes on.
+fn append(log: &mut LogWriter, stream: LogStream, text: &[u8]) {
+    let stream = match stream {
+        LogStream::Stdout => "out",
+        LogStream::Stderr => "err",
+    };
+    let mut line = format!("{} {stream} ", Timestamp::from(SystemTime::now())).into_bytes();
+    line.extend_from_slice(text);
+    line.push(b'\n');
+    let _ = log.write(&line);
 }
 
 const READ_SIZE: usize = 32 * 1024;
@@ -187,25 +134,47 @@ struct LogReader {
     rest: Vec<u8>,
 }
 
+/// The lines of a log in the same form that has no end, such as a gateway's access log.
+pub fn read_log(folder: PathBuf, query: LogQuery) -> mpsc::Receiver<LogLine> {
+    let (sender, receiver) = mpsc::channel(LOG_QUEUE);
+    tokio::spawn(async move {
+        if let Err(error) = send_until(&folder, query, &sender, || false).await {
+            tracing::debug!(%error, folder = %folder.display(), "cannot read a log");
+        }
+    });
+    receiver
+}
+
 /// Sends the lines that `query` asks for, until nobody receives them.
 pub(super) async fn send_lines(
     folder: &TaskFolder,
     query: LogQuery,
     lines: &mpsc::Sender<LogLine>,
 ) -> io::Result<()> {
+    // The state is written after the last line.
+    send_until(folder.path(), query, lines, || !folder.exists() || folder.state().is_final()).await
+}
+
+async fn send_until(
+    folder: &Path,
+    query: LogQuery,
+    lines: &mpsc::Sender<LogLine>,
+    has_ended: impl Fn() -> bool,
+) -> io::Result<()> {
     let mut is_over = !query.follow;
     let mut reader = loop {
-        if let Some(reader) = LogReader::open(folder.path(), query.tail)? {
+        if let Some(reader) = LogReader::open(folder, query.tail)? {
             break reader;
         }
         // The supervisor of a new task makes the log.
-        if is_over || lines.is_closed() || !folder.exists() {
+        if is_over || lines.is_closed() {
             return Ok(());
         }
+        is_over = has_ended();
         tokio::time::sleep(FOLLOW_INTERVAL).await;
     };
     loop {
-        let is_next_there = file_path(folder.path(), reader.number + 1).exists();
+        let is_next_there = file_path(folder, reader.number + 1).exists();
         // The writer writes to the last file only. So after the check, the end of this one is final.
         while let Some(found) = reader.read()? {
             for line in found.into_iter().filter(|line| query.since.is_none_or(|at| line.at >= at))
@@ -216,12 +185,11 @@ pub(super) async fn send_lines(
             }
         }
         if is_next_there {
-            reader.next_file(folder.path())?;
+            reader.next_file(folder)?;
         } else if is_over {
             return Ok(());
         } else {
-            // The state is written after the last line.
-            is_over = !folder.exists() || folder.state().is_final();
+            is_over = has_ended();
             if !is_over {
                 tokio::select! {
                     () = tokio::time::sleep(FOLLOW_INTERVAL) => {}
@@ -329,7 +297,7 @@ mod tests {
         for number in 0..8 {
             // Each supervisor continues the last file.
             let mut log = LogWriter::open(folder.path(), 100).unwrap();
-            log.append(LogStream::Stdout, format!("{number}{}", "x".repeat(60)).as_bytes());
+            append(&mut log, LogStream::Stdout, format!("{number}{}", "x".repeat(60)).as_bytes());
         }
         let numbers = file_numbers(folder.path());
         assert_eq!(numbers, [2, 3, 4]);

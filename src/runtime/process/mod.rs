@@ -33,6 +33,8 @@ use crate::process::folder::listen_for_changes;
 use crate::process::logs::send_lines;
 use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
+pub use logs::read_log;
+
 pub(crate) use checks::targets;
 pub use folder::TaskFolder;
 pub(crate) use folder::missing;

@@ -8,6 +8,7 @@ mod jobs;
 mod logs;
 mod other_member;
 mod readiness;
+mod routes;
 mod stopping;
 mod volumes;
 

@@ -12,7 +12,11 @@ use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
 use raptor_compose::{ProjectFiles, Reading};
+use raptor_gateway::check_certificate;
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
+use raptor_model::route_options::BasicAuth;
+use raptor_model::service::HttpRoute;
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, SecretRecord,
     Timestamp,
@@ -337,6 +341,7 @@ async fn file_secrets(
     if reading.secrets.is_empty() {
         return Ok(changes);
     }
+    check_route_secrets(reading)?;
     let open = secrets::open(globals, document, connection.status.cluster_id)?;
     let kept = record.into_iter().flat_map(AppRecord::all_specs);
     let in_use: BTreeSet<&str> = kept.flat_map(AppSpec::secrets).collect();
@@ -357,6 +362,11 @@ async fn file_secrets(
         for mount in mounts.filter(|mount| mount.secret == new.name) {
             mount.secret = name.to_string();
         }
+        let ports = reading.app.services.values_mut().flat_map(|service| &mut service.ports);
+        let used = ports.filter_map(|port| port.http.as_mut()).flat_map(HttpRoute::secrets_mut);
+        for secret in used.filter(|secret| **secret == new.name) {
+            *secret = name.to_string();
+        }
         if stored.is_none() {
             let note = secrets::note_of_app(&reading.app.name);
             let record = SecretRecord { note, ..SecretRecord::default() };
@@ -367,6 +377,31 @@ async fn file_secrets(
     }
     super::secret_file::check_total(&changes)?;
     Ok(changes)
+}
+
+/// Refuses passwords and certificates from the person's files that no gateway could use.
+fn check_route_secrets(reading: &Reading) -> Result<(), CliError> {
+    let value = |name: &str| reading.secrets.iter().find(|it| it.name == name).map(|it| &it.value);
+    for route in reading.app.services.values().flat_map(|service| service.http_routes()) {
+        if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
+            && let Some(Err(why)) = value(secret).map(|text| BasicAuth::logins(text))
+        {
+            let error =
+                CliError::user(format!("the secret {secret} is no use for basic_auth: {why}"));
+            return Err(
+                error.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
+            );
+        }
+        if let Some(own) = &route.certificate
+            && let (Some(chain), Some(key)) = (value(&own.chain), value(&own.key))
+        {
+            let (host, key) = (&route.host, PrivateKeyPem::new(key.to_string()));
+            check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
+                |why| CliError::user(format!("the certificate for {host} is no use: {why}")),
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// How long the agent may be away, such as during its upgrade.

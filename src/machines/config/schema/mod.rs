@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT};
+use raptor_model::route_options::AddressRange;
 use raptor_model::{FleetLimits, Hooks, LinkMode, Name, ScalingRules};
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -59,6 +60,8 @@ pub struct Config {
     pub backup: BackupConfig,
     /// Certificates of services that are published as `https`.
     pub certificates: CertificatesConfig,
+    /// The gateways, which open the ports of services. Only settings in the replicated document count.
+    pub gateway: GatewayConfig,
     /// Commands to run after events, by name.
     pub hooks: Hooks,
     /// Your own values: stored and replicated, and otherwise ignored by raptor.
@@ -87,6 +90,7 @@ impl Default for Config {
             fleet: FleetLimits::default(),
             backup: BackupConfig::default(),
             certificates: CertificatesConfig::default(),
+            gateway: GatewayConfig::default(),
             hooks: Hooks::new(),
             user: Map::new(),
         }
@@ -442,6 +446,16 @@ pub struct ServerType {
     pub modules: Vec<String>,
     /// Values of the modules' variables, by module; they override `provision.variables`.
     pub variables: BTreeMap<String, Map<String, Value>>,
+}
+
+/// The gateways, which open the ports of services.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct GatewayConfig {
+    /// Addresses or ranges of proxies that may say whom they forward for. Loopback always may.
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    pub trusted_proxies: Vec<AddressRange>,
 }
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";

@@ -135,7 +135,7 @@ services:
             stream.read_to_string(&mut text).map(|_| text)
         });
         let text = text.map_err(|error| error.to_string())?;
-        let header = text.lines().find_map(|line| line.strip_prefix("x-cache: "));
+        let header = text.lines().find_map(|line| line.strip_prefix("X-Cache: "));
         let words: Vec<&str> = header.unwrap_or_default().split(' ').collect();
         let [task, pid, status] = words[..] else { return Err(text) };
         Ok(Answer {

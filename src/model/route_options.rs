@@ -1,0 +1,154 @@
+//! What a gateway does with the requests of one HTTP route, besides passing them on.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::service::is_default;
+
+/// Only the gateway that a visitor reaches applies them.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteOptions {
+    /// `app_protocol: http`: its port is the one that `ports` means, and none of the usual ones of HTTP.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_exact_port: bool,
+    /// The host to which all requests are redirected.
+    #[serde(skip_serializing_if = "is_default")]
+    pub redirect_to: Option<String>,
+    /// The clients that may ask; empty: all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow: Vec<AddressRange>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub basic_auth: Option<BasicAuth>,
+    /// Whether the task gets the path without the route's part of it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub strip_prefix: bool,
+}
+
+impl RouteOptions {
+    /// Whether it keeps some visitors out.
+    pub fn is_restricted(&self) -> bool {
+        !self.allow.is_empty() || self.basic_auth.is_some()
+    }
+
+    /// Takes the restrictions of `other` that it lacks.
+    pub fn restrict_like(&mut self, other: &Self) {
+        if self.allow.is_empty() {
+            self.allow.clone_from(&other.allow);
+        }
+        self.basic_auth = self.basic_auth.take().or_else(|| other.basic_auth.clone());
+    }
+}
+
+/// A revision names only the secret. Each member adds the digests for its gateway.
+///
+/// A slow hash would protect nothing: the gateway's table is on the same disk as the key that opens the
+/// secret.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BasicAuth {
+    /// The secret of the cluster with a line `USER:PASSWORD` for each user.
+    pub secret: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub salt: String,
+    /// One for each user. Without any, nobody gets in.
+    #[serde(skip_serializing_if = "is_default")]
+    pub digests: Vec<String>,
+}
+
+impl BasicAuth {
+    /// The lines `USER:PASSWORD` of a secret. The error does not repeat its text.
+    pub fn logins(text: &str) -> Result<Vec<&str>, &'static str> {
+        const HASHES: [&str; 8] =
+            ["$2a$", "$2b$", "$2y$", "$apr1$", "$5$", "$6$", "$argon2", "{SHA}"];
+        let lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
+        let logins: Vec<&str> = lines.collect();
+        for login in &logins {
+            let password = login.split_once(':').map_or("", |(_, password)| password);
+            if password.is_empty() {
+                return Err("it has a line that is not USER:PASSWORD");
+            }
+            if HASHES.iter().any(|start| password.starts_with(start)) {
+                return Err("it has a hash in place of a password");
+            }
+        }
+        if logins.is_empty() { Err("it names no user") } else { Ok(logins) }
+    }
+
+    pub fn digest(&self, login: &[u8]) -> String {
+        let digest = Sha256::new().chain_update(&self.salt).chain_update(login).finalize();
+        data_encoding::HEXLOWER.encode(&digest)
+    }
+}
+
+/// `10.0.0.0/8`, `2001:db8::/32`, or one address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct AddressRange(IpNet);
+
+impl AddressRange {
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains(&address.to_canonical())
+    }
+}
+
+impl FromStr for AddressRange {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        range.map(Self).map_err(|_| format!("{text:?} is no address or range such as 10.0.0.0/8"))
+    }
+}
+
+impl fmt::Display for AddressRange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(formatter)
+    }
+}
+
+impl TryFrom<String> for AddressRange {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<AddressRange> for String {
+    fn from(range: AddressRange) -> Self {
+        range.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_range_is_a_network_or_one_address() {
+        let contains = |range: &str, address: &str| {
+            range.parse::<AddressRange>().unwrap().contains(address.parse().unwrap())
+        };
+        assert!(contains("10.0.0.0/8", "10.2.3.4") && contains("10.0.0.0/8", "::ffff:10.2.3.4"));
+        assert!(contains("1.2.3.4", "1.2.3.4") && contains("2001:db8::/32", "2001:db8::1"));
+        assert!(!contains("1.2.3.4", "1.2.3.5") && !contains("0.0.0.0/0", "::1"));
+        assert!("10.0.0.0/33".parse::<AddressRange>().is_err());
+    }
+
+    #[test]
+    fn logins_are_users_with_their_passwords() {
+        assert_eq!(
+            BasicAuth::logins("# staff\nann:a:b\r\n\nbob:c\n"),
+            Ok(vec!["ann:a:b", "bob:c"])
+        );
+        for text in ["", "ann", "ann:", "ann:$2y$05$abc", "ann:a\nbob"] {
+            assert!(BasicAuth::logins(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The options of `x-ports`, `app_protocol: http` and the access log, as `curl` sees them.
+
+use std::fs;
+
+use rcgen::{CertificateParams, KeyPair};
+use serde_json::json;
+
+use crate::e2e::services::{LIMIT, Shop};
+use crate::support::load::free_port;
+use crate::support::wait::wait_until;
+
+/// Writes a certificate and its key for these hosts.
+fn write_certificate(shop: &Shop, hosts: &[&str]) {
+    let key = KeyPair::generate().unwrap();
+    let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
+    let certificate = CertificateParams::new(hosts).unwrap().self_signed(&key).unwrap();
+    shop.write("cert.pem", &certificate.pem());
+    shop.write("key.pem", &key.serialize_pem());
+}
+
+fn write_file(shop: &Shop, options: &str) {
+    let more = format!(
+        "    x-ports:
+      - {{route: 'shop.test:8000/https', certificate: cert, certificate_key: key, {options}}}
+secrets: {{cert: {{file: cert.pem}}, key: {{file: key.pem}}, users: {{file: users}}}}
+"
+    );
+    shop.write_web("hello", 1, &more);
+    let text = fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml")).unwrap();
+    let port = shop.port;
+    let long = format!("{{target: 8000, published: {port}, app_protocol: http}}");
+    shop.write("compose.yaml", &text.replace(&format!("'{port}:8000'"), &long));
+}
+
+/// Waits until `curl`, which trusts only the certificate of the file, prints what is expected.
+fn expect(shop: &Shop, arguments: &[&str], expected: &str) {
+    wait_until(LIMIT, expected, || {
+        let curl = shop.sandbox.program("curl").args(["-sSi", "--noproxy", "*", "--cacert"]);
+        let run = curl.arg(shop.sandbox.path().join("shop/cert.pem")).args(arguments).run();
+        if run.stdout.contains(expected) { Ok(()) } else { Err(format!("{run:?}")) }
+    });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn options_of_a_route_hold_and_change_without_a_restart() {
+    let shop = Shop::new(2);
+    let raptor = |words: &[&str]| shop.sandbox.raptor(words).success();
+    let (http, https) = (free_port(), free_port());
+    let ports = json!({"http_port": http, "https_port": https, "issuer": "internal"});
+    raptor(&["config", "set", "certificates", &ports.to_string()]);
+    raptor(&["config", "set", "gateway.trusted_proxies", r#"["10.0.0.0/8"]"#]);
+    write_certificate(&shop, &["shop.test"]);
+    shop.write("users", "ann:first-password\n");
+    write_file(&shop, "basic_auth: users, redirect_www: true");
+    let refused = shop.deploy(&[]).run();
+    assert!(refused.stderr.contains("the certificate for www.shop.test is no use"), "{refused:?}");
+
+    write_certificate(&shop, &["shop.test", "www.shop.test"]);
+    write_file(&shop, "basic_auth: users");
+    shop.deploy(&[]).success();
+    let (way, url) = (format!("::127.0.0.1:{https}"), "https://shop.test/a");
+    expect(&shop, &["--connect-to", &way, url], "a password");
+    expect(&shop, &["--connect-to", &way, "-u", "ann:first-password", url], "hello");
+    let certificates = raptor(&["service", "certificates", "-o", "json"]).stdout_json();
+    assert!(certificates[0]["issuer"] == "own" && certificates[0]["expires_at"].is_string());
+
+    let tasks = shop.tasks("web");
+    shop.write("users", "ann:second-password\n");
+    write_file(&shop, "basic_auth: users, redirect_www: true, allow: [127.0.0.1]");
+    shop.deploy(&[]).success();
+    assert_eq!(shop.tasks("web"), tasks);
+    expect(&shop, &["--connect-to", &way, "-u", "ann:first-password", url], "a password");
+    expect(&shop, &["--connect-to", &way, "-u", "ann:second-password", url], "hello");
+    expect(&shop, &["--connect-to", &way, "https://www.shop.test/a"], url);
+    let forwarded = "X-Forwarded-For: 192.0.2.1, 10.1.1.1";
+    expect(&shop, &["--connect-to", &way, "-H", forwarded, url], "not allowed");
+
+    expect(&shop, &["-H", forwarded, &format!("http://127.0.0.1:{}/once", shop.port)], "hello");
+    let log = wait_until(LIMIT, "the request in the access log", || {
+        let log = raptor(&["logs", "--access", "shop/web"]).stdout;
+        if log.contains(" /once 200 ") { Ok(log) } else { Err(log) }
+    });
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("/once")).collect();
+    assert!(lines.len() == 1 && lines[0].contains(" 192.0.2.1 GET "), "{log}");
+    let mut following = shop.sandbox.raptor(["logs", "--access", "-f", "-n", "1", "shop"]).start();
+    assert!(following.lines(1)[0].contains("/once"));
+    expect(&shop, &[&format!("http://127.0.0.1:{}/later", shop.port)], "hello");
+    assert!(following.lines(2)[1].contains("/later"));
+
+    for entry in walkdir::WalkDir::new(shop.sandbox.path()) {
+        let path = entry.unwrap().into_path();
+        if path.is_file() && !path.starts_with(shop.sandbox.path().join("shop")) {
+            let content = fs::read(&path).unwrap_or_default();
+            let text = String::from_utf8_lossy(if content.starts_with(b"\x7fELF") {
+                &[]
+            } else {
+                &content
+            });
+            assert!(!text.contains("d-password") && !text.contains("PRIVATE KEY-"), "{path:?}");
+        }
+    }
+    assert!(!raptor(&["secret", "ls"]).stdout.contains("shop-test"), "a certificate was ordered");
+}
