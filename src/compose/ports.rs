@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use raptor_model::route_options::{BasicAuth, RouteOptions};
+use raptor_model::route_options::{AddressRange, BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, OwnCertificate, PortProtocol, PublishedPort};
 
 use crate::fields::Notes;
@@ -261,7 +261,8 @@ fn with_options(
     let notes = &mut reader.notes;
     if let Some(node) = map.get("allow") {
         for text in notes.strings(node) {
-            let range = text.parse().map_err(|why: String| notes.refuse(node.place, why, ""));
+            let range =
+                text.parse::<AddressRange>().map_err(|why| notes.refuse(node.place, why, ""));
             http.options.allow.extend(range);
         }
         if node.items().is_empty() {

@@ -8,7 +8,7 @@ use data_encoding::BASE64;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use hyper::http::request::Parts;
 use hyper::{StatusCode, Uri};
-use percent_encoding::{CONTROLS, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use subtle::ConstantTimeEq as _;
 
@@ -23,6 +23,9 @@ const NO_USERS: Refused = (
     StatusCode::SERVICE_UNAVAILABLE,
     "this member cannot read the secret of basic_auth, or its lines are not USER:PASSWORD",
 );
+
+/// What a path cannot have as it is, besides all that is not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
 
 /// The route of a request, whose path becomes the one that was matched.
 pub(super) fn route(
@@ -64,7 +67,7 @@ pub(super) fn route(
 
 /// The route's path as a request has it; empty for the root.
 fn prefix(route: &ActiveRoute) -> String {
-    utf8_percent_encode(route.key.path.trim_end_matches('/'), &CONTROLS.add(b' ')).to_string()
+    utf8_percent_encode(route.key.path.trim_end_matches('/'), ESCAPED).to_string()
 }
 
 fn with_path(uri: &Uri, path: &str) -> Result<Uri, Refused> {
