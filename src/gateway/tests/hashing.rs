@@ -187,14 +187,20 @@ async fn keys_of_a_dead_task_go_to_the_same_heirs_from_both_members_and_come_bac
 }
 
 #[tokio::test]
-async fn client_keeps_its_task_whichever_member_it_asks_and_whatever_it_claims() {
+async fn client_keeps_its_task_whichever_member_it_asks_also_behind_a_trusted_proxy() {
     let (one, two, three) = (task("1").await, task("2").await, task("3").await);
     let cluster = Cluster::start("client", &[(0, &one), (0, &two), (1, &three)]).await;
-    let request =
-        "GET / HTTP/1.1\r\nhost: a\r\nx-forwarded-for: 6.6.6.6\r\nconnection: close\r\n\r\n";
     until(async || {
         let mut is_right = true;
-        for client in (2..20).map(|last| SocketAddr::from(([127, 0, 0, last], 0))) {
+        for last in 2..20 {
+            let client = SocketAddr::from(([127, 0, 0, last], 0));
+            let (key, header) = match last % 2 {
+                0 => (client.ip().to_string(), String::new()),
+                _ => {
+                    (format!("9.9.9.{last}"), format!("x-forwarded-for: 6.6.6.6, 9.9.9.{last}\r\n"))
+                }
+            };
+            let request = format!("GET / HTTP/1.1\r\nhost: a\r\n{header}connection: close\r\n\r\n");
             for entry in &cluster.entries {
                 let socket = TcpSocket::new_v4().unwrap();
                 socket.bind(client).unwrap();
@@ -202,7 +208,7 @@ async fn client_keeps_its_task_whichever_member_it_asks_and_whatever_it_claims()
                     (socket.connect(*entry).await.unwrap(), String::new());
                 stream.write_all(request.as_bytes()).await.unwrap();
                 stream.read_to_string(&mut answer).await.unwrap();
-                is_right &= answer.ends_with(&owner(&client.ip().to_string(), &[1, 2, 3]));
+                is_right &= answer.ends_with(&owner(&key, &[1, 2, 3]));
             }
         }
         is_right

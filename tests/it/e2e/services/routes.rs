@@ -88,6 +88,9 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     expect(&shop, &[&format!("http://127.0.0.1:{}/later", shop.port)], "hello");
     assert!(following.lines(2)[1].contains("/later"));
 
+    let own_log = fs::read_to_string(shop.sandbox.home().join("gateway/gateway.log")).unwrap();
+    assert!(own_log.contains("the gateway is running"), "{own_log}");
+
     for entry in walkdir::WalkDir::new(shop.sandbox.path()) {
         let path = entry.unwrap().into_path();
         if path.is_file() && !path.starts_with(shop.sandbox.path().join("shop")) {
