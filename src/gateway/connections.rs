@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use raptor_model::route_options::AddressRange;
 use raptor_sys::os::total_memory;
 use raptor_sys::sync::lock;
 use rustix::process::{Resource, getrlimit};
@@ -104,6 +105,8 @@ pub(crate) struct Connections {
     tables: [Mutex<FairTable>; 2],
     is_leaving: watch::Sender<bool>,
     pub(crate) task_sockets: Arc<TaskSockets>,
+    /// The ports on which a header of the PROXY protocol is expected, each with a range of proxies.
+    pub(crate) proxy_senders: Mutex<Vec<(u16, AddressRange)>>,
     pub(crate) certificates: Arc<CertificateStore>,
     /// None: this program cannot speak TLS.
     pub(crate) tls: Option<TlsAcceptor>,
@@ -136,6 +139,7 @@ impl Connections {
             tables: [capacity, capacity / 4].map(|capacity| Mutex::new(FairTable::new(capacity))),
             is_leaving: watch::Sender::new(false),
             task_sockets: Arc::default(),
+            proxy_senders: Mutex::default(),
             certificates,
             tls: tls.ok(),
         })

@@ -8,23 +8,27 @@ use std::time::Duration;
 
 use hyper::http::uri::Scheme;
 use raptor_model::gateway::{ListenerError, ListenerReport, Protocol};
+use raptor_model::route_options::AddressRange;
+use raptor_sys::sync::lock;
 use raptor_sys::{process, sockets};
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::{AbortHandle, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::client_address::Client;
+use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::http::{self, HttpConnection, Visitor};
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::udp::{self, UdpListener};
-use crate::{tcp, tls};
+use crate::{proxy_protocol, tcp, tls};
 
 /// How many connections the system accepts for the gateway before it does.
 pub(crate) const BACKLOG: i32 = 4096;
+
+const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause after the system had no descriptor or memory for a connection.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
@@ -134,8 +138,37 @@ pub(crate) async fn accept(listener: Arc<TcpListener>, serve: impl Fn(TcpStream,
     }
 }
 
-async fn serve(stream: TcpStream, client: Client, routes: Arc<Routes>, guard: &ConnectionGuard) {
+/// The client that a trusted proxy names, if `peer` is one. None: it has not sent the header that it owes.
+async fn behind_proxy(
+    stream: &mut TcpStream,
+    peer: Client,
+    connections: &Connections,
+) -> Option<Client> {
+    let is_sender = |(port, range): &(u16, AddressRange)| {
+        *port == peer.destination.port() && range.contains(peer.source.ip())
+    };
+    if !lock(&connections.proxy_senders).iter().any(is_sender) {
+        return Some(peer);
+    }
+    match timeout(PROXY_HEADER_TIMEOUT, proxy_protocol::read(stream)).await.ok()? {
+        Ok(None) => Some(peer),
+        Ok(Some([source, destination])) => {
+            let claimed = Client { locality: Locality::Outside, source, destination };
+            Some(connections.task_sockets.claimed(claimed))
+        }
+        // Load balancers check a port by opening and closing it.
+        Err(error) if error.kind() != ErrorKind::InvalidData => None,
+        Err(error) => {
+            let port = peer.destination.port();
+            tracing::warn!(proxy = %peer.source.ip(), port, %error, "see gateway.proxy_protocol_ports");
+            None
+        }
+    }
+}
+
+async fn serve(mut stream: TcpStream, peer: Client, routes: Arc<Routes>, guard: &ConnectionGuard) {
     tcp::prepare(&stream);
+    let Some(client) = behind_proxy(&mut stream, peer, guard.connections()).await else { return };
     let protocol = routes.protocol();
     if protocol == Protocol::Tcp {
         return tcp::serve(stream, &client, &routes, guard).await;
@@ -151,8 +184,7 @@ async fn serve_http(
     guard: ConnectionGuard,
 ) {
     let address = client.source.ip();
-    // A web server or a tunnel of this machine may be in front of the gateway.
-    let is_trusted = address.is_loopback();
+    let is_trusted = routes.is_trusted(address);
     let (is_direct, reserved) = (false, Mutex::default());
     if routes.protocol() != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 
+use crate::access_log::AccessLogs;
 use crate::connections::{self, Connections};
 use crate::container_network::{self, NetworkListener};
 use crate::control::Predecessor;
@@ -30,7 +31,7 @@ use crate::listener::{Listening, bind, name_port_owners};
 use crate::peer::client::PeerLink;
 use crate::peer::server::PeerServer;
 use crate::picker::{ActiveHashing, ActiveReplica};
-use crate::route::{ActiveRoute, Clients, Routes, Totals};
+use crate::route::{ActiveRoute, Clients, RouteSettings, Routes};
 use crate::table::{self, Merged, MergedSocket, PortKey, SocketKey};
 use crate::target::{Dialer, Target};
 use crate::tls::{self, TlsParts, WebPorts};
@@ -74,6 +75,7 @@ pub(crate) struct State {
     targets: BTreeMap<TargetKey, Arc<Target>>,
     inherited: Vec<InheritedSocket>,
     predecessor: Option<Predecessor>,
+    access_logs: AccessLogs,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,7 +95,8 @@ impl Gateway {
         inherited: Vec<InheritedSocket>,
         tls: TlsParts,
     ) -> Result<Arc<Self>, FileError> {
-        let mut state = State { inherited, ..State::default() };
+        let access_logs = AccessLogs::new(table_file.parent().unwrap_or(&table_file));
+        let mut state = State { inherited, access_logs, ..State::default() };
         if table_file.exists() {
             let text = files::read_bounded(&table_file, TABLE_SIZE_MAX)?;
             match serde_json::from_slice::<SavedTable>(&text) {
@@ -310,6 +313,11 @@ impl State {
         let may_change_network = parts.clone().any(|part| part.machine.may_change_network);
         let mesh = parts.flat_map(|part| part.machine.mesh_ranges.clone()).collect();
         connections.task_sockets.configure(may_change_network, mesh);
+        let senders = self.parts.values().flat_map(|part| {
+            let ports = part.proxy_protocol_ports.iter();
+            ports.flat_map(|port| part.trusted_proxies.iter().map(|range| (*port, *range)))
+        });
+        *lock(&connections.proxy_senders) = senders.collect();
         let web = WebPorts::of(&self.tls);
         self.merged = table::merge(&web.place(&self.parts), &self.merged);
         web.open(&self.tls, &mut self.merged);
@@ -454,13 +462,20 @@ impl State {
             let new = || Arc::new(Routes::new(socket.protocol, key.clients()));
             let routes = self.routes.entry(key.clone()).or_insert_with(new);
             let before = routes.all();
+            routes.set_trusted_proxies(socket.trusted_proxies.clone());
             let route = |(key, backends): (&table::RouteKey, &_)| {
                 let kept = before.iter().find(|route| route.key == *key).cloned();
                 let route = kept.unwrap_or_else(|| {
                     let renamed = before.iter().find(|route| route.key.is_same_entrance(key));
                     let upstream = renamed.map(|route| Arc::clone(&route.upstream));
-                    let (upstream, totals) = (upstream.unwrap_or_default(), Totals::default());
-                    Arc::new(ActiveRoute { key: key.clone(), upstream, totals })
+                    Arc::new(ActiveRoute::new(key.clone(), upstream.unwrap_or_default()))
+                });
+                // One of the members that share the gateway shows each line.
+                let owner = self.parts.iter().find(|(_, part)| part.cluster == key.cluster);
+                let owner = owner.filter(|_| routes.clients() == Clients::Anybody);
+                route.set_settings(RouteSettings {
+                    options: socket.options.get(key).cloned().unwrap_or_default(),
+                    log: owner.map(|(owner, _)| self.access_logs.get(owner, &key.service)),
                 });
                 let hashing = socket.hashings.get(key);
                 route.upstream.set_hashing(hashing.map(|it| activate(&self.targets, it)));
@@ -469,6 +484,7 @@ impl State {
             };
             routes.set(socket.protocol, socket.routes.iter().map(route).collect());
         }
+        self.access_logs.forget_unused();
     }
 
     fn listen(

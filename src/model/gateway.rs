@@ -14,6 +14,8 @@ use zeroize::Zeroize;
 
 use crate::hash_key::HashKey;
 use crate::identity::NodeId;
+use crate::route_options::{AddressRange, RouteOptions};
+use crate::service::is_default;
 
 /// Version of the control messages and of the table on disk.
 pub const GATEWAY_VERSION: u32 = 1;
@@ -35,6 +37,12 @@ pub struct GatewayPart {
     /// Members that have died. Everything that is open to them ends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dead: BTreeSet<NodeId>,
+    /// Clients of its listeners that may say whom they forward for, besides those on loopback.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_proxies: Vec<AddressRange>,
+    /// The ports on which connections of `trusted_proxies` begin with a header of the PROXY protocol.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proxy_protocol_ports: Vec<u16>,
     #[serde(default)]
     pub machine: GatewayMachine,
 }
@@ -111,6 +119,8 @@ pub struct Route {
     /// Requests with its key go to its replicas, and to `backends` only if none of those takes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashing: Option<Hashing>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: RouteOptions,
 }
 
 /// `balance: hash`.

@@ -2,6 +2,7 @@
 //! the problems that it sees with members and with its own clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,10 +139,11 @@ impl Core {
         let is_on_loopback =
             self.parts.socket.local_address().is_ok_and(|it| it.ip().to_canonical().is_loopback());
         let shares_computer = self.parts.file.description.is_local() || is_on_loopback;
-        let own = self.parts.interface.is_up().then(|| self.me().address().into());
+        let range = self.document_members().ipv4.range;
+        let last = range.network | Ipv4Addr::from_bits(u32::MAX >> range.prefix);
         let machine = GatewayMachine {
-            mesh_addresses: own.into_iter().collect(),
-            mesh_ranges: Vec::new(),
+            mesh_addresses: self.parts.interface.addresses(),
+            mesh_ranges: vec![range.network.into()..=last.into()],
             may_change_network: !shares_computer && has_cap_net_admin(),
         };
         send_if_changed(&self.parts.controller.apps.machine, &machine);

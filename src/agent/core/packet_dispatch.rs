@@ -65,9 +65,8 @@ impl Core {
 
     /// Routes all members' addresses into the interface, with the MTU of their paths.
     pub(super) fn refresh_interface(&mut self) {
-        self.publish_gateway_machine();
         if !self.parts.interface.is_up() {
-            return;
+            return self.publish_gateway_machine();
         }
         let me = self.me().address();
         let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
@@ -81,6 +80,7 @@ impl Core {
         if before != (self.parts.interface.addresses(), self.family_facts()) {
             self.refresh_soon();
         }
+        self.publish_gateway_machine();
         if protected != self.protected_ipv4 {
             self.protected_ipv4 = protected;
             self.write_peer_cache();

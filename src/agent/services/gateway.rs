@@ -18,9 +18,10 @@ use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
+use raptor_machines::config::schema::GatewayConfig;
 use raptor_model::gateway::{GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport};
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
-use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::files::{OWN_PROGRAM, create_folder, installed_program};
 use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
 use tokio::sync::{Notify, watch};
@@ -60,6 +61,7 @@ pub(super) struct Table {
     /// What is open to these members ends.
     pub(super) dead: BTreeSet<NodeId>,
     pub(super) machine: GatewayMachine,
+    pub(super) config: GatewayConfig,
 }
 
 /// What became of a table.
@@ -254,10 +256,18 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead, machine } = table.clone();
+        let Table { listeners, dead, machine, config } = table.clone();
+        let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let (owner, part) = (
             self.me.to_string(),
-            GatewayPart { cluster: self.cluster.to_string(), listeners, dead, machine },
+            GatewayPart {
+                cluster: self.cluster.to_string(),
+                listeners,
+                dead,
+                machine,
+                trusted_proxies,
+                proxy_protocol_ports,
+            },
         );
         let deadline = Instant::now() + START_TIMEOUT;
         let reports = loop {
@@ -305,6 +315,11 @@ pub(crate) fn start_gateway(home: &Home) -> io::Result<()> {
         command
     };
     command.arg("--home").arg(home.root()).args(["agent", "gateway"]).current_dir("/");
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    // A full disk must not keep the ports closed.
+    let _ = create_folder(&home.gateway_folder());
+    let log = home.gateway_folder().join(raptor_gateway::LOG_NAME);
+    let log = std::fs::File::options().append(true).create(true).open(log);
+    command.stdin(Stdio::null()).stdout(Stdio::null());
+    command.stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));
     command.spawn().map(drop)
 }

@@ -12,8 +12,8 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
-use raptor_model::gateway::GatewayMachine;
-use raptor_model::gateway::GatewayStatus;
+use raptor_machines::config::schema::GatewayConfig;
+use raptor_model::gateway::{GatewayMachine, GatewayStatus};
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
 };
@@ -29,7 +29,7 @@ use crate::secrets::Vault;
 use crate::services::app::KnownApp;
 use crate::services::gateway::{Gateway, Table};
 use crate::services::known_task::OwnTasks;
-use crate::services::logs::PreviousLogs;
+use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::member_link::Membership;
 use crate::services::one_off::{OneOff, exec_with_options};
 
@@ -59,6 +59,8 @@ pub struct AppsHandle {
     pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
     /// The protocol numbers and ports that containers may reach on members.
     pub published_ports: Arc<watch::Sender<BTreeSet<(u8, u16)>>>,
+    /// `gateway` of the document.
+    pub gateway_config: Arc<watch::Sender<GatewayConfig>>,
     pub reports: Arc<watch::Sender<AppReports>>,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,
@@ -74,6 +76,7 @@ pub(super) struct LocalTasks {
     pub(super) runtimes: Runtimes,
     pub(super) gateway: Arc<dyn Gateway>,
     pub(super) previous_logs: PreviousLogs,
+    pub(super) access_logs: AccessLogs,
 }
 
 pub(super) struct Orders {

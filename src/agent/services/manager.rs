@@ -31,7 +31,7 @@ use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
-use crate::services::publish::{Publisher, listeners, merge_listeners, open_ports};
+use crate::services::publish::{Publisher, add_logins, listeners, merge_listeners, open_ports};
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
@@ -143,6 +143,8 @@ impl TaskManager {
 
     /// Runs as long as the agent. Dropping it leaves the tasks as they are, for the next agent.
     pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
+        let mut proxies = self.apps.gateway_config.subscribe();
+        let mut secrets = self.context.preparer.vault.subscribe();
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
         let mut machine = self.apps.machine.subscribe();
@@ -162,6 +164,8 @@ impl TaskManager {
                 Ok(()) = records.changed() => self.read_apps(),
                 Ok(()) = deaths.changed() => {}
                 Ok(()) = machine.changed() => {}
+                Ok(()) = proxies.changed() => {}
+                Ok(()) = secrets.changed() => {}
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
@@ -482,9 +486,13 @@ impl TaskManager {
                 known.replaced_spec().map(|app| listeners_of(&Publisher { app, ..publisher }));
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
-        let (dead, machine) =
-            (self.apps.dead_members.borrow().clone(), self.apps.machine.borrow().clone());
-        self.context.gateway.publish(Table { listeners: table, dead, machine })
+        add_logins(&mut table, &self.context.preparer.vault);
+        self.context.gateway.publish(Table {
+            listeners: table,
+            dead: self.apps.dead_members.borrow().clone(),
+            machine: self.apps.machine.borrow().clone(),
+            config: self.apps.gateway_config.borrow().clone(),
+        })
     }
 
     /// Lets the tasks go on that depend on the gateway's table.

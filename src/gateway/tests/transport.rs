@@ -3,11 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raptor_model::gateway::{Backend, BackendState, GatewayPart, ListenerError, Protocol};
+use raptor_model::gateway::{
+    Backend, BackendAddress, BackendState, GatewayPart, ListenerError, Protocol,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use crate::proxy_protocol;
 use crate::tests::fixture::{Fixture, TIMEOUT, Task, part, until};
 
 /// Answers with everything that it got, once the client has ended its side.
@@ -166,4 +169,36 @@ async fn udp_source_that_is_never_silent_leaves_a_task_that_has_ended() {
         timeout(Duration::from_millis(20), task.recv(&mut buffer)).await.is_ok()
     })
     .await;
+}
+
+#[tokio::test]
+async fn client_that_a_trusted_proxy_names_reaches_the_task_by_the_proxy_protocol() {
+    let gateway = Fixture::start().await;
+    let task = Task::new("1", |mut stream| async move {
+        let [client, _] = proxy_protocol::read(&mut stream).await.unwrap().unwrap();
+        let mut rest = String::new();
+        stream.read_to_string(&mut rest).await.unwrap();
+        stream.write_all(format!("{} {rest}", client.ip()).as_bytes()).await.unwrap();
+    })
+    .await;
+    let backend =
+        Backend { address: BackendAddress::Proxied { proxied: task.address }, ..task.ready() };
+    let address = gateway.publish(Protocol::Tcp, std::slice::from_ref(&backend)).await;
+    let ask = async |text: &str| {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(text.as_bytes()).await.unwrap();
+        let (mut answer, _) = (String::new(), client.shutdown().await);
+        let _ = timeout(TIMEOUT, client.read_to_string(&mut answer)).await.unwrap();
+        answer
+    };
+    let header = |client: &str| format!("PROXY TCP4 {client} 192.0.2.1 50000 25\r\nhi");
+    let claim = header("203.0.113.7");
+    assert_eq!(ask(&claim).await, format!("127.0.0.1 {claim}"), "nobody is trusted yet");
+    let mut part = part(Protocol::Tcp, None, &[backend]);
+    part.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+    part.proxy_protocol_ports = vec![address.port()];
+    gateway.put("member", part).await;
+    assert_eq!(ask(&claim).await, "203.0.113.7 hi");
+    assert!(ask(&header("127.0.0.1")).await.starts_with("24"));
+    assert_eq!(ask("no header at all\r\n").await, "");
 }
