@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::gateway::ListenerReport;
 use raptor_model::{
     Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
@@ -151,6 +152,9 @@ pub struct ServiceReport {
     pub kind: ServiceKind,
     /// Where the gateways publish it: a URL or `ADDRESS:PORT/PROTOCOL`.
     pub published: Vec<String>,
+    /// On which members and addresses its ports are open.
+    #[serde(default)]
+    pub open: Vec<OpenPorts>,
     /// With `balance: hash`: what chooses the task of a request, such as `path`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_key: Option<String>,
@@ -322,6 +326,8 @@ pub struct MemberReport {
     pub tasks: Vec<MemberTask>,
     /// The ports that it publishes.
     pub listeners: Vec<ListenerReport>,
+    /// The addresses by which it has decided who reaches them.
+    pub network: MemberNetwork,
 }
 
 /// Why an engine does not list its containers. In JSON it is a string: `hangs`, or the error.

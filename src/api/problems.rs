@@ -5,6 +5,10 @@ use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 
 use crate::{AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport};
 
+/// For a port that nobody has agreed to open on a public address.
+pub const CONSENT_REMEDY: &str =
+    "`raptor deploy` asks whether to open it; `x-scope: private` at the port keeps it closed";
+
 /// Problems first, then warnings. `fleet` and `apps` are none if the agent did not tell them in time.
 pub fn cluster_problems(
     agent: &AgentStatus,
@@ -114,6 +118,10 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
         for why in &service.unpublished {
             let remedy = "stop the program that has the port, or publish another port";
             problems.push(Problem::new(ProblemKind::Port, format!("{name}: {why}"), remedy));
+        }
+        for closed in service.open.iter().filter(|ports| ports.awaits_consent) {
+            let message = format!("{name}: {} is closed to the internet", closed.place());
+            problems.push(Problem::new(ProblemKind::Port, message, CONSENT_REMEDY).warning());
         }
         if service.is_uneven {
             let message =

@@ -18,7 +18,6 @@ const SERVICE: &[Difference] = &[
         &[],
         "stops no deploy: if it fails or takes over 60 s, the agent only logs it",
     ),
-    (&["ports.*.mode"], &["ingress"], "is ignored: the gateways of all members open the port"),
     (&["deploy.mode"], &["replicated", "global"], "is read without `-job`, as in Compose"),
     (&["deploy.endpoint_mode"], &["vip"], "is ignored: a service's name has one address"),
     (&["deploy.labels"], &[], "is ignored, as in Compose. Use `labels`"),

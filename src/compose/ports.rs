@@ -1,12 +1,13 @@
 //! `ports`, in Compose's short and long form, and `x-ports`, in uncloud's.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use raptor_model::exposure::{PortLimits, Scope};
 use raptor_model::service::{HttpRoute, PortProtocol, PublishedPort};
 
-use crate::fields::Notes;
-use crate::yaml::{Node, Place};
+use crate::fields::{Notes, similar};
+use crate::yaml::{Map, Node, Place};
 
 const GRAMMAR: &str = "Write [ADDRESS:][PUBLISHED:]PORT[/tcp or /udp], such as \"8080:80\"";
 const HTTP_GRAMMAR: &str = "Write HOST:PORT/https, such as app.example.com:8000/https";
@@ -46,7 +47,57 @@ pub(super) fn read(node: &Node, notes: &mut Notes) -> Vec<PublishedPort> {
             }
         }
     }
-    ports
+    join_families(ports, &known)
+}
+
+/// `0.0.0.0:80:80` and `[::]:80:80` together are one socket.
+fn join_families(ports: Vec<PublishedPort>, known: &BTreeSet<PublishedPort>) -> Vec<PublishedPort> {
+    let [ipv4, ipv6] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(Some);
+    let join = |port: PublishedPort| {
+        let at = |host_ip| PublishedPort { host_ip, ..port.clone() };
+        match (known.contains(&at(ipv4)), known.contains(&at(ipv6))) {
+            (true, true) if port.host_ip == ipv6 => None,
+            (true, true) if port.host_ip == ipv4 => Some(at(None)),
+            _ => Some(port),
+        }
+    };
+    ports.into_iter().filter_map(join).collect()
+}
+
+/// The keys `mode`, `x-machines` and `x-scope` of a port in its long form.
+pub(super) fn limits(map: &Map, notes: &mut Notes) -> PortLimits {
+    let scopes = [
+        ("loopback", Scope::Loopback),
+        ("mesh", Scope::Mesh),
+        ("private", Scope::Private),
+        ("public", Scope::Public),
+    ];
+    let mut limits = PortLimits::default();
+    for (key, node) in map {
+        match key.as_str() {
+            "mode" => {
+                let modes = [("ingress", false), ("host", true)];
+                limits.is_host_mode = notes.word(node, &modes) == Some(true);
+            }
+            "x-scope" => limits.scope = notes.word(node, &scopes),
+            "x-machines" => {
+                limits.members.extend(notes.strings(node));
+                if limits.members.is_empty() {
+                    notes.refuse(node.place, "`x-machines` names no member", "");
+                }
+            }
+            // Other programs have their own keys, but a misspelt limit would leave the port open.
+            other => {
+                let own =
+                    other.strip_prefix("x-").and_then(|it| similar(it, &["machines", "scope"]));
+                if let Some(own) = own {
+                    let advice = format!("Did you mean `x-{own}`?");
+                    notes.refuse(node.place, format!("unknown key `{other}`"), &advice);
+                }
+            }
+        }
+    }
+    limits
 }
 
 fn choice(place: Place, port: &PublishedPort, notes: &mut Notes) {
@@ -65,30 +116,27 @@ fn short(text: &str) -> Result<Vec<(PublishedPort, bool)>, &'static str> {
     let (address, published) = rest.rsplit_once(':').unwrap_or(("", rest));
     let host_ip = parse_address(address)?;
     let (first_target, last_target) = range(target)?;
+    let port = |published, target| PublishedPort {
+        host_ip,
+        published,
+        target,
+        protocol,
+        ..PublishedPort::default()
+    };
     if ["", "0"].contains(&published) {
-        let ports = (first_target..=last_target).map(|target| {
-            (PublishedPort { host_ip, published: None, target, protocol, http: None }, false)
-        });
-        return Ok(ports.collect());
+        return Ok((first_target..=last_target)
+            .map(|target| (port(None, target), false))
+            .collect());
     }
     let (first, last) = range(published)?;
     if first_target == last_target {
-        let port = PublishedPort {
-            host_ip,
-            published: Some(first),
-            target: first_target,
-            protocol,
-            http: None,
-        };
-        return Ok(vec![(port, last > first)]);
+        return Ok(vec![(port(Some(first), first_target), last > first)]);
     }
     if last - first != last_target - first_target {
         return Err("both ranges must have the same length");
     }
-    let ports = (first..=last).zip(first_target..=last_target).map(|(published, target)| {
-        (PublishedPort { host_ip, published: Some(published), target, protocol, http: None }, false)
-    });
-    Ok(ports.collect())
+    let ports = (first..=last).zip(first_target..=last_target);
+    Ok(ports.map(|(published, target)| (port(Some(published), target), false)).collect())
 }
 
 fn parse_protocol(text: &str) -> Result<PortProtocol, &'static str> {
@@ -99,14 +147,13 @@ fn parse_protocol(text: &str) -> Result<PortProtocol, &'static str> {
     }
 }
 
-/// An address, IPv6 with or without brackets. All addresses are none.
+/// An address, IPv6 with or without brackets.
 fn parse_address(text: &str) -> Result<Option<IpAddr>, &'static str> {
     let plain = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     if plain.is_empty() {
         return Ok(None);
     }
-    let address: IpAddr = plain.parse().map_err(|_| "the part before the ports is no address")?;
-    Ok(Some(address).filter(|address| !address.is_unspecified()))
+    plain.parse().map(Some).map_err(|_| "the part before the ports is no address")
 }
 
 fn parse_port(text: &str) -> Result<u16, &'static str> {
@@ -126,6 +173,7 @@ fn range(text: &str) -> Result<(u16, u16), &'static str> {
 fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
     let known = ["name", "mode", "host_ip", "target", "published", "protocol", "app_protocol"];
     let map = notes.section(item, &known)?;
+    let limits = limits(map, notes);
     let field = |key: &str| map.get(key).and_then(Node::text);
     let parse = || {
         let target = parse_port(field("target").ok_or("a port needs a `target`")?)?;
@@ -135,7 +183,7 @@ fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
         let protocol = parse_protocol(field("protocol").unwrap_or("tcp"))?;
         let has_choice = published.is_some_and(|(first, last)| last > first);
         let published = published.map(|(first, _)| first);
-        Ok((PublishedPort { host_ip, published, target, protocol, http: None }, has_choice))
+        Ok((PublishedPort { host_ip, published, target, protocol, http: None, limits }, has_choice))
     };
     match parse() {
         Ok(port) => Some(port),
@@ -155,7 +203,9 @@ pub(super) fn read_routes(node: &Node, notes: &mut Notes) -> Vec<PublishedPort> 
         let Some(text) = notes.text(item) else { continue };
         let found = match text.strip_suffix("@host") {
             Some(text) => {
-                short(text).map(|ports| ports.into_iter().map(|(port, _)| port).collect())
+                let limits = PortLimits { is_host_mode: true, ..PortLimits::default() };
+                let on_host = |(port, _)| PublishedPort { limits: limits.clone(), ..port };
+                short(text).map(|ports| ports.into_iter().map(on_host).collect())
             }
             None => route(&text).map(|port| vec![port]),
         };
@@ -205,7 +255,7 @@ fn route(text: &str) -> Result<PublishedPort, &'static str> {
         path: path.to_owned(),
         https,
     });
-    Ok(PublishedPort { host_ip: None, published, target, protocol, http })
+    Ok(PublishedPort { published, target, protocol, http, ..PublishedPort::default() })
 }
 
 #[cfg(test)]
@@ -233,7 +283,7 @@ mod tests {
             ("3000", "0:3000/tcp"),
             ("0:80", "0:80/tcp"),
             ("127.0.0.1::99", "127.0.0.1 0:99/tcp"),
-            ("0.0.0.0:80:80", "80:80/tcp"),
+            ("0.0.0.0:80:80", "0.0.0.0 80:80/tcp"),
         ] {
             let ports: Vec<String> =
                 short(text).unwrap().iter().map(|(port, _)| print(port)).collect();

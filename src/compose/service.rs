@@ -56,6 +56,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     if let Some(node) = map.get("expose") {
         spec.expose = expose(node, &spec.ports, &mut reader.notes);
     }
+    close_internal_ports(reader, map, &mut spec);
     mounts::read(reader, map, &mut spec);
     dependencies(reader, map, &mut spec);
     for (key, commands) in [
@@ -256,6 +257,25 @@ const NETWORK_KEYS: &[&str] = &[
     "mac_address",
     "priority",
 ];
+
+/// Docker publishes nothing of a container that has only internal networks, or none. The gateway stands for a
+/// proxy in such a network, so routes with a host name work.
+fn close_internal_ports(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
+    let is_internal = |key| reader.reading.app.networks.get(key).is_some_and(|it| it.internal);
+    let is_cut_off = spec.runtime != Runtime::Process
+        && spec.network_mode != NetworkMode::Host
+        && spec.network_keys().all(is_internal);
+    let Some(node) = map.get("ports").filter(|node| is_cut_off && !node.items().is_empty()) else {
+        return;
+    };
+    let reason =
+        "`ports` opens nothing, as under Compose: the service has no network with a way out";
+    reader.notes.warn(node.place, reason, "Add a network that is not `internal`");
+    let is_plain =
+        |port: &mut PublishedPort| port.http.as_ref().is_none_or(|it| it.host.is_empty());
+    let closed = spec.ports.extract_if(.., is_plain);
+    spec.expose.extend(closed.filter(|it| it.protocol == PortProtocol::Tcp).map(|it| it.target));
+}
 
 fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {
     let notes = &mut reader.notes;

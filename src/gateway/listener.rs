@@ -220,6 +220,10 @@ async fn serve(
     routes: Arc<Routes>,
     guard: ConnectionGuard,
 ) {
+    let Ok(dialed) = stream.local_addr().map(|own| own.ip()) else { return };
+    if !routes.admits(client.ip(), dialed) {
+        return tcp::abort(&stream);
+    }
     tcp::prepare(&stream);
     let clients = routes.clients();
     if clients == Clients::Gateways && routes.protocol() == Protocol::Udp {
@@ -254,12 +258,13 @@ async fn serve(
     let is_direct = clients != Clients::Anybody;
     if protocol != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };
-        return http::serve(stream, HttpConnection { routes, visitor, guard, reserved }).await;
+        return http::serve(stream, HttpConnection { routes, visitor, dialed, guard, reserved })
+            .await;
     }
     let Some(acceptor) = guard.0.connections.tls.clone() else { return };
     let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
-        http::serve_tls(stream, HttpConnection { routes, visitor, guard, reserved }).await;
+        http::serve_tls(stream, HttpConnection { routes, visitor, dialed, guard, reserved }).await;
     }
 }
 

@@ -5,6 +5,7 @@
 //! expected time, which is the open requests times the usual time of an answer ("peak EWMA"). Quick requests
 //! thus stay on this machine until it is busy, and slow ones spread over all members at once.
 
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -97,6 +98,12 @@ impl Routes {
     /// The only route of a TCP or UDP listener.
     pub(crate) fn only(&self) -> Option<Arc<ActiveRoute>> {
         self.all().first().cloned()
+    }
+
+    /// False if this is a TCP or UDP listener that is closed to the client. HTTP has a check for each route.
+    pub(crate) fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
+        let (protocol, routes) = &*lock(&self.current);
+        protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
     }
 
     /// The route of a request: an exact host before `*.`, that before any host; then the longest path.
@@ -288,13 +295,21 @@ impl Drop for QueueSlot<'_> {
 mod tests {
     use raptor_model::gateway::BackendAddress;
 
+    use raptor_model::exposure::Access;
+
     use super::*;
 
     fn routes(places: &[(&str, &str)]) -> Routes {
         let route = |(host, path): &(&str, &str)| {
             let host = Some((*host).to_owned()).filter(|host| !host.is_empty());
             let service = format!("{}{path}", host.as_deref().unwrap_or_default());
-            let key = RouteKey { host, path: (*path).to_owned(), cluster: "x".into(), service };
+            let key = RouteKey {
+                host,
+                path: (*path).to_owned(),
+                cluster: "x".into(),
+                service,
+                access: Access::default(),
+            };
             Arc::new(ActiveRoute { key, upstream: Arc::default(), totals: Totals::default() })
         };
         let routes = Routes::new(Protocol::Http, Clients::Anybody);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use raptor_model::exposure::Access;
 use raptor_model::gateway::{
     Backend, BackendAddress, ContainerNetwork, GATEWAY_ENTRIES_MAX, GatewayPart, Hashing, Listener,
     ListenerError, Protocol, Route,
@@ -37,6 +38,7 @@ pub(crate) struct RouteKey {
     pub(crate) path: String,
     pub(crate) cluster: String,
     pub(crate) service: String,
+    pub(crate) access: Access,
 }
 
 /// What a socket does.
@@ -100,6 +102,7 @@ impl RouteKey {
             path: if trimmed.is_empty() { "/".to_owned() } else { trimmed.to_owned() },
             cluster: cluster.to_owned(),
             service: route.service.clone(),
+            access: route.access.clone(),
         }
     }
 

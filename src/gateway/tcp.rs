@@ -162,7 +162,7 @@ pub(crate) async fn join(
 }
 
 /// Closes with a reset, so that a broken transfer does not look complete.
-fn abort(stream: &impl AsFd) {
+pub(crate) fn abort(stream: &impl AsFd) {
     // If the option is refused, the connection is gone.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -297,7 +297,9 @@ pub(crate) async fn serve(
             tokio::task::yield_now().await;
             continue;
         };
-        flows.pass_on((meta.addr, meta.dst_ip), &buffer[..meta.len], meta.stride).await;
+        if flows.routes.admits(meta.addr.ip(), meta.dst_ip.unwrap_or(meta.addr.ip())) {
+            flows.pass_on((meta.addr, meta.dst_ip), &buffer[..meta.len], meta.stride).await;
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::exposure::PortConsent;
 use crate::identity::NodeId;
 use crate::job::{JobRun, JobTrigger};
 use crate::service::AppSpec;
@@ -31,6 +32,9 @@ pub struct AppRecord {
     /// The TCP ports that the tasks of each service have open. Files need not name them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, BTreeSet<u16>>,
+    /// By service and member, the ports that may be open to the internet.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
     /// By service, the hash of a command with which it has listened on a port that the file does not name.
     /// With that command it is a server, however it ends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

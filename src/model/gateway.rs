@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
+use crate::exposure::Access;
 use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 
@@ -100,6 +101,8 @@ pub struct Route {
     /// Requests with its key go to its replicas, and to `backends` only if none of those takes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashing: Option<Hashing>,
+    #[serde(default, skip_serializing_if = "Access::is_unlimited")]
+    pub access: Access,
 }
 
 /// `balance: hash`.

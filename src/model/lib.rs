@@ -7,6 +7,7 @@ pub mod app;
 pub mod certificate;
 pub mod cluster;
 pub mod event;
+pub mod exposure;
 pub mod facts;
 pub mod field_path;
 pub mod gateway;

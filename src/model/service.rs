@@ -12,6 +12,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::app::Revision;
+use crate::exposure::PortLimits;
 use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 use crate::json::Json;
@@ -488,9 +489,9 @@ pub enum FailureAction {
     Continue,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct PublishedPort {
-    /// The address to listen on; none: all.
+    /// The address to listen on; none: all. `0.0.0.0` and `::` are all of one family.
     #[serde(default, skip_serializing_if = "is_default")]
     pub host_ip: Option<IpAddr>,
     /// The port to listen on; none: any free one, or the usual ones of HTTP if there is a route.
@@ -502,6 +503,8 @@ pub struct PublishedPort {
     /// Which HTTP requests it gets; none: every connection.
     #[serde(default, skip_serializing_if = "is_default")]
     pub http: Option<HttpRoute>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limits: PortLimits,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]

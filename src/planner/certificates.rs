@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use raptor_model::exposure::is_public;
 use raptor_model::{CertificateRecord, Name, Timestamp};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -167,21 +168,6 @@ pub fn reachability_problem(
         let advice = members.advice();
         Some(format!("{host} leads to {address}, {why}: change its DNS record to {advice}"))
     })
-}
-
-fn is_public(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(address) => {
-            let [first, second, ..] = address.octets();
-            let is_shared = first == 100 && (64..128).contains(&second);
-            !address.is_private()
-                && !address.is_loopback()
-                && !address.is_link_local()
-                && !is_shared
-        }
-        // Global unicast.
-        IpAddr::V6(address) => address.segments()[0] & 0xe000 == 0x2000,
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

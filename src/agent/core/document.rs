@@ -169,6 +169,7 @@ impl Core {
         send_if_changed(&controller.certificates.state, &records.certificates);
         // Without the document it is unknown which tasks must run.
         if self.is_ready() {
+            self.publish_network();
             send_if_changed(&controller.apps.records, &Some(Arc::clone(&records.apps)));
         }
     }

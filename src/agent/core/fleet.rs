@@ -2,12 +2,14 @@
 //! the problems that it sees with members and with its own clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
+use raptor_model::exposure::MemberNetwork;
 use raptor_model::{
     Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status, Timestamp,
 };
@@ -130,6 +132,22 @@ impl Core {
             }
         }
         send_if_changed(&self.parts.controller.apps.dead_members, &dead);
+    }
+
+    /// Tells the task manager the addresses by which it decides who reaches a published port.
+    pub(super) fn publish_network(&self) {
+        let records = self.fleet_records();
+        if records.apps.is_empty() {
+            return;
+        }
+        let Some(me) = self.members().into_iter().find(|it| it.id == self.me()) else { return };
+        let mut network = MemberNetwork::of(&me, &records.machines);
+        // The own facts may not be published yet.
+        network.is_local = self.parts.file.description.is_local();
+        if self.parts.is_external {
+            network.mesh.extend(self.endpoints().iter().map(SocketAddr::ip));
+        }
+        send_if_changed(&self.parts.controller.apps.network, &network);
     }
 
     /// The current problems with members, and what happens to members that do not answer.

@@ -283,6 +283,7 @@ impl Core {
             self.refresh_at = None;
             self.refresh_members();
             self.publish_dead_members();
+            self.publish_network();
             self.parts.controller.bans_changed.notify_one();
             self.parts.controller.changed.notify_one();
             self.parts.controller.apps.changed.notify_one();

@@ -318,6 +318,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
         job: None,
         is_uneven: false,
         published: Vec::new(),
+        open: Vec::new(),
         hash_key: spec.hash_key.as_ref().map(ToString::to_string),
         unpublished: Vec::new(),
         engine_problems: BTreeSet::new(),

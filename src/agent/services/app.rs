@@ -8,18 +8,21 @@ use std::time::Duration;
 use raptor_api::{
     AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskReport,
 };
+use raptor_model::exposure::OpenPorts;
+use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem,
     ProblemKind, Revision, ServiceSpec, Timestamp,
 };
+use raptor_planner::services::exposure::{self, Site};
 use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
 use raptor_sys::clock::wall_clock;
 
 use crate::secrets::Vault;
 use crate::services::jobs;
-use crate::services::publish::{OPEN_PORTS_MAX, published};
+use crate::services::publish::{ListenerKey, OPEN_PORTS_MAX, place};
 
 /// By name.
 pub(super) type KnownApps = BTreeMap<String, KnownApp>;
@@ -252,7 +255,7 @@ impl KnownApp {
             ServiceKind::Free if target.is_some_and(ServiceTarget::is_bound) => ServiceKind::Pinned,
             kind => kind,
         };
-        let (places, unpublished) = places(app, service, spec, members);
+        let (published, open, unpublished) = places(&self.record, app, service, spec, members);
         let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
         let mut notes: Vec<String> =
             waiting.map(|waiting| waiting.reason.clone()).chain(problem).collect();
@@ -264,7 +267,8 @@ impl KnownApp {
             kind,
             job,
             is_uneven: plan.uneven.contains(service),
-            published: places,
+            published,
+            open,
             hash_key: spec.hash_key.as_ref().map(ToString::to_string),
             unpublished,
             engine_problems: engine_problems(app, service, Some(spec), members),
@@ -344,6 +348,7 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         job: None,
         is_uneven: false,
         published: Vec::new(),
+        open: Vec::new(),
         hash_key: None,
         unpublished: Vec::new(),
         engine_problems: engine_problems(app, service, None, members),
@@ -380,27 +385,43 @@ fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {
     TaskReport { node: Some(member.name.clone()), ..task.report.clone() }
 }
 
-/// Where a service is published, and why some members do not publish it.
+/// Where a service is published, who reaches it there, and why some members do not publish it.
 fn places(
+    record: &AppRecord,
     app: &str,
     service: &str,
     spec: &ServiceSpec,
     members: &KnownReports,
-) -> (Vec<String>, Vec<String>) {
-    let (mut places, mut problems) = (Vec::new(), BTreeMap::<String, Vec<&str>>::new());
-    for member in members.values() {
-        let (found, why) = published(app, service, spec, &member.report.listeners);
-        for place in found {
+) -> (Vec<String>, Vec<OpenPorts>, Vec<String>) {
+    let (mut places, mut open) = (Vec::new(), Vec::new());
+    let mut problems = BTreeMap::<String, Vec<&str>>::new();
+    for port in &spec.ports {
+        let listener = ListenerKey::Published { app, service, port }.to_string();
+        let reports = members.iter().filter_map(|(node, member)| {
+            Some((*node, member, member.report.listeners.iter().find(|it| it.name == listener)?))
+        });
+        let is_open = reports.clone().any(|(.., report)| report.address.is_some());
+        for (node, member, report) in reports {
+            let network = &member.report.network;
+            // All members try an address, because it may move between them.
+            let is_elsewhere = is_open && port.host_ip.is_some_and(|ip| !network.has(ip));
+            match &report.error {
+                Some(ListenerError::Failed { .. }) if is_elsewhere => {}
+                Some(why) => {
+                    problems.entry(why.to_string()).or_default().push(member.name.as_str())
+                }
+                None => {}
+            }
+            let Some(address) = report.address else { continue };
+            open.push((Site::of(record, service, node, network), port));
+            let place = place(port, address, network);
             if !places.contains(&place) {
                 places.push(place);
             }
-        }
-        for why in why {
-            problems.entry(why).or_default().push(member.name.as_str());
         }
     }
     let text = |(why, names): (String, Vec<&str>)| {
         if names.len() == members.len() { why } else { format!("{why} on {}", names.join(", ")) }
     };
-    (places, problems.into_iter().map(text).collect())
+    (places, exposure::open_ports(open), problems.into_iter().map(text).collect())
 }

@@ -12,6 +12,7 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
+use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
@@ -57,6 +58,8 @@ pub struct AppsHandle {
     pub changed: Arc<Notify>,
     /// Set by the event loop.
     pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
+    /// Of this member. The event loop sets it before `records`.
+    pub network: Arc<watch::Sender<MemberNetwork>>,
     pub reports: Arc<watch::Sender<AppReports>>,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::{DockerProblem, MemberReport, MemberTask, ReportedState, TaskReport};
+use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::{
@@ -418,6 +419,7 @@ pub(super) struct OwnTasks {
     pub(super) gateway_problem: Option<String>,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
     pub(super) listeners: Vec<ListenerReport>,
+    pub(super) network: MemberNetwork,
 }
 
 impl OwnTasks {
@@ -449,6 +451,7 @@ impl OwnTasks {
             memory_bytes: memory_bytes(),
             tasks,
             listeners: self.listeners.clone(),
+            network: self.network.clone(),
         }
     }
 }

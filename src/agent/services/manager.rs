@@ -134,6 +134,7 @@ impl TaskManager {
     pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
+        let mut network = self.apps.network.subscribe();
         // Without the document, all tasks would seem to belong to removed apps.
         if records.wait_for(Option::is_some).await.is_err() {
             return;
@@ -149,6 +150,7 @@ impl TaskManager {
                 () = wake.notified() => {}
                 Ok(()) = records.changed() => self.read_apps(),
                 Ok(()) = deaths.changed() => {}
+                Ok(()) = network.changed() => {}
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
@@ -450,12 +452,12 @@ impl TaskManager {
         for (id, task) in self.tasks.iter().filter(|(id, _)| !id.is_one_off()) {
             by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
         }
-        let mut table = Vec::new();
+        let (mut table, network) = (Vec::new(), &self.apps.network.borrow().clone());
         for (name, known) in &self.known {
             let Some(app) = known.target_spec() else { continue };
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
             let (record, me, socket) = (&known.record, self.me, &self.socket);
-            let publisher = Publisher { app, tasks, now, record, me, socket };
+            let publisher = Publisher { app, tasks, now, record, me, network, socket };
             let mut listeners_of = |publisher: &Publisher<'_>| {
                 let mut found = listeners(publisher);
                 // Containers look for names only where they run.
@@ -543,6 +545,7 @@ impl TaskManager {
                 gateway_problem: self.context.gateway.problem(),
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
+                network: self.apps.network.borrow().clone(),
             })
         });
     }

@@ -2,18 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
+use raptor_model::exposure::{Access, MemberNetwork, Scope};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
-    ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
+    Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener, MemberPort,
+    Protocol, Replica, Route, service_port,
 };
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
 use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
+use raptor_planner::services::exposure::Site;
 use raptor_planner::services::{TaskState, Traffic};
 
+use crate::net::dns::answer::DOMAIN;
 use crate::services::known_task::KnownTask;
 
 /// Ports on which programs usually speak HTTP.
@@ -81,6 +84,7 @@ pub(super) struct Publisher<'a> {
     /// Says which members have tasks of each service, and which ports those have open.
     pub(super) record: &'a AppRecord,
     pub(super) me: NodeId,
+    pub(super) network: &'a MemberNetwork,
     /// The socket of the own agent's API.
     pub(super) socket: &'a Path,
 }
@@ -91,7 +95,7 @@ pub(super) struct Publisher<'a> {
 pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     let (app, mut listeners) = (publisher.app.name.as_str(), Vec::new());
     for (name, service) in &publisher.app.services {
-        listeners.extend(service.ports.iter().map(|port| publisher.published(name, port)));
+        listeners.extend(service.ports.iter().filter_map(|port| publisher.published(name, port)));
         let nodes = publisher.record.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
             let mut asked_for: BTreeSet<_> =
@@ -228,7 +232,14 @@ impl Publisher<'_> {
 
     fn route_to(&self, service: &str, backends: Vec<Backend>) -> Route {
         let service = format!("{}/{service}", self.app.name);
-        Route { host: None, path: "/".to_owned(), service, backends, hashing: None }
+        Route {
+            host: None,
+            path: "/".to_owned(),
+            service,
+            backends,
+            hashing: None,
+            access: Access::default(),
+        }
     }
 
     /// The slots that this member has tasks in, each with the oldest that is ready. So an update hands the
@@ -268,7 +279,12 @@ impl Publisher<'_> {
         Some(Hashing { key, replicas })
     }
 
-    fn published(&self, service: &str, port: &PublishedPort) -> Listener {
+    /// None if this member does not open the port.
+    fn published(&self, service: &str, port: &PublishedPort) -> Option<Listener> {
+        let mut site = Site::of(self.record, service, self.me, self.network);
+        // The document hears of a task only after its start.
+        site.runs_service |= self.tasks.iter().any(|task| task.id.service() == service);
+        let scope = site.opening(port)?.scope;
         let protocol = protocol(port);
         // Only a health check in the file keeps visitors away from the last task.
         let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
@@ -280,9 +296,15 @@ impl Publisher<'_> {
                 route.path.clone_from(&http.path);
             }
         }
-        Listener {
+        if port.limits.is_host_mode {
+            route.backends.retain(|backend| matches!(backend.address, BackendAddress::Task(_)));
+            route.hashing.iter_mut().for_each(|it| it.replicas.retain(|it| it.node == self.me));
+        }
+        let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
+        route.access = Access { scope, mesh: self.network.mesh.clone(), is_ipv6_only };
+        Some(Listener {
             name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
-            address: port.host_ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
+            address: listen_address(port, scope),
             port: port.published.or(port.http.as_ref().map(usual_port)),
             // Encryption ends here: the tasks get plain HTTP.
             protocol: match &port.http {
@@ -292,7 +314,20 @@ impl Publisher<'_> {
             routes: vec![route],
             is_internal: false,
             network: None,
-        }
+        })
+    }
+}
+
+/// The scope is checked for each client, so that a change of it needs no other socket. Only a port for
+/// loopback is not even bound elsewhere, unless it is one of the two that all routes share.
+fn listen_address(port: &PublishedPort, scope: Scope) -> IpAddr {
+    let is_shared = port.http.is_some()
+        && port.published.is_none_or(|it| [HTTP_PORT, HTTPS_PORT].contains(&it));
+    match port.host_ip {
+        Some(address) if !address.is_unspecified() || scope != Scope::Loopback => address,
+        Some(IpAddr::V6(_)) => Ipv6Addr::LOCALHOST.into(),
+        _ if scope == Scope::Loopback && !is_shared => Ipv4Addr::LOCALHOST.into(),
+        _ => Ipv6Addr::UNSPECIFIED.into(),
     }
 }
 
@@ -356,41 +391,33 @@ fn backend(now: Moment, task: &KnownTask, port: u16, takes_running: bool) -> Opt
     Some(Backend { task: task.id.to_string(), address, state })
 }
 
-/// Where a service is published, and what went wrong.
-pub(super) fn published(
-    app: &str,
-    name: &str,
-    service: &ServiceSpec,
-    reports: &[ListenerReport],
-) -> (Vec<String>, Vec<String>) {
-    let (mut places, mut problems) = (Vec::new(), Vec::new());
-    for port in &service.ports {
-        let listener = ListenerKey::Published { app, service: name, port }.to_string();
-        let Some(report) = reports.iter().find(|report| report.name == listener) else { continue };
-        problems.extend(report.error.as_ref().map(ToString::to_string));
-        let Some(address) = report.address else { continue };
-        // A router may forward the usual ports to others of this machine.
-        let usual = port.http.as_ref().map(usual_port);
-        let number = port.published.or(usual).unwrap_or_else(|| address.port());
-        let host = match (&port.http, address.ip()) {
-            (Some(http), _) if !http.host.is_empty() => http.host.clone(),
-            // Whoever shows it knows an address of this machine.
-            (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
-            (_, IpAddr::V6(ip)) => format!("[{ip}]"),
-            (_, ip) => ip.to_string(),
-        };
-        let is_http = port.http.is_some()
-            || (port.protocol == PortProtocol::Tcp && HTTP_TARGETS.contains(&port.target));
-        let is_https = port.http.as_ref().is_some_and(|http| http.https);
-        places.push(match (is_http, number) {
-            (true, HTTPS_PORT) if is_https => format!("https://{host}"),
-            (true, _) if is_https => format!("https://{host}:{number}"),
-            (true, HTTP_PORT) => format!("http://{host}"),
-            (true, _) => format!("http://{host}:{number}"),
-            (false, _) => format!("{host}:{number}/{}", port.protocol),
-        });
+/// What a person types to reach a port that a member has opened at `address`.
+pub(super) fn place(port: &PublishedPort, address: SocketAddr, member: &MemberNetwork) -> String {
+    // A router may forward the usual ports to others of this machine.
+    let usual = port.http.as_ref().map(usual_port);
+    let number = port.published.or(usual).unwrap_or_else(|| address.port());
+    let is_everywhere = port.limits.members.is_empty() && !port.limits.is_host_mode;
+    let own = member.public_addresses().chain(member.addresses.iter().copied());
+    let own =
+        own.filter(|_| address.ip().is_unspecified() && !is_everywhere).min_by_key(IpAddr::is_ipv6);
+    let host = match (&port.http, own.unwrap_or(address.ip())) {
+        (Some(http), _) if !http.host.is_empty() => http.host.clone(),
+        _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),
+        // Whoever shows it knows an address of this machine.
+        (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
+        (_, IpAddr::V6(ip)) => format!("[{ip}]"),
+        (_, ip) => ip.to_string(),
+    };
+    let is_http = port.http.is_some()
+        || (port.protocol == PortProtocol::Tcp && HTTP_TARGETS.contains(&port.target));
+    let is_https = port.http.as_ref().is_some_and(|http| http.https);
+    match (is_http, number) {
+        (true, HTTPS_PORT) if is_https => format!("https://{host}"),
+        (true, _) if is_https => format!("https://{host}:{number}"),
+        (true, HTTP_PORT) => format!("http://{host}"),
+        (true, _) => format!("http://{host}:{number}"),
+        (false, _) => format!("{host}:{number}/{}", port.protocol),
     }
-    (places, problems)
 }
 
 #[cfg(test)]
@@ -429,12 +456,29 @@ mod tests {
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
         let record = &AppRecord { nodes, ..AppRecord::default() };
         let (app, socket) = (&app(port), Path::new("/agent.sock"));
-        let found = listeners(&Publisher { app, tasks: &tasks, now, record, me, socket });
+        let network = &MemberNetwork::default();
+        let found = listeners(&Publisher { app, tasks: &tasks, now, record, me, network, socket });
         let backends = |listener: &Listener| {
             let backends = listener.routes[0].backends.iter();
             backends.map(|backend| backend.address.to_string()).collect()
         };
         found.iter().map(|listener| (listener.name.clone(), backends(listener))).collect()
+    }
+
+    #[test]
+    fn port_for_loopback_is_bound_there_unless_routes_share_it() {
+        for (host_ip, http, scope, expected) in [
+            (None, None, Scope::Loopback, "127.0.0.1"),
+            (Some("0.0.0.0"), None, Scope::Loopback, "127.0.0.1"),
+            (Some("::"), None, Scope::Loopback, "::1"),
+            (None, Some(HttpRoute::default()), Scope::Loopback, "::"),
+            (Some("0.0.0.0"), None, Scope::Public, "0.0.0.0"),
+            (None, None, Scope::Mesh, "::"),
+        ] {
+            let host_ip = host_ip.map(|text| text.parse().unwrap());
+            let port = PublishedPort { host_ip, http, ..PublishedPort::default() };
+            assert_eq!(listen_address(&port, scope).to_string(), expected, "{port:?}");
+        }
     }
 
     #[test]
@@ -445,7 +489,7 @@ mod tests {
             published: Some(80),
             target: 8000,
             protocol: PortProtocol::Tcp,
-            http: None,
+            ..PublishedPort::default()
         };
         let task = "127.0.0.1:9".to_owned();
         let far = format!("shop/web:8000/tcp of {}", other.short());
@@ -459,6 +503,9 @@ mod tests {
         // Nobody has reported where the service runs.
         let only = [("shop/web 80:8000/tcp".to_owned(), vec![task.clone()])];
         assert_eq!(published(port.clone(), &[], me), only);
+        let mut on_host = port.clone();
+        on_host.limits.is_host_mode = true;
+        assert_eq!(published(on_host, &[me, other], me)[0], only[0]);
         let udp = PublishedPort { protocol: PortProtocol::Udp, ..port };
         let far = format!("shop/web:8000/udp of {}", other.short());
         assert_eq!(

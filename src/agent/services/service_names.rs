@@ -283,6 +283,7 @@ fn can_add_addresses() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::exposure::MemberNetwork;
     use raptor_model::gateway::ListenerReport;
     use raptor_model::identity::testing::key;
     use raptor_model::{AppRecord, Moment, ServiceSpec};
@@ -328,7 +329,15 @@ mod tests {
         }
         let record = &AppRecord::default();
         let (me, socket) = (key(1).node_id(), Path::new("/agent.sock"));
-        let publisher = Publisher { app: &app, tasks: &[], now: Moment::START, record, me, socket };
+        let publisher = Publisher {
+            app: &app,
+            tasks: &[],
+            now: Moment::START,
+            record,
+            me,
+            network: &MemberNetwork::default(),
+            socket,
+        };
         names.listeners(&publisher);
         let outcome = |key: &str, address: &str| {
             let network = names.networks.get(&("shop".to_owned(), key.to_owned())).cloned();

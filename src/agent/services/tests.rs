@@ -29,7 +29,7 @@ fn web(word: &str) -> ServiceSpec {
         published: Some(80),
         target: 80,
         protocol: PortProtocol::Tcp,
-        http: None,
+        ..PublishedPort::default()
     };
     let environment = [("WORD".to_owned(), word.to_owned())].into();
     ServiceSpec { ports: vec![port], environment, ..ServiceSpec::default() }

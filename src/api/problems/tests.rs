@@ -93,6 +93,12 @@ fn only_what_harms_now_is_a_problem() {
         ("ready", restarted("problem"), &["Problem Task"]),
         ("ready", restarted("warning"), &["Warning Task"]),
         ("ready", json!({"is_uneven": true}), &["Warning Spread"]),
+        (
+            "ready",
+            json!({"open": [{"ports": ["80/tcp"], "members": ["b"], "scope": "private",
+            "public_addresses": ["203.0.113.5"], "awaits_consent": true}]}),
+            &["Warning Port"],
+        ),
         ("ready", json!({"unpublished": ["port 80 is taken"]}), &["Problem Port"]),
     ] {
         assert_eq!(kinds(&of_apps(&[app(state, &changes)])), expected, "{state} {changes}");

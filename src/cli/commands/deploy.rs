@@ -33,7 +33,8 @@ use crate::cli::output::{Report, Text};
 /// meanwhile, because its old task stops first. If the new revision does not get ready, the old one runs.
 ///
 /// If Docker Compose runs the app on a member, raptor shows its containers and its data, asks, and takes them
-/// over in place. Without a terminal that needs --yes.
+/// over in place. It also asks before it opens a plain port on a public address of a member that does not run
+/// the service. Without a terminal both need --yes.
 #[derive(Debug, Args)]
 #[command(arg = positional_files())]
 #[command(after_long_help = "Examples:
@@ -91,7 +92,9 @@ pub(super) async fn run_reading<'a>(
         drop_needless_builds(globals, &connection.client, &mut reading).await;
         build_images(globals, &connection.client, &mut reading.app, &reading.builds).await?;
     }
-    let deployment = Rc::new(Deployment::prepare(globals, connection, reading, only).await?);
+    let mut deployment = Deployment::prepare(globals, connection, reading, only).await?;
+    deployment.plan_ports(globals).await;
+    let deployment = Rc::new(deployment);
     warn(globals, &deployment.warnings);
     if let Some(deployed) = deployment.already_deployed().await? {
         if !globals.dry_run {
@@ -107,8 +110,11 @@ pub(super) async fn run_reading<'a>(
             .changes
             .removes_data()
             .then_some("deploy, and delete on the member the files that are gone here");
-        let questions: Vec<&str> =
-            deployment.data.question.as_deref().into_iter().chain(deletes).collect();
+        let ports = &deployment.exposure.questions;
+        let opens =
+            (!ports.is_empty()).then(|| format!("open to the internet: {}", ports.join("; ")));
+        let questions = [deployment.data.question.as_deref(), deletes, opens.as_deref()];
+        let questions: Vec<&str> = questions.into_iter().flatten().collect();
         if !questions.is_empty() {
             confirm(globals, &questions.join("; ")).await?;
         } else if std::io::stdin().is_terminal() {
@@ -177,7 +183,9 @@ impl Report for DeployPlan {
 }
 
 /// The services of a deploy, one in a line.
-fn summary(DeployPlan { app, revision, changes, data, files, .. }: &DeployPlan) -> String {
+fn summary(
+    DeployPlan { app, revision, changes, data, files, open, needs_consent, .. }: &DeployPlan,
+) -> String {
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
     let what = if count == 1 { "service changes" } else { "services change" };
@@ -188,6 +196,17 @@ fn summary(DeployPlan { app, revision, changes, data, files, .. }: &DeployPlan) 
         let tasks = if *replicas == 1 { "task " } else { "tasks" };
         let _ =
             writeln!(text, "  {} {service:width$}  {replicas} {tasks}  {details}", change.mark());
+    }
+    for (service, open) in open {
+        for ports in open {
+            let _ = writeln!(text, "  {service} {ports}");
+        }
+    }
+    if !needs_consent.is_empty() {
+        let _ = writeln!(text, "  new on the internet: {}", needs_consent.join("; "));
+        text.push_str(
+            "  to limit a port, give it `x-scope: private`, `x-scope: mesh` or `x-machines`\n",
+        );
     }
     for finding in data {
         let _ = writeln!(text, "  {finding}");

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
+use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
     AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
+use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
 use serde::{Serialize, Serializer};
 
@@ -41,6 +43,7 @@ struct ServiceRow<'a> {
     revision: &'a str,
     state: AppState,
     published: &'a [String],
+    open: &'a [OpenPorts],
     note: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<&'a JobReport>,
@@ -62,6 +65,7 @@ impl Serialize for Services {
                     revision: &app.revision,
                     state: app.state,
                     published: &service.published,
+                    open: &service.open,
                     note: note(app, service),
                     job: service.job.as_ref(),
                     tasks: &service.tasks,
@@ -77,6 +81,17 @@ impl Report for Services {
 
     fn text(&self, text: &mut Text) {
         text.push(table(&self.0));
+        let mut gap = "\n";
+        for AppStatus { app, services, .. } in &self.0 {
+            for ServiceReport { service, open, .. } in services {
+                for ports in open {
+                    let remedy =
+                        if ports.awaits_consent { ["; ", CONSENT_REMEDY] } else { [""; 2] };
+                    text.push(std::mem::take(&mut gap));
+                    text.line(format!("{app}/{service} {ports}{}", remedy.concat()));
+                }
+            }
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Finds an agent for the command line to talk to, or explains for each endpoint why none was found.
 
 use std::collections::BTreeSet;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,7 +10,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raptor_agent::bans::logins;
 use raptor_api::error::chain;
-use raptor_api::{ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, member_overview};
+use raptor_api::{
+    ANY_ADDRESS, AgentStatus, ApiClient, AppStatus, ClientError, ServiceReport, member_overview,
+};
 use raptor_machines::config::Home;
 use raptor_machines::executor::TunnelError;
 use raptor_machines::initialise;
@@ -71,8 +74,15 @@ impl Connection {
             Endpoint::Spawned { destination, .. } => &destination.host,
         };
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        for place in app.services.iter_mut().flat_map(|service| &mut service.published) {
-            *place = place.replacen(ANY_ADDRESS, &host, 1);
+        for ServiceReport { published, .. } in &mut app.services {
+            let mut known = BTreeSet::new();
+            published.retain_mut(|place| {
+                // `10.0.0.0` ends in the same way.
+                if place.rsplit("://").next().is_some_and(|it| it.starts_with(ANY_ADDRESS)) {
+                    *place = place.replacen(ANY_ADDRESS, &host, 1);
+                }
+                known.insert(place.clone())
+            });
         }
     }
 

@@ -57,7 +57,6 @@ fn compare_service(name: &str, found: &ServiceSpec, expected: &Value) {
             let published = text(port, "published");
             let first = published.split('-').next().unwrap();
             let (address, protocol) = (text(port, "host_ip"), text(port, "protocol"));
-            let address = if address == "::" { "" } else { &address };
             format!("{address} {first} {} {protocol}", port["target"])
         })
         .collect();

@@ -209,3 +209,34 @@ fn settings_that_endanger_data_get_a_warning() {
         assert!(warnings.contains(part), "{warnings}");
     }
 }
+
+#[test]
+fn whatever_limits_a_port_under_compose_limits_it_here() {
+    let ports = |lines: &str| {
+        let networks = "networks: {back: {internal: true}}";
+        let file = format!("{networks}\nservices:\n  web:\n    image: x\n{lines}");
+        let reading = accept(&file);
+        (serde_json::json!(reading.app.services["web"].ports), reading.warnings.len())
+    };
+    for (lines, expected, warnings) in [
+        ("    ports: ['0.0.0.0::80']", r#"[{"host_ip":"0.0.0.0","target":80}]"#, 0),
+        ("    ports: ['0.0.0.0::80', '[::]::80']", r#"[{"target":80}]"#, 0),
+        (
+            "    ports: [{target: 80, mode: host}]",
+            r#"[{"limits":{"is_host_mode":true},"target":80}]"#,
+            0,
+        ),
+        ("    ports: ['80']\n    networks: [back]", "[]", 1),
+        ("    ports: ['80']\n    networks: [back, default]", r#"[{"target":80}]"#, 0),
+    ] {
+        assert_eq!(ports(lines), (serde_json::from_str(expected).unwrap(), warnings), "{lines}");
+    }
+}
+
+#[test]
+fn limit_of_a_port_that_would_have_no_effect_is_refused() {
+    for limit in ["x-scope: lan", "x-machines: []", "x-machine: [a]", "mode: local"] {
+        let file = format!("services: {{web: {{image: x, ports: [{{target: 80, {limit}}}]}}}}");
+        assert_eq!(crate::tests::project::read_text(&file).refusals.len(), 1, "{limit}");
+    }
+}

@@ -102,6 +102,8 @@ fn find(connection: &HttpConnection, parts: &Parts) -> Result<Found, Refused> {
     headers::check(parts)?;
     let host = headers::host(parts)?;
     let route = connection.routes.find(&headers::host_name(&host), parts.uri.path());
+    let route =
+        route.filter(|it| it.key.access.admits(connection.visitor.address, connection.dialed));
     // The listener for other members goes with the last task, and their connections stay.
     let is_internal = connection.routes.clients() == Clients::Gateways;
     Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host))

@@ -6,6 +6,7 @@ mod headers;
 
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -69,6 +70,8 @@ const START_LENGTH: usize = 16;
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
     pub(crate) visitor: Visitor,
+    /// The address of this machine at which the visitor has arrived.
+    pub(crate) dialed: IpAddr,
     pub(crate) guard: ConnectionGuard,
     /// The task because of which another member's gateway was told that one is ready. It takes the first
     /// request even if it drains by then: the other gateway may have no copy to send elsewhere.

@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use raptor_model::exposure::Access;
 use raptor_model::gateway::{
     Backend, BackendState, GatewayPart, Listener, ListenerReport, Protocol, Route,
 };
@@ -87,6 +88,7 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
         service: "shop/web".to_owned(),
         backends: backends.to_vec(),
         hashing: None,
+        access: Access::default(),
     };
     let listener = Listener {
         name: "shop/web:80".to_owned(),

@@ -7,7 +7,13 @@ fn volume(name: &str) -> Mount {
 
 fn port(target: u16) -> PublishedPort {
     let protocol = PortProtocol::Tcp;
-    PublishedPort { host_ip: None, published: Some(80), target, protocol, http: None }
+    PublishedPort {
+        host_ip: None,
+        published: Some(80),
+        target,
+        protocol,
+        ..PublishedPort::default()
+    }
 }
 
 #[test]

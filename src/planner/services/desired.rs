@@ -6,8 +6,9 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use raptor_model::service::{
     AppSpec, Dependency, DependencyCondition, FailureAction, HealthTest, Healthcheck,
-    LifecycleCommand, Mount, MountSource, Placement, Replicas, RestartCondition, RestartPolicy,
-    Runtime, SECRET_REFERENCE, ServiceSpec, UpdateOrder, UpdatePolicy, paths_overlap,
+    LifecycleCommand, Mount, MountSource, Placement, PublishedPort, Replicas, RestartCondition,
+    RestartPolicy, Runtime, SECRET_REFERENCE, ServiceSpec, UpdateOrder, UpdatePolicy,
+    paths_overlap,
 };
 use raptor_model::{AppRecord, Fingerprint, NodeId};
 use serde_json::{Value, json};
@@ -254,7 +255,11 @@ fn content(
     task.hash_key = None;
     task.reserved_memory_bytes = 0;
     for port in &mut task.ports {
-        (port.host_ip, port.published, port.http) = (None, None, None);
+        *port = PublishedPort {
+            target: port.target,
+            protocol: port.protocol,
+            ..PublishedPort::default()
+        };
     }
     let volumes: Vec<_> = service
         .mounts

@@ -3,6 +3,7 @@
 pub mod build_platform;
 pub mod changes;
 pub mod desired;
+pub mod exposure;
 pub mod plan;
 pub mod survey;
 pub mod volumes;

@@ -236,7 +236,7 @@ mod tests {
             published: None,
             target,
             protocol: raptor_model::service::PortProtocol::Tcp,
-            http: None,
+            ..PublishedPort::default()
         };
         spec.service.ports = vec![port(8080), port(80)];
         spec.environment.insert("URL".to_owned(), "http://localhost:$PORT".to_owned());

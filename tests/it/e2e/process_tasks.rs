@@ -261,7 +261,7 @@ fn program_gets_a_free_port_or_is_found_at_its_own() {
             published: None,
             target: own,
             protocol: PortProtocol::Tcp,
-            http: None,
+            ..PublishedPort::default()
         };
         spec.service.ports = vec![port];
         spec.service.healthcheck.test = HealthTest::Http("/".to_owned());

@@ -222,7 +222,6 @@ impl ResolverKeeper {
         if let Err(error) = system_resolver::restore_resolver(std::mem::replace(resolver, before)) {
             tracing::warn!(%error, "the original resolv.conf could not be restored");
         }
-        // Read them before the file names only the agent.
         let upstreams = system_resolver::upstreams(self.local.ip());
         *resolver = self.configure();
         let is_asked_for_all = matches!(resolver, ResolverConfig::ResolvConf(_));

@@ -3,9 +3,9 @@
 //! systemd-resolved gets the agent as server for the members' domain on the mesh interface. It forgets that
 //! when the interface disappears. Other systems get the agent in `resolv.conf`.
 //!
-//! There it must be the only name server, because some programs (musl) ask all servers at once and use the
-//! first answer. The original lines stay in the file as comments and in the agent's folder. They are restored
-//! when the agent stops.
+//! There it is the first name server, and the original ones follow. Docker copies the file into containers,
+//! without loopback addresses, or remembers it for as long as they run: with the agent alone they would get
+//! public servers, or none when the agent stops. The original file is restored when the agent stops.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
@@ -210,7 +210,7 @@ pub(crate) const DNS_PORT: u16 = 53;
 /// Start of a `resolv.conf` that raptor wrote.
 const MARK: &str = "# by raptor: the original is restored when the agent stops; a copy is in ";
 
-/// Prefix of the original's lines, which are comments.
+/// Prefix of the original's lines that are turned into comments.
 const OFF: &str = "#raptor: ";
 
 /// Number of raptor's own lines at the top: the mark, the agent's process id, the server.
@@ -272,7 +272,7 @@ fn servers(text: &str) -> Vec<IpAddr> {
 }
 
 impl ResolvConf {
-    /// Makes `server` the only name server, after saving the original in `agent_folder`. Set `is_guarded` if
+    /// Makes `server` the first name server, after saving the original in `agent_folder`. Set `is_guarded` if
     /// nothing else restores the file after the agent was killed. Fails if the file belongs to another
     /// program.
     pub fn take(server: IpAddr, agent_folder: &Path, is_guarded: bool) -> io::Result<Self> {
@@ -309,7 +309,7 @@ impl ResolvConf {
         (!found.starts_with(&mark(&self.backup))).then_some(found)
     }
 
-    /// Makes the agent the only server again. Returns the servers that the other program had set.
+    /// Makes the agent the first server again. Returns the servers that the other program had set.
     pub(crate) fn take_again(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
         self.write()?;
         Ok(upstreams_in(text, self.server))
@@ -329,8 +329,10 @@ fn mark(backup: &Path) -> String {
 fn with_server(original: &str, server: IpAddr, backup: &Path, process: u32) -> String {
     let mut text = format!("{}# agent {process}\nnameserver {server}\n", mark(backup));
     for line in original.lines() {
-        if line.split_whitespace().next() == Some("nameserver") {
-            text.push_str(OFF);
+        // With `rotate`, programs would ask the other servers for members' names.
+        let words: Vec<&str> = line.split_whitespace().filter(|word| *word != "rotate").collect();
+        if words.first() == Some(&"options") && line.contains("rotate") {
+            text.extend([&words.join(" "), "\n", OFF]);
         }
         text.push_str(line);
         text.push('\n');
@@ -413,10 +415,13 @@ mod tests {
     }
 
     #[test]
-    fn resolv_conf_lists_only_the_agent_and_can_be_restored() {
+    fn resolv_conf_lists_the_agent_first_and_can_be_restored() {
         let backup = Path::new("/gone/backup");
         let text = with_server(ORIGINAL, "127.0.0.153".parse().unwrap(), backup, 7);
-        assert_eq!(servers(&text), ["127.0.0.153".parse::<IpAddr>().unwrap()]);
+        let expected = ["127.0.0.153", "192.0.2.1", "2001:db8::1"];
+        assert_eq!(servers(&text), expected.map(|server| server.parse::<IpAddr>().unwrap()));
+        let rotating = with_server("options rotate x\n", Ipv4Addr::LOCALHOST.into(), backup, 7);
+        assert!(rotating.ends_with("\noptions x\n#raptor: options rotate x\n"), "{rotating}");
         assert!(text.contains("\nsearch lan\n") && text.contains("\noptions x\n"), "{text}");
         assert_eq!(original(&text, |_| false).as_deref(), Some(ORIGINAL));
         assert_eq!(original(&text, |backup| backup == "/gone/backup"), None);

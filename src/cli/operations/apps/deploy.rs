@@ -13,22 +13,25 @@ use raptor_api::{
 };
 use raptor_compose::{ProjectFiles, Reading};
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, SecretRecord,
     Timestamp,
 };
+use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ServiceChange, Step, changes_with_order};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::effects::Effects;
+use crate::cli::operations::apps::exposure::{self, Networks};
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
 use crate::cli::operations::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
@@ -55,6 +58,8 @@ pub struct Deployment {
     /// True if `writes` change nothing but who wanted the revision.
     is_same: bool,
     pub data: DataPlan,
+    networks: Networks,
+    pub exposure: ExposurePlan,
     pub warnings: Vec<String>,
 }
 
@@ -68,6 +73,11 @@ pub struct DeployPlan {
     pub data: Vec<String>,
     #[serde(skip_serializing_if = "FileChanges::is_empty")]
     pub files: FileChanges,
+    /// By service, where its ports will be open.
+    pub open: BTreeMap<String, Vec<OpenPorts>>,
+    /// What a person must agree to open to the internet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub needs_consent: Vec<String>,
     pub steps: Vec<Step>,
 }
 
@@ -129,8 +139,8 @@ impl Deployment {
             let known = reading.app.services.keys().map(String::as_str);
             CliError::unknown("service", name, known, "the file lists them")
         })?;
-        let mut data =
-            find_data(&connection, &apps, &machines(&document), &reading, &mut spec).await?;
+        let machines = machines(&document);
+        let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
         let mut surveyed = record.clone().unwrap_or_default();
         data.add_to(&mut surveyed);
@@ -171,8 +181,27 @@ impl Deployment {
             jobs: (jobs, by.at),
             is_same,
             data,
+            networks: members.iter().map(|it| (it.id, MemberNetwork::of(it, &machines))).collect(),
+            exposure: ExposurePlan::default(),
             warnings,
         })
+    }
+
+    /// Finds out where the ports will be open. Without this step, the deploy opens none to the internet.
+    pub async fn plan_ports(&mut self, globals: &GlobalOptions) {
+        if self.spec.services.values().all(|service| service.ports.is_empty()) {
+            return;
+        }
+        // If nobody knows where the tasks will run, a person is asked about more members.
+        let steps = self.plan().await.map(|plan| plan.steps).unwrap_or_default();
+        let Self { record, spec, networks, .. } = &*self;
+        self.exposure = exposure::plan(globals, record.as_ref(), spec, networks, &steps);
+        self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
+        for ((service, node), consent) in &self.exposure.consents {
+            let keys = ["public_ports", service, &node.to_string()];
+            self.writes.push(deploy::set(&self.spec.name, &keys, json!(consent)));
+            self.is_same = false;
+        }
     }
 
     /// The result, if this revision runs and is ready.
@@ -200,6 +229,8 @@ impl Deployment {
             changes,
             data: self.data.findings.clone(),
             files: self.files.changes.clone(),
+            open: self.exposure.open.clone(),
+            needs_consent: self.exposure.questions.clone(),
             steps: Vec::new(),
         }
     }

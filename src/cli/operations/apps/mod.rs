@@ -7,6 +7,7 @@ pub mod change;
 pub mod current;
 pub mod deploy;
 pub mod effects;
+mod exposure;
 pub mod images;
 pub mod jobs;
 pub mod project_folder;

@@ -16,6 +16,20 @@ function Published({ endpoint }) {
   return html`<div>${isLink ? link : endpoint}</div>`;
 }
 
+const SCOPES = {
+  loopback: "loopback only", mesh: "mesh only", private: "private networks only", public: "open to all",
+};
+
+function OpenPorts({ ports, members, address, scope, public_addresses, awaits_consent }) {
+  const addresses = public_addresses.length > 0 ? ` (${public_addresses.join(", ")})` : "";
+  const at = address && scope !== "loopback" ? `, at ${address}` : "";
+  return html`
+    <div class="muted small">
+      ${ports.join(", ")} on ${members.join(", ")}${addresses}: ${SCOPES[scope]}${at}
+      ${awaits_consent && html`; <code>raptor deploy</code> asks whether to open it`}
+    </div>`;
+}
+
 function Job({ job: { state, at, schedule } }) {
   return html`
     <${State} state=${state ?? (schedule ? "scheduled" : "not_run")} />
@@ -37,7 +51,10 @@ function serviceRow(app, report) {
           : html`<span class="ready">${ready} of ${replicas} ${shapes.length <= SHAPES_MAX && shapes}</span>`}
         ${notes.map((text) => html`<div class="muted small">${text}</div>`)}
       </td>
-      <td class="wrap">${published.map((endpoint) => html`<${Published} endpoint=${endpoint} />`)}</td>
+      <td class="wrap">
+        ${published.map((endpoint) => html`<${Published} endpoint=${endpoint} />`)}
+        ${report.open?.map(OpenPorts)}
+      </td>
       ${canAct.value && html`
         <td>
           <div class="buttons end">

@@ -30,7 +30,7 @@ fn container_gets_name_labels_network_and_command() {
         published: Some(80),
         target: 8000,
         protocol: PortProtocol::Tcp,
-        http: None,
+        ..PublishedPort::default()
     };
     spec.service.ports = vec![port];
     spec.service.aliases = ["www".to_owned()].into();

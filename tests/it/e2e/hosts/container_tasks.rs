@@ -79,7 +79,7 @@ impl App {
             published: Some(80),
             target: 8000,
             protocol: PortProtocol::Tcp,
-            http: None,
+            ..PublishedPort::default()
         };
         spec.service.ports = vec![port];
         spec

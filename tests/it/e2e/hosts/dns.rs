@@ -34,6 +34,12 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
     let site = Site::new();
     let device = ["--device", "/dev/net/tun"];
     let host = Container::start_systemd_with("box", &site.network, &site.key, &device);
+    // systemd-resolved has public servers built in.
+    host.nft(
+        "add table inet offline
+         add chain inet offline out { type filter hook output priority 0; }
+         add rule inet offline out oif != lo meta l4proto { tcp, udp } th dport { 53, 853 } drop",
+    );
     resolver(&host, "nameserver 127.0.0.53\n");
     host.sh("systemctl start systemd-resolved.service");
     site.slave(&[&site.destination(&host)]).success();
@@ -54,7 +60,11 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
     wait_for_name(&host, &address);
     let wired = host.sh("cat /etc/resolv.conf");
     let servers = wired.lines().filter(|line| line.starts_with("nameserver"));
-    assert_eq!(servers.collect::<Vec<_>>(), ["nameserver 127.0.0.153"], "{wired}");
+    assert_eq!(
+        servers.collect::<Vec<_>>(),
+        ["nameserver 127.0.0.153", "nameserver 192.0.2.1"],
+        "{wired}"
+    );
 
     // A firewall reloads its rules. The tables of names and of the mesh are there, but have no effect.
     let tables = host.nft("list tables");

@@ -15,6 +15,7 @@ pub(crate) mod disaster_recovery;
 pub(crate) mod dns;
 mod docker;
 pub(crate) mod driver_plugin;
+mod exposure;
 mod harness;
 pub(crate) mod host_keys;
 mod hypervisors;

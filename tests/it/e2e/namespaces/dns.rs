@@ -15,6 +15,18 @@ use crate::support::wait::wait_until;
 
 const ORIGINAL: &str = "# the network's own\nnameserver 192.0.2.1\noptions timeout:1\n";
 
+/// Answers every question with 192.0.2.9.
+const NAME_SERVER: &str = r#"use IO::Socket::INET;
+$| = 1;
+my $socket = IO::Socket::INET->new(Proto => 'udp', LocalAddr => '192.0.2.7:53') or die $!;
+print "ready\n";
+while (my $client = $socket->recv(my $query, 512)) {
+    my ($id, $question) = unpack 'n x10 a*', $query;
+    my $record = pack 'n3 N n C4', 0xc00c, 1, 1, 5, 4, 192, 0, 2, 9;
+    $socket->send(pack('n6', $id, 0x8180, 1, 1, 0, 0) . $question . $record, 0, $client);
+}
+"#;
+
 /// A simulated machine with its own network, mounts and processes. Its `/etc/resolv.conf` is a file in the
 /// sandbox.
 struct Place {
@@ -90,10 +102,7 @@ fn resolv_conf_lists_the_agent_and_is_restored_when_it_stops() {
     assert_eq!(place.resolv_conf(), ORIGINAL, "no agent of a shared computer changes it");
     let wiring = "{\"enabled\": \"on\"}";
     place.restart_with(wiring);
-    let is_wired = |text: &str| {
-        let servers = text.lines().filter(|line| line.starts_with("nameserver"));
-        servers.collect::<Vec<_>>() == ["nameserver 127.0.0.153"]
-    };
+    let is_wired = |text: &str| text.contains("\nnameserver 127.0.0.153\n");
     place.wait_for("a resolv.conf with the agent first", is_wired);
     let address = text(&place.sandbox.members()[0]["address"]);
     // The machine's own name server can still start.
@@ -119,10 +128,19 @@ fn resolv_conf_lists_the_agent_and_is_restored_when_it_stops() {
     fs::write(place.sandbox.path().join("resolv.conf"), renewed).unwrap();
     place
         .wait_for("the agent after the lease", |text| is_wired(text) && text.contains("192.0.2.7"));
+    let remembered = place.resolv_conf();
     let stop = place.sandbox.raptor(["--home", place.home().to_str().unwrap(), "agent", "stop"]);
     stop.success();
     assert_eq!(place.resolv_conf(), renewed);
     assert!(!place.home().join("agent/resolv.conf.original").exists());
+
+    // A container goes on with the servers that the file had at its start.
+    fs::write(place.sandbox.path().join("resolv.conf"), remembered).unwrap();
+    place.enter("ip").args(["address", "add", "192.0.2.7/32", "dev", "lo"]).success();
+    let mut server = place.enter("perl").args(["-e", NAME_SERVER]).start();
+    assert_eq!(server.lines(1), ["ready"]);
+    let found = place.enter("getent").args(["ahostsv4", "nas.home.test."]).success();
+    assert!(found.stdout.starts_with("192.0.2.9 "), "{found:?}");
 }
 
 #[test]

@@ -1,0 +1,125 @@
+//! Who reaches a published port. The internet is a documentation network on the hosts' own bridge.
+
+use serde_json::{Value, json};
+
+use crate::e2e::hosts::{Site, WORK_LIMIT, wait_for_agreement};
+use crate::e2e::text;
+use crate::support::container::Container;
+use crate::support::wait::wait_until;
+
+const PUBLIC: &str = "203.0.113.5";
+const STRANGER: &str = "203.0.113.9";
+
+const SERVER: &str = r#"use IO::Socket::INET;
+$SIG{PIPE} = 'IGNORE';
+my %place = (LocalAddr => '127.0.0.1', LocalPort => $ARGV[0]);
+my $datagrams = IO::Socket::INET->new(Proto => 'udp', %place) or die $!;
+my $server = IO::Socket::INET->new(Listen => 16, ReuseAddr => 1, %place) or die $!;
+if (!fork) {
+    while (defined(my $client = $datagrams->recv(my $text, 99))) { $datagrams->send('hello', 0, $client) }
+}
+while (my $client = $server->accept) {
+    while (my $line = <$client>) { last if $line =~ /^\r?\n$/ }
+    print $client "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello";
+}
+"#;
+
+/// Prints the ports at which the service answers. Arguments: the own address, and the one to dial.
+const CLIENT: &str = r#"use IO::Socket::IP;
+use IO::Select;
+$SIG{PIPE} = 'IGNORE';
+for (qw(80/tcp 8080/tcp 8080/udp 8081/tcp 8082/tcp 8083/tcp 8084/tcp)) {
+    my ($port, $protocol) = split '/';
+    my $socket = IO::Socket::IP->new(LocalHost => $ARGV[0], PeerHost => $ARGV[1], PeerPort => $port,
+        Proto => $protocol) or next;
+    $socket->send("GET / HTTP/1.1\r\nHost: admin.home.arpa\r\nConnection: close\r\n\r\n");
+    my $answer = '';
+    while (IO::Select->new($socket)->can_read($protocol eq 'udp' ? 1 : 15)) {
+        last if !sysread($socket, $answer, 999, length $answer) || $answer =~ /hello/;
+    }
+    print "$_ " if $answer =~ /hello/;
+}
+"#;
+
+const FILE: &str = "services:
+  web:
+    provider: {type: process, options: {command: 'perl server.pl $$PORT', files: [server.pl]}}
+    x-machines: [nas]
+    x-ports: ['admin.home.arpa:8000/http']
+    ports:
+      - 8080:8000
+      - 8080:8000/udp
+      - {target: 8000, published: 8081, x-scope: mesh}
+      - {target: 8000, published: 8082, mode: host}
+      - {target: 8000, published: 8083, x-machines: [vps], x-scope: private}
+      - NAS:8084:8000
+";
+
+#[track_caller]
+fn wait_for_ports(client: &Container, from: &str, to: &str, expected: &str) {
+    wait_until(WORK_LIMIT / 6, &format!("{expected:?} from {from} at {to}"), || {
+        let found = client.input(&["perl", "-", from, to], CLIENT.as_bytes());
+        if found.trim() == expected { Ok(()) } else { Err(found) }
+    });
+}
+
+fn ask(host: &Container, command: &str) -> Value {
+    serde_json::from_str(&host.sh(&format!("raptor -o json {command}"))).unwrap()
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
+    let site = Site::new();
+    let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+    let hosts = ["nas", "vps", "other"].map(|name| {
+        let host = Container::start_with(name, &site.network, &site.key, &rights);
+        host.sh("ip route add 203.0.113.0/24 dev eth0");
+        host
+    });
+    let [nas, vps, other] = &hosts;
+    let [at_nas, at_vps, neighbour] = &hosts.each_ref().map(|host| host.address(&site.network));
+    other.sh(&format!("ip address add {STRANGER}/32 dev eth0"));
+    site.slave(&[&site.destination(nas), &site.destination(vps)]).success();
+    wait_for_agreement(&[nas, vps], 2);
+    nas.input(&["sh", "-c", "mkdir /shop && cat >/shop/server.pl"], SERVER.as_bytes());
+    nas.input(&["sh", "-c", "cat >/shop/compose.yaml"], FILE.replace("NAS", at_nas).as_bytes());
+    nas.sh("raptor deploy /shop/compose.yaml");
+
+    wait_for_ports(other, neighbour, at_vps, "80/tcp 8080/tcp 8080/udp 8083/tcp");
+    // As if a router forwarded the ports. The private host name is not for strangers.
+    wait_for_ports(other, STRANGER, at_nas, "8080/tcp 8080/udp 8082/tcp 8084/tcp");
+    let members = ask(nas, "members");
+    let [own, far] = [0, 1].map(|index| text(&members[index]["address"]));
+    wait_for_ports(nas, &own, &far, "80/tcp 8080/tcp 8080/udp 8081/tcp 8083/tcp");
+
+    vps.sh(&format!("ip address add {PUBLIC}/32 dev eth0"));
+    wait_until(WORK_LIMIT, "the closed ports in `services`", || {
+        let web = ask(nas, "services")[0].clone();
+        let mut open = web["open"].as_array().unwrap().iter();
+        let closed = open.find(|it| it["awaits_consent"] == true).ok_or(web.to_string())?;
+        assert_eq!(closed["members"], json!(["vps"]));
+        assert_eq!(closed["public_addresses"], json!([PUBLIC]));
+        assert_eq!(web["note"], "", "nobody misses the address that only nas has");
+        Ok::<_, String>(())
+    });
+    wait_for_ports(other, STRANGER, PUBLIC, "");
+    // As behind the NAT of a cloud.
+    wait_for_ports(other, STRANGER, at_vps, "");
+    wait_until(WORK_LIMIT, "the question in the plan", || {
+        let plan = ask(nas, "deploy --dry-run /shop/compose.yaml");
+        let expected = json!([format!("web 8080/tcp, 8080/udp on vps ({PUBLIC})")]);
+        if plan["needs_consent"] == expected { Ok(()) } else { Err(plan.to_string()) }
+    });
+    eprintln!(
+        "{}",
+        nas.sh("raptor services; raptor status; raptor deploy --dry-run /shop/compose.yaml")
+    );
+    let refused = nas.try_input(&["raptor", "deploy", "/shop/compose.yaml"], b"");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--yes"), "{refused:?}");
+    assert!(!refused.status.success());
+
+    nas.sh("raptor deploy --yes /shop/compose.yaml");
+    wait_for_ports(other, STRANGER, PUBLIC, "80/tcp 8080/tcp 8080/udp");
+    assert_eq!(ask(nas, "deploy /shop/compose.yaml")["result"], "already_deployed");
+}
