@@ -1,7 +1,6 @@
 //! Finds an agent for the command line to talk to, or explains for each endpoint why none was found.
 
 use std::collections::BTreeSet;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
