@@ -32,7 +32,7 @@ for (qw(80/tcp 8080/tcp 8080/udp 8081/tcp 8082/tcp 8083/tcp 8084/tcp)) {
     my ($port, $protocol) = split '/';
     my $socket = IO::Socket::IP->new(LocalHost => $ARGV[0], PeerHost => $ARGV[1], PeerPort => $port,
         Proto => $protocol) or next;
-    $socket->send("GET / HTTP/1.1\r\nHost: admin.home.arpa\r\nConnection: close\r\n\r\n");
+    syswrite($socket, "GET / HTTP/1.1\r\nHost: admin.home.arpa\r\nConnection: close\r\n\r\n") or next;
     my $answer = '';
     while (IO::Select->new($socket)->can_read($protocol eq 'udp' ? 1 : 15)) {
         last if !sysread($socket, $answer, 999, length $answer) || $answer =~ /hello/;

@@ -315,6 +315,8 @@ fn one_member_orders_a_certificate_that_all_members_show() {
         assert_eq!(internet.orders(), count);
     }
     let (_, answer) = internet.visit(0, hosts[0]).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 404"), "a local member stays on loopback: {answer}");
+    let (_, answer) = internet.visit(1, hosts[0]).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("https"), "{answer}");
 
     let before = internet.wait_for_certificate(hosts[0]);
@@ -357,7 +359,7 @@ fn missing_dns_record_is_reported_before_the_server_is_asked() {
         });
     };
     wait_for_output(1, &["status"], "has no DNS record");
-    let (_, answer) = internet.visit(0, HOST).unwrap();
+    let (_, answer) = internet.visit(1, HOST).unwrap();
     assert!(
         answer.starts_with("HTTP/1.1 200"),
         "a self-signed certificate is better than none: {answer}"
