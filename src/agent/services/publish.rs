@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
-use raptor_model::exposure::{Access, MemberNetwork, Scope};
+use raptor_model::exposure::{Access, MemberNetwork, Scope, is_public};
 use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, HTTP_PORT, HTTPS_PORT, Hashing, Listener, MemberPort,
     Protocol, Replica, Route, service_port,
@@ -397,9 +397,10 @@ pub(super) fn place(port: &PublishedPort, address: SocketAddr, member: &MemberNe
     let usual = port.http.as_ref().map(usual_port);
     let number = port.published.or(usual).unwrap_or_else(|| address.port());
     let is_everywhere = port.limits.members.is_empty() && !port.limits.is_host_mode;
-    let own = member.public_addresses().chain(member.addresses.iter().copied());
-    let own =
-        own.filter(|_| address.ip().is_unspecified() && !is_everywhere).min_by_key(IpAddr::is_ipv6);
+    let prefers_public = port.limits.scope != Some(Scope::Private);
+    let own = member.addresses.iter().copied();
+    let own = own.filter(|_| address.ip().is_unspecified() && !is_everywhere);
+    let own = own.min_by_key(|ip| (ip.is_ipv6(), is_public(*ip) != prefers_public));
     let host = match (&port.http, own.unwrap_or(address.ip())) {
         (Some(http), _) if !http.host.is_empty() => http.host.clone(),
         _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),

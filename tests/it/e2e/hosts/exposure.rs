@@ -101,6 +101,7 @@ fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
         assert_eq!(closed["members"], json!(["vps"]));
         assert_eq!(closed["public_addresses"], json!([PUBLIC]));
         assert_eq!(web["note"], "", "nobody misses the address that only nas has");
+        assert!(!web["published"].to_string().contains(PUBLIC), "{web}");
         Ok::<_, String>(())
     });
     wait_for_ports(other, STRANGER, PUBLIC, "");
@@ -111,10 +112,6 @@ fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
         let expected = json!([format!("web 8080/tcp, 8080/udp on vps ({PUBLIC})")]);
         if plan["needs_consent"] == expected { Ok(()) } else { Err(plan.to_string()) }
     });
-    eprintln!(
-        "{}",
-        nas.sh("raptor services; raptor status; raptor deploy --dry-run /shop/compose.yaml")
-    );
     let refused = nas.try_input(&["raptor", "deploy", "/shop/compose.yaml"], b"");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("--yes"), "{refused:?}");
     assert!(!refused.status.success());
