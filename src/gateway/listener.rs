@@ -113,6 +113,9 @@ impl Listening {
         let accepting = accept(Arc::clone(&listener), move |stream, source| {
             let Ok(destination) = stream.local_addr() else { return };
             let client = Client::visitor(source, destination);
+            if !routes.admits(client.source.ip(), client.destination.ip()) {
+                return tcp::abort(&stream);
+            }
             let guard = connections.admit(Transport::Tcp, client.source.ip());
             let routes = Arc::clone(&routes);
             tokio::spawn(async move {
@@ -174,12 +177,12 @@ async fn serve(mut stream: TcpStream, peer: Client, routes: Arc<Routes>, guard: 
         return tcp::serve(stream, &client, &routes, guard).await;
     }
     // Its future is large, and an idle TCP connection must not pay for that.
-    Box::pin(serve_http(stream, client, routes, guard.clone())).await;
+    Box::pin(serve_http(stream, [peer, client], routes, guard.clone())).await;
 }
 
 async fn serve_http(
     stream: TcpStream,
-    client: Client,
+    [peer, client]: [Client; 2],
     routes: Arc<Routes>,
     guard: ConnectionGuard,
 ) {
@@ -188,13 +191,13 @@ async fn serve_http(
     let (is_direct, reserved) = (false, Mutex::default());
     if routes.protocol() != Protocol::Https {
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };
-        let connection = HttpConnection { routes, visitor, guard, reserved };
+        let connection = HttpConnection { routes, visitor, peer, guard, reserved };
         return http::serve(Stream::Tcp(stream), connection).await;
     }
     let Some(acceptor) = guard.connections().tls.clone() else { return };
     let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
-        http::serve_tls(stream, HttpConnection { routes, visitor, guard, reserved }).await;
+        http::serve_tls(stream, HttpConnection { routes, visitor, peer, guard, reserved }).await;
     }
 }
 

@@ -150,6 +150,12 @@ impl Routes {
         self.all().first().cloned()
     }
 
+    /// False if this is a TCP or UDP listener that is closed to the client. HTTP has a check for each route.
+    pub(crate) fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
+        let (protocol, routes) = &*lock(&self.current);
+        protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
+    }
+
     /// The route of a request: an exact host before `*.`, that before any host; then the longest path.
     /// `host` is in lower case, without a port, and `path` has no dot segments.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<Arc<ActiveRoute>> {
@@ -334,6 +340,7 @@ impl Drop for QueueSlot<'_> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::exposure::Access;
     use raptor_model::gateway::BackendAddress;
 
     use super::*;
@@ -343,7 +350,13 @@ mod tests {
         let route = |(host, path): &(&str, &str)| {
             let host = Some((*host).to_owned()).filter(|host| !host.is_empty());
             let service = format!("{}{path}", host.as_deref().unwrap_or_default());
-            let key = RouteKey { host, path: (*path).to_owned(), cluster: "x".into(), service };
+            let key = RouteKey {
+                host,
+                path: (*path).to_owned(),
+                cluster: "x".into(),
+                service,
+                access: Access::default(),
+            };
             Arc::new(ActiveRoute::new(key, Arc::default()))
         };
         let routes = Routes::new(Protocol::Http, Clients::Anybody);

@@ -152,7 +152,7 @@ pub(crate) async fn join(
     (client.is_complete, backend.is_complete) = (is_complete, is_complete);
 }
 
-fn abort(stream: &impl AsFd) {
+pub(crate) fn abort(stream: &impl AsFd) {
     // If the option is refused, the connection is gone.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
+use crate::exposure::Access;
 use crate::hash_key::HashKey;
 use crate::identity::NodeId;
 use crate::route_options::{AddressRange, RouteOptions};
@@ -121,6 +122,8 @@ pub struct Route {
     pub hashing: Option<Hashing>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: RouteOptions,
+    #[serde(default, skip_serializing_if = "Access::is_unlimited")]
+    pub access: Access,
 }
 
 /// `balance: hash`.

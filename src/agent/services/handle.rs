@@ -12,7 +12,8 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
-use raptor_machines::config::schema::GatewayConfig;
+use raptor_machines::config::GatewayConfig;
+use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayMachine, GatewayStatus};
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
@@ -61,6 +62,8 @@ pub struct AppsHandle {
     pub published_ports: Arc<watch::Sender<BTreeSet<(u8, u16)>>>,
     /// `gateway` of the document.
     pub gateway_config: Arc<watch::Sender<GatewayConfig>>,
+    /// Of this member. The event loop sets it before `records`.
+    pub network: Arc<watch::Sender<MemberNetwork>>,
     pub reports: Arc<watch::Sender<AppReports>>,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,

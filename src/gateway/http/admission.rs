@@ -49,7 +49,8 @@ pub(super) fn route(
             };
             let other = all.iter().find(covers).filter(|other| !Arc::ptr_eq(other, &route));
             let restricts = |it: &Arc<ActiveRoute>| {
-                it.settings().options.iter().any(RouteOptions::is_restricted)
+                !it.key.access.is_unlimited()
+                    || it.settings().options.iter().any(RouteOptions::is_restricted)
             };
             if other.is_some_and(restricts) || reading.split('/').any(|it| it == ".." || it == ".")
             {

@@ -127,6 +127,8 @@ fn find(connection: &HttpConnection, parts: &mut Parts) -> Result<Found, Refused
     headers::check(parts)?;
     let host = headers::host(parts)?;
     let route = admission::route(&connection.routes, &headers::host_name(&host), parts)?;
+    let Client { source, destination, .. } = connection.peer;
+    let route = route.filter(|it| it.key.access.admits(source.ip(), destination.ip()));
     // The listener for other members goes with the last task, and their connections stay.
     let is_internal = connection.routes.clients() == Clients::Gateways;
     Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host))

@@ -28,6 +28,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
+use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
 use crate::http::forward::AnswerBody;
 use crate::route::{Clients, Routes};
@@ -64,6 +65,8 @@ const START_LENGTH: usize = 16;
 pub(crate) struct HttpConnection {
     pub(crate) routes: Arc<Routes>,
     pub(crate) visitor: Visitor,
+    /// The other end of the connection: the visitor, or a proxy that has named the visitor.
+    pub(crate) peer: Client,
     pub(crate) guard: ConnectionGuard,
     /// The task because of which another member's gateway was told that one is ready. It takes the first
     /// request even if it drains by then: the other gateway may have no copy to send elsewhere.

@@ -166,7 +166,11 @@ impl PeerServer {
         let address = client.source.ip();
         let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted: true, is_direct: true };
         let (guard, reserved) = (guard.clone(), Mutex::new(Some(lease)));
-        Box::pin(http::serve(stream, HttpConnection { routes, visitor, guard, reserved })).await;
+        Box::pin(http::serve(
+            stream,
+            HttpConnection { routes, visitor, peer: client, guard, reserved },
+        ))
+        .await;
         Ok(())
     }
 }

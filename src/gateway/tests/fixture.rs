@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use raptor_model::exposure::Access;
 use raptor_model::gateway::{
     Backend, BackendState, GatewayPart, Listener, ListenerReport, Protocol, Route,
 };
@@ -89,6 +90,7 @@ pub(super) fn part(protocol: Protocol, port: Option<u16>, backends: &[Backend]) 
         backends: backends.to_vec(),
         hashing: None,
         options: RouteOptions::default(),
+        access: Access::default(),
     };
     let listener = Listener {
         name: "shop/web:80".to_owned(),
