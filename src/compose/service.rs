@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
-    PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
+    PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
 };
 use raptor_model::{HashKey, Schedule, ServiceSpec};
 

@@ -11,7 +11,7 @@ use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::initialise;
 use raptor_mesh::tun::packet::unreachable;
-use raptor_mesh::tun::{address_protection, dns_redirect};
+use raptor_mesh::tun::{address_protection, dns_redirect, gateway_rules};
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
     MeshSocket, PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
@@ -384,6 +384,8 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     let open = sockets.iter().map(|sockets| connections(sockets, &addresses)).sum();
     if open == 0 {
         address_protection::release(own, &known).map_err(AgentFailure::System)?;
+        // A gateway that was killed has left them.
+        gateway_rules::release();
     }
     Ok(open)
 }

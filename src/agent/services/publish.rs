@@ -350,7 +350,7 @@ impl Publisher<'_> {
 /// The scope is checked for each client, so that a change of it needs no other socket. Only a port for
 /// loopback is not even bound elsewhere, unless it is one of the two that all routes share.
 fn listen_address(port: &PublishedPort, scope: Scope) -> IpAddr {
-    let is_shared = port.http.is_some()
+    let is_shared = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port)
         && port.published.is_none_or(|it| [HTTP_PORT, HTTPS_PORT].contains(&it));
     match port.host_ip {
         Some(address) if !address.is_unspecified() || scope != Scope::Loopback => address,
@@ -585,6 +585,7 @@ mod tests {
             now: Moment::START,
             record,
             me: key(1).node_id(),
+            network: &MemberNetwork::default(),
             socket,
         })
     }
@@ -605,10 +606,8 @@ mod tests {
     #[test]
     fn link_has_the_path_and_a_port_of_ports_is_any_free_one() {
         let link = |port: PublishedPort| {
-            let Listener { name, port: wanted, .. } = listeners_of(port.clone()).remove(0);
-            let address = Some(([127, 0, 0, 1], wanted.unwrap_or(4711)).into());
-            let reports = [ListenerReport { name, address, error: None }];
-            super::published("shop", "web", &app(port).services["web"], &reports).0.concat()
+            let wanted = listeners_of(port.clone())[0].port;
+            place(&port, ([127, 0, 0, 1], wanted.unwrap_or(4711)).into(), &MemberNetwork::default())
         };
         assert_eq!(
             link(route(serde_json::json!({"host": "a", "path": "/public"}))),
