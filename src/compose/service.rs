@@ -54,7 +54,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
         ports::read_routes(reader, node, &mut spec.ports);
     }
     if let Some(node) = map.get("expose") {
-        spec.expose = expose(node, &mut reader.notes);
+        spec.expose = expose(node, spec.runtime == Runtime::Process, &mut reader.notes);
     }
     close_internal_ports(reader, map, &mut spec);
     mounts::read(reader, map, &mut spec);
@@ -336,7 +336,7 @@ fn network_mode(node: &Node, notes: &mut Notes) -> NetworkMode {
     }
 }
 
-fn expose(node: &Node, notes: &mut Notes) -> BTreeSet<u16> {
+fn expose(node: &Node, is_process: bool, notes: &mut Notes) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     let mut left = ports::PORTS_MAX;
     for item in node.items() {
@@ -344,6 +344,11 @@ fn expose(node: &Node, notes: &mut Notes) -> BTreeSet<u16> {
         let range = text.split('/').next().unwrap_or_default();
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         match (first.parse::<u16>(), last.parse::<u16>()) {
+            (Ok(_), Ok(_)) if text.ends_with("/udp") && is_process => {
+                let reason =
+                    format!("`expose` does not let other services reach {text} of a process");
+                notes.warn(item.place, reason, "Publish it in `ports`, such as at 127.0.0.1");
+            }
             // Containers reach every port of each other. Only those of TCP say when a task is ready.
             (Ok(_), Ok(_)) if text.ends_with("/udp") => {}
             (Ok(first), Ok(last)) => {

@@ -11,14 +11,13 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use raptor_mesh::tun::gateway_rules::{divert_new_flows, diverted_packet};
 use raptor_model::gateway::{ContainerNetwork, EVERY_PORT};

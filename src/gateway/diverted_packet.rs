@@ -56,8 +56,8 @@ impl DivertedPacket {
     }
 }
 
-/// The kernel fills in the length and the checksum of the IP header. That of the segment is made anew: between
-/// containers nobody has computed it. UDP needs none.
+/// The kernel fills in the length and the checksum of the IP header. That of the segment is made anew:
+/// between containers nobody has computed it. UDP needs none.
 fn packet(
     source: SocketAddrV4,
     destination: SocketAddrV4,

@@ -53,8 +53,8 @@ fn changed(path: &Path, hosts: &Hosts) -> Result<Option<String>, FileError> {
     Ok(with_hosts(&String::from_utf8_lossy(&text), hosts))
 }
 
-/// None if it has them all. Of the lines with one name, the first is replaced: those of `--add-host` come before
-/// the container's own.
+/// None if it has them all. Of the lines with one name, the first is replaced: those of `--add-host` come
+/// before the container's own.
 fn with_hosts(text: &str, hosts: &Hosts) -> Option<String> {
     let mut missing = hosts.clone();
     let mut lines: Vec<String> = Vec::new();

@@ -223,8 +223,8 @@ impl ServiceNames {
         listeners
     }
 
-    /// The other services that a task of `service` finds at the gateway: those of its app, and of the `others`
-    /// in networks that they share. If two have one name, that of its own app counts.
+    /// The other services that a task of `service` finds at the gateway: those of its app, and of the
+    /// `others` in networks that they share. If two have one name, that of its own app counts.
     pub(super) fn hosts(
         &self,
         app: &AppSpec,

@@ -19,6 +19,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("services.web.develop", "only for `docker compose watch`"),
     ("services.web.ports.0.name", "a note for people"),
     ("services.web.ports.0.app_protocol", "but for `http`, a note for people"),
+    ("services.web.expose.0=7/udp", "containers reach every port of each other"),
     ("services.web.volumes.0.consistency", "engines on Linux ignore it"),
     ("networks.a.attachable", "any container can join a bridge"),
     ("secrets.a.labels", "only Swarm has a place for them"),

@@ -85,9 +85,9 @@ pub fn release() {
     let _ = Netlink::open_filter().and_then(|mut filter| filter.exchange(&batch(vec![delete()])));
 }
 
-/// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a closed port, and
-/// gives a copy to the returned socket (`nfnetlink_log`; see [`diverted_packet`]). What comes through loopback
-/// passes. A later call takes over.
+/// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a closed port,
+/// and gives a copy to the returned socket (`nfnetlink_log`; see [`diverted_packet`]). What comes through
+/// loopback passes. A later call takes over.
 pub fn divert_new_flows() -> io::Result<UdpSocket> {
     const TCP: u8 = 6;
     const UDP: u8 = 17;

@@ -28,7 +28,8 @@ while (my $client = $server->accept) {
 }
 "#;
 
-/// Answers `POST` never, `GET /` by half, `GET /large` for ever, and `/slow` after 0.3 s. Everything else it sends back, also datagrams.
+/// Answers `POST` never, `GET /` by half, `GET /large` for ever, and `/slow` after 0.3 s. Everything else
+/// it sends back, also datagrams.
 const SERVER: &str = r#"use IO::Socket::INET;
 $SIG{CHLD} = 'IGNORE';
 $| = 1;
