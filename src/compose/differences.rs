@@ -73,11 +73,6 @@ const NETWORK: &[Difference] = &[
     (&["enable_ipv4"], &["true"], "is ignored: the network has IPv4 addresses"),
     (&["enable_ipv6"], &["false"], "is ignored: the network has only IPv4 addresses"),
     (&["ipam"], &[], "is ignored: raptor chooses the addresses. Use the services' names"),
-    (
-        &["external"],
-        &["false"],
-        "joins only what runs on the same member. Keep the apps together with `x-machines`",
-    ),
 ];
 
 const FILES: &[Difference] = &[

@@ -391,7 +391,8 @@ fn route(text: &str) -> Result<PublishedPort, &'static str> {
         return Err("https needs a host name, for which the certificate is");
     }
     let http = https.map(|https| HttpRoute {
-        host: host.to_ascii_lowercase(),
+        // With a dot at its end, a private name would not be known as one.
+        host: host.trim_end_matches('.').to_ascii_lowercase(),
         path: path.to_owned(),
         https,
         ..HttpRoute::default()
@@ -440,6 +441,7 @@ mod tests {
         for (text, host, path, published, target, https) in [
             ("app.example.com:8000/https", "app.example.com", "", None, 8000, Some(true)),
             ("App.example.com:8000", "app.example.com", "", None, 8000, Some(true)),
+            ("nas.lan.:80/http", "nas.lan", "", None, 80, Some(false)),
             ("8000/http", "", "", None, 8000, Some(false)),
             ("a.org/api:8080:80/http", "a.org", "/api", Some(8080), 80, Some(false)),
             ("8080:80/tcp", "", "", Some(8080), 80, None),

@@ -31,6 +31,8 @@ pub(crate) enum Locality {
     Machine,
     /// A container in a network of the service, or a program on the loopback of another member.
     Cluster,
+    /// The gateway, with the HTTP requests of any clients.
+    Proxy,
     Outside,
 }
 
@@ -43,11 +45,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// The gateway itself, whose connections carry the HTTP requests of many clients.
+    /// The gateway itself.
     pub(crate) const GATEWAY: Self = {
         let nowhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
         Self { locality: Locality::Machine, source: nowhere, destination: nowhere }
     };
+
+    pub(crate) const PROXY: Self = Self { locality: Locality::Proxy, ..Self::GATEWAY };
 
     /// A client of a published port.
     pub(crate) fn visitor(source: SocketAddr, destination: SocketAddr) -> Self {
@@ -93,7 +97,9 @@ struct Machine {
 impl Machine {
     fn source(&self, client: &Client, task: IpAddr) -> Option<Source> {
         match (client.locality, task.is_loopback()) {
-            (Locality::Machine, _) | (Locality::Cluster, false) => Some(Source::Any),
+            (Locality::Machine, _) | (Locality::Cluster | Locality::Proxy, false) => {
+                Some(Source::Any)
+            }
             (_, true) if self.may_change_network => {
                 Some(Source::Dummy(DUMMY_ADDRESSES[usize::from(task.is_ipv6())]))
             }
@@ -106,6 +112,8 @@ impl Machine {
                 let source = if is_shown { client.source } else { pseudo_ipv4(client.source) };
                 Some(Source::Transparent(source))
             }
+            // Its headers name the client.
+            (Locality::Proxy, _) => Some(Source::Any),
             _ => self.outer_source(task),
         }
     }
@@ -122,7 +130,7 @@ impl Machine {
         let is_reserved = !interfaces::is_dialable(&SocketAddr::new(ip, 1))
             || self.mesh.iter().chain(&self.own).any(|range| range.contains(&ip));
         match client.locality {
-            Locality::Machine | Locality::Cluster => {
+            Locality::Machine | Locality::Cluster | Locality::Proxy => {
                 Client { locality: Locality::Cluster, source: pseudo_ipv4(client.source), ..client }
             }
             Locality::Outside if is_reserved => {
@@ -304,6 +312,13 @@ mod tests {
                 "{client}"
             );
         }
+    }
+
+    #[test]
+    fn process_does_not_take_http_requests_for_local_ones() {
+        assert_eq!(seen(&machine(true), &Client::PROXY, "127.0.0.1"), "192.0.0.8");
+        assert_eq!(seen(&machine(true), &Client::PROXY, "172.18.0.2"), "local");
+        assert_eq!(seen(&machine(false), &Client::PROXY, "127.0.0.1"), "local");
     }
 
     #[test]

@@ -97,9 +97,9 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
         () = limit_logs(folder) => true,
     };
     if !has_successor {
-        gateway.release();
         // It may be gone already.
         let _ = std::fs::remove_file(&socket);
+        gateway.release().await;
     }
     Ok(())
 }

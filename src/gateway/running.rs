@@ -128,7 +128,11 @@ impl Gateway {
     }
 
     /// Takes back what it has changed in the machine's network.
-    pub(crate) fn release(&self) {
+    pub(crate) async fn release(&self) {
+        let networks = std::mem::take(&mut self.state.lock().await.networks);
+        for network in networks.into_keys() {
+            container_network::remove(network).await;
+        }
         self.connections.task_sockets.release();
     }
 

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_mesh::tun::allow_fragments;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, Interest, split};
 use tokio::net::{TcpStream, UdpSocket};
@@ -261,6 +263,7 @@ pub(crate) struct UdpListener {
 impl UdpListener {
     pub(crate) fn new(socket: UdpSocket, is_for_containers: bool) -> io::Result<Self> {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
+        allow_fragments(socket.as_fd());
         Ok(Self { address: socket.local_addr()?, socket, state, is_for_containers })
     }
 
@@ -330,7 +333,10 @@ pub(crate) async fn serve(
             tokio::task::yield_now().await;
             continue;
         };
-        if flows.routes.admits(meta.addr.ip(), meta.dst_ip.unwrap_or(meta.addr.ip())) {
+        let (source, dialed) = (meta.addr.ip(), meta.dst_ip.unwrap_or(meta.addr.ip()));
+        // An IPv6 packet from `::ffff:127.0.0.1` has passed none of the kernel's checks for IPv4.
+        let is_forged = source.to_canonical().is_ipv4() != dialed.to_canonical().is_ipv4();
+        if !is_forged && flows.routes.admits(source, dialed) {
             flows.pass_on((meta.addr, meta.dst_ip), &buffer[..meta.len], meta.stride).await;
         }
     }
@@ -498,8 +504,8 @@ async fn exchange(
     let sending = async {
         while let Some(message) = queued.recv().await {
             match socket.as_ref().filter(|_| message.len() <= DATAGRAM_MAX) {
-                // It is lost, as any datagram may be.
-                Some(socket) => drop(socket.send(&message).await),
+                // Otherwise it is lost, as any datagram may be.
+                Some(socket) => end_if_refused(socket.send(&message).await)?,
                 None => write_frame(&mut writer, &message).await.map_err(io::Error::other)?,
             }
             if queued.is_empty() || socket.is_some() {
@@ -519,12 +525,12 @@ async fn exchange(
         let Some(socket) = &socket else { return std::future::pending().await };
         let (mut buffer, peer) = (vec![0; BUFFER_SIZE], socket.peer_addr()?);
         loop {
-            // An error is about an earlier datagram. Strangers could send until the socket was connected.
+            // Strangers could send until the socket was connected.
             match socket.recv_from(&mut buffer).await {
                 Ok((length, from)) if from == peer && length > 0 => {
                     let _ = arrive.send(Bytes::copy_from_slice(&buffer[..length])).await;
                 }
-                _ => {}
+                other => end_if_refused(other)?,
             }
         }
     };
@@ -533,6 +539,11 @@ async fn exchange(
         ended = reading => ended,
         ended = receiving => ended,
     }
+}
+
+/// The other machine has rebooted. The idle connection beside the datagrams would take a minute to notice.
+fn end_if_refused<T>(outcome: io::Result<T>) -> io::Result<()> {
+    outcome.err().filter(|error| error.kind() == ErrorKind::ConnectionRefused).map_or(Ok(()), Err)
 }
 
 /// A socket that is connected to that of the other gateway, which does the same.

@@ -200,6 +200,10 @@ impl ServiceNames {
                 let Some(address) = number.and_then(|number| network.address(number)) else {
                     continue;
                 };
+                // Its callers would wait for a task.
+                if publisher.record.stopped.get(name) == Some(&true) {
+                    continue;
+                }
                 listeners.extend(ports.iter().map(|&(port, protocol)| {
                     Listener {
                         name: ListenerKey::Named {

@@ -200,7 +200,7 @@ pub struct LogsArguments {
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
 
-    /// Only the last lines of each task
+    /// Only the last lines of each task; with --access, of each member
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<usize>,
 

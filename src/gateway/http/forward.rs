@@ -634,7 +634,7 @@ impl Lease {
                 return Ok((Sender::Http1(sender), false));
             }
         }
-        let stream = self.connect(&Client::GATEWAY).await?;
+        let stream = self.connect(&Client::PROXY).await?;
         let mut builder = http1::Builder::new();
         builder
             .max_buf_size(BUFFER_MAX)
@@ -655,7 +655,7 @@ impl Lease {
         if let Some(sender) = shared.filter(|_| may_reuse) {
             return Ok((Sender::Http2(sender), false));
         }
-        let stream = self.connect(&Client::GATEWAY).await?;
+        let stream = self.connect(&Client::PROXY).await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .initial_stream_window_size(STREAM_WINDOW)

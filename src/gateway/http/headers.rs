@@ -24,7 +24,7 @@ const HOP_BY_HOP: [HeaderName; 7] = [
 ];
 
 /// How the names of headers begin from which tasks learn who has asked, and for what.
-const FORWARDING: [&str; 10] = [
+const FORWARDING: [&str; 12] = [
     "forwarded",
     "x-forwarded",
     "x-original-url",
@@ -35,6 +35,8 @@ const FORWARDING: [&str; 10] = [
     "x-cluster-client-ip",
     "true-client-ip",
     "cf-connecting-ip",
+    "fastly-client-ip",
+    "x-original-forwarded",
 ];
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");

@@ -148,7 +148,7 @@ impl PeerServer {
         }
         let client = match protocol {
             Protocol::Tcp => self.connections.task_sockets.claimed(client),
-            _ => Client::GATEWAY,
+            _ => Client::PROXY,
         };
         let connected = tcp::connect_any(&route, &client, Instant::now()).await;
         let answer = match connected {

@@ -1,8 +1,8 @@
-//! The only unsafe code of the mesh: system calls for TUN devices that no safe wrapper provides (the kernel's
-//! `include/uapi/linux/if_tun.h`).
+//! The only unsafe code of the mesh: system calls for TUN devices and sockets that no safe wrapper provides
+//! (the kernel's `include/uapi/linux/if_tun.h`, `in.h` and `in6.h`).
 #![allow(unsafe_code)]
 
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use rustix::io::Errno;
 use rustix::ioctl::{self, Opcode};
@@ -59,4 +59,16 @@ fn leave(tun: BorrowedFd<'_>, flags: usize) -> Result<(), Errno> {
     // SAFETY: `TUNSETOFFLOAD` takes an integer instead of a pointer and does not access this program's
     // memory.
     unsafe { ioctl::ioctl(tun, ioctl::IntegerSetter::<SET_OFFLOAD>::new_usize(flags)) }
+}
+
+/// Lets the kernel cut a UDP socket's datagrams into fragments again, which `quinn_udp` forbids.
+pub fn allow_fragments(socket: BorrowedFd<'_>) {
+    /// `IP_MTU_DISCOVER` and `IPV6_MTU_DISCOVER` with the default `PMTUDISC_WANT`; `IPV6_DONTFRAG`.
+    const OPTIONS: [(i32, i32, i32); 3] =
+        [(libc::IPPROTO_IP, 10, 1), (libc::IPPROTO_IPV6, 23, 1), (libc::IPPROTO_IPV6, 62, 0)];
+    for (level, name, value) in OPTIONS {
+        // SAFETY: the kernel reads the four bytes of `value`, which outlives the call. A socket for IPv4
+        // refuses the options of IPv6, and needs none.
+        unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), 4) };
+    }
 }

@@ -23,3 +23,5 @@ mod netlink;
 
 #[cfg(test)]
 mod tests;
+
+pub use kernel::allow_fragments;

@@ -62,6 +62,7 @@ fn wait_for_ready(shop: &Shop, service: &str, count: u64, within: Duration) -> V
 fn replicas_are_spread_and_a_lost_one_is_replaced_without_a_failed_request() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");
+    shop.declare_http();
     shop.deploy(&[]).success();
     assert_eq!(nodes(&shop, "web").len(), 3);
     let load = Load::start(shop.port, 4);
@@ -183,6 +184,7 @@ volumes: {store: {}}
 fn deploy_goes_on_when_its_coordinator_dies() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");
+    shop.declare_http();
     shop.deploy(&[]).success();
     shop.write_web("two", 3, "");
     let before = shop.service("web")["revision"].clone();
@@ -212,6 +214,7 @@ fn deploy_goes_on_when_its_coordinator_dies() {
 fn logs_and_programs_reach_the_tasks_of_all_members() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");
+    shop.declare_http();
     shop.deploy(&[]).success();
     let log = shop.sandbox.raptor(["logs", "shop/web"]).success().stdout;
     assert_eq!(log.lines().filter(|line| line.ends_with("one listens")).count(), 3, "{log}");

@@ -109,6 +109,13 @@ impl Shop {
         self.write("compose.yaml", &text);
     }
 
+    /// Says in the file that the port of `web` is one of HTTP.
+    pub(super) fn declare_http(&self) {
+        let text = fs::read_to_string(self.sandbox.path().join("shop/compose.yaml")).unwrap();
+        let long = format!("{{published: {}, target: 8000, app_protocol: http}}", self.port);
+        self.write("compose.yaml", &text.replace(&format!("'{}:8000'", self.port), &long));
+    }
+
     pub(super) fn deploy(&self, arguments: &[&str]) -> crate::support::run::Invocation {
         let file = self.sandbox.path().join("shop/compose.yaml");
         self.sandbox.raptor(["deploy"]).arg(file).args(arguments)

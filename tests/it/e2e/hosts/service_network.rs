@@ -67,7 +67,7 @@ fn write_app(host: &Container, word: &str, replicas: u32, more: &str) {
   web:
     provider: {{type: process, options: {{command: 'perl server.pl $$PORT', files: [server.pl]}}}}
     environment: {{WORD: {word}}}
-    ports: ['8080:8000']
+    ports: [{{published: 8080, target: 8000, app_protocol: http}}]
     deploy: {{replicas: {replicas}}}
     healthcheck: {{interval: 500ms, retries: 20}}
 {more}"

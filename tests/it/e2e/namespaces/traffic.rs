@@ -2,7 +2,7 @@
 //! link and many connections do to it, and UDP.
 
 use std::io::{Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -37,7 +37,7 @@ my %place = (LocalAddr => '127.0.0.1', LocalPort => $ARGV[0]);
 my $datagrams = IO::Socket::INET->new(Proto => 'udp', %place) or die $!;
 my $server = IO::Socket::INET->new(Listen => 16, ReuseAddr => 1, %place) or die $!;
 if (!fork) {
-    while (defined(my $client = $datagrams->recv(my $text, 2000))) {
+    while (defined(my $client = $datagrams->recv(my $text, 9000))) {
         $datagrams->send("back: $text", 0, $client);
     }
 }
@@ -242,6 +242,21 @@ fn connections_over_the_mesh_outlive_the_agents_and_are_many() {
         member.run(&pair.sandbox, false);
         say(&mut open, "still here\n", "still here\n").unwrap();
         member.wait_for(&pair.sandbox, 2);
+    }
+    // An answer that is longer than the cable allows.
+    let (client, mut buffer) =
+        (pair.a().inside(|| UdpSocket::bind("0.0.0.0:0").unwrap()), [0; 9000]);
+    client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    let mesh = pair.a().inside(|| UdpSocket::bind("[::]:0").unwrap());
+    mesh.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    for (client, b) in
+        [(client, "10.77.0.2".parse().unwrap()), (mesh, IpAddr::V6(pair.row.members[1].address))]
+    {
+        let length = wait_until(CONVERGENCE_LIMIT, "a long answer", || {
+            client.send_to(&[b'x'; 4000], (b, PORT))?;
+            client.recv(&mut buffer)
+        });
+        assert_eq!(length, "back: ".len() + 4000);
     }
     hold_connections(&pair, 3_000, "192.0.0.8\n");
 }
