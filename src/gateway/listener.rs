@@ -119,7 +119,7 @@ impl Listening {
             let guard = connections.admit(Transport::Tcp, client.source.ip());
             let routes = Arc::clone(&routes);
             tokio::spawn(async move {
-                guard.until_evicted(serve(stream, client, routes, &guard)).await
+                guard.until_evicted(serve(stream, client, routes, &guard)).await;
             });
         });
         let task = tokio::spawn(accepting).abort_handle();

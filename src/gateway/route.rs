@@ -299,7 +299,7 @@ impl Upstream {
         deadline: Instant,
     ) -> Result<Lease, NoneReady> {
         if let Some(mut lease) = self.claim(kind, avoid) {
-            if deadline < Instant::now() + (WAITING_TIME - HURRY_TIME) {
+            if deadline + HURRY_TIME < Instant::now() + WAITING_TIME {
                 lease.be_patient();
             }
             return Ok(lease);

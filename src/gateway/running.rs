@@ -318,8 +318,8 @@ impl State {
         let mesh = parts.flat_map(|part| part.machine.mesh_ranges.clone()).collect();
         connections.task_sockets.configure(may_change_network, mesh);
         let senders = self.parts.values().flat_map(|part| {
-            let ports = part.proxy_protocol_ports.iter();
-            ports.flat_map(|port| part.trusted_proxies.iter().map(|range| (*port, *range)))
+            let listed = part.proxy_protocol_ports.iter();
+            listed.flat_map(|port| part.trusted_proxies.iter().map(|range| (*port, *range)))
         });
         *lock(&connections.proxy_senders) = senders.collect();
         let web = WebPorts::of(&self.tls);

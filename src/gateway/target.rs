@@ -70,7 +70,7 @@ pub(crate) struct PortClosed;
 
 impl PortClosed {
     pub(crate) fn is(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(|inner| inner.is::<Self>())
+        matches!(error.get_ref(), Some(inner) if inner.is::<Self>())
     }
 }
 

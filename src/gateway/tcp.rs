@@ -55,7 +55,7 @@ pub(crate) async fn serve(
 ) {
     match connect_client(routes, client).await {
         Some((lease, backend)) => {
-            join(Stream::Tcp(stream).into(), backend.into(), &lease, guard).await
+            join(Stream::Tcp(stream).into(), backend.into(), &lease, guard).await;
         }
         None => abort(&stream),
     }

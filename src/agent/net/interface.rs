@@ -129,7 +129,7 @@ impl Interface {
         members: impl Iterator<Item = Ipv6Addr>,
         former: impl Iterator<Item = Ipv6Addr>,
         ipv4: &Ipv4Addresses,
-        ports: BTreeSet<(u8, u16)>,
+        published: BTreeSet<(u8, u16)>,
     ) -> ProtectedIpv4 {
         let Ok(parts) = &mut self.parts else { return ProtectedIpv4::default() };
         let (range, me) = (ipv4.range, parts.plane.own());
@@ -153,9 +153,9 @@ impl Interface {
         let members = members.chain(others.map(|(address, member)| ((*address).into(), *member)));
         parts.members = members.map(|(at, member)| (at, parts.plane.payload_max(member))).collect();
         parts.pump.set_ipv4(Ipv4Members(table));
-        let bridges = if ports.is_empty() { BTreeSet::new() } else { parts.bridges.clone() };
+        let bridges = if published.is_empty() { BTreeSet::new() } else { parts.bridges.clone() };
         let foreign = foreign.into_iter().map(IpAddr::V4).collect();
-        let settings = ProtectionSettings { range, own, foreign, bridges, ports };
+        let settings = ProtectionSettings { range, own, foreign, bridges, ports: published };
         let protected = former.map(IpAddr::V6).chain(addresses.iter().copied().map(IpAddr::V4));
         let set = parts.apply(protected.collect(), settings);
         self.problem = set.err().map(|error| format!("the network interface: {error}"));

@@ -390,7 +390,7 @@ fn places(
             match &report.error {
                 Some(ListenerError::Failed { .. }) if is_elsewhere => {}
                 Some(why) => {
-                    problems.entry(why.to_string()).or_default().push(member.name.as_str())
+                    problems.entry(why.to_string()).or_default().push(member.name.as_str());
                 }
                 None => {}
             }

@@ -127,7 +127,7 @@ struct Prefetch {
 
 /// What the futures of a term find out.
 enum News {
-    Report(NodeId, MemberReport),
+    Report(NodeId, Box<MemberReport>),
     /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
     FailureLog(String, Option<Vec<String>>),
 }
@@ -448,7 +448,7 @@ impl Term {
         self.news_queue.recv_many(&mut batch, NEWS_QUEUE).await;
         for news in batch {
             match news {
-                News::Report(node, report) => self.note_report(apps.clock.now(), node, report),
+                News::Report(node, report) => self.note_report(apps.clock.now(), node, *report),
                 News::FailureLog(app, Some(lines)) => {
                     if let Some(failure) = self.failures.get_mut(&app) {
                         failure.lines = Some(lines);
@@ -572,7 +572,7 @@ async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sende
             Ok(Ok(MemberReport { version: 0, .. })) | Err(_) => {}
             Ok(Ok(report)) => {
                 version = report.version;
-                if news.send(News::Report(node, report)).await.is_err() {
+                if news.send(News::Report(node, Box::new(report))).await.is_err() {
                     return;
                 }
             }

@@ -104,7 +104,7 @@ impl ServiceNames {
                 for key in missing {
                     match docker.shared_network(cluster, &spec, &key).await {
                         Ok(network) => {
-                            found.extend(network.map(|it| (network_id(&spec, &key), it)))
+                            found.extend(network.map(|it| (network_id(&spec, &key), it)));
                         }
                         Err(error) => {
                             tracing::debug!(error = %chain(&error), "no names for services");

@@ -15,7 +15,7 @@ use std::time::Duration;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
-use hyper::http::uri::Scheme;
+use hyper::http::uri::{PathAndQuery, Scheme};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
@@ -187,7 +187,7 @@ fn own_answer(connection: &HttpConnection, parts: &Parts) -> Option<Response<Ans
 
 /// Sends the client to the same target at `origin`.
 fn redirect(origin: &str, parts: &Parts) -> Option<Response<AnswerBody>> {
-    let target = parts.uri.path_and_query().map(|target| target.as_str());
+    let target = parts.uri.path_and_query().map(PathAndQuery::as_str);
     let target = target.filter(|target| target.starts_with('/')).unwrap_or("/");
     let place = HeaderValue::try_from(format!("{origin}{target}")).ok()?;
     let mut answer = Response::new(text(String::new()));

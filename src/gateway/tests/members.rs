@@ -237,12 +237,12 @@ async fn slow_member_is_awaited_and_gets_each_request_once() {
     let (slow, own) = (slow.await, task("own").await);
     let far = Member::start(Protocol::Http, &[slow.ready()]).await;
     let (alone, with_other) = (Fixture::start().await, Fixture::start().await);
-    let ask = async |near: &Fixture, request: &'static str| {
-        let address = near.publish(Protocol::Http, &[far.backend()]).await;
+    let ask = |address, request: &'static str| {
         tokio::spawn(async move { Browser::new(address).ask(request).await.unwrap() })
     };
-    let get = ask(&alone, GET).await;
-    let delete = ask(&with_other, "DELETE / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let get = ask(alone.publish(Protocol::Http, &[far.backend()]).await, GET);
+    let address = with_other.publish(Protocol::Http, &[far.backend()]).await;
+    let delete = ask(address, "DELETE / HTTP/1.1\r\nhost: a\r\n\r\n");
     until(async || seen.load(Ordering::Relaxed) == 2).await;
     with_other.publish(Protocol::Http, &[far.backend(), own.ready()]).await;
     far.is_dead.send_replace(true);

@@ -20,7 +20,7 @@ use raptor_model::route_options::BasicAuth;
 use raptor_model::service::HttpRoute;
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, SecretRecord,
-    Timestamp,
+    ServiceSpec, Timestamp,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -413,7 +413,7 @@ async fn file_secrets(
 /// Refuses passwords and certificates from the person's files that no gateway could use.
 fn check_route_secrets(reading: &Reading) -> Result<(), CliError> {
     let value = |name: &str| reading.secrets.iter().find(|it| it.name == name).map(|it| &it.value);
-    for route in reading.app.services.values().flat_map(|service| service.http_routes()) {
+    for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
         if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
             && let Some(Err(why)) = value(secret).map(|text| BasicAuth::logins(text))
         {

@@ -70,7 +70,7 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
     let tables = host.nft("list tables");
     let tables = tables.lines().filter(|table| table.contains(" raptor"));
     let flushes: Vec<String> = tables.map(|table| format!("flush {table}")).collect();
-    assert_eq!(flushes.len(), 2, "{flushes:?}");
+    assert_eq!(flushes.len(), 3, "{flushes:?}");
     host.nft(&flushes.join("\n"));
     wait_for_name(&host, &address);
     wait_until(CONVERGENCE_LIMIT, "the rules that protect the mesh's address", || {
