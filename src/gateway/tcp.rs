@@ -28,6 +28,9 @@ const KEEPALIVE_RETRIES: u32 = 4;
 /// How many backends are asked for a port that is closed. One of them may be starting.
 const CLOSED_TRIES_MAX: usize = 3;
 
+/// How long other backends are tried after a failure, also by a caller that waits for none to become ready.
+const TRYING_TIME_MIN: Duration = Duration::from_secs(3);
+
 /// How much is read at once, in bytes. The largest datagram fits.
 const BUFFER_SIZE: usize = 64 * 1024;
 
@@ -83,7 +86,7 @@ pub(crate) async fn connect_any(
     client: &Client,
     deadline: Instant,
 ) -> Result<Connected, Unreachable> {
-    let mut closed = Vec::new();
+    let (mut closed, last_try) = (Vec::new(), deadline.max(Instant::now() + TRYING_TIME_MIN));
     loop {
         let lease = route.upstream.wait(LeaseKind::Connection, closed.last(), deadline).await;
         let lease = lease.map_err(|_| Unreachable::NoneReady)?;
@@ -97,6 +100,8 @@ pub(crate) async fn connect_any(
                     return Err(Unreachable::PortClosed);
                 }
             }
+            // Backends that fail slowly would take turns for ever.
+            Err(_) if Instant::now() >= last_try => return Err(Unreachable::NoneReady),
             Err(_) => {}
         }
     }
