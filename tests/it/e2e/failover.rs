@@ -184,7 +184,6 @@ volumes: {store: {}}
 fn deploy_goes_on_when_its_coordinator_dies() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");
-    shop.declare_http();
     shop.deploy(&[]).success();
     shop.write_web("two", 3, "");
     let before = shop.service("web")["revision"].clone();
@@ -214,7 +213,6 @@ fn deploy_goes_on_when_its_coordinator_dies() {
 fn logs_and_programs_reach_the_tasks_of_all_members() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");
-    shop.declare_http();
     shop.deploy(&[]).success();
     let log = shop.sandbox.raptor(["logs", "shop/web"]).success().stdout;
     assert_eq!(log.lines().filter(|line| line.ends_with("one listens")).count(), 3, "{log}");
