@@ -287,7 +287,8 @@ fn add_routes(
     Ok(())
 }
 
-/// Options hold for one route. Other paths of its host are open on purpose; other ports are easily missed.
+/// Options hold for one route. Other paths of its host are open on purpose; other ports are easily missed,
+/// and so is a route that strips its path: it leads to every path of the task.
 fn warn_of_other_entrances(place: Place, ports: &[PublishedPort], notes: &mut Notes) {
     let has = |port: &PublishedPort, test: fn(&RouteOptions) -> bool| {
         port.http.as_ref().is_some_and(|http| test(&http.options))
@@ -297,7 +298,8 @@ fn warn_of_other_entrances(place: Place, ports: &[PublishedPort], notes: &mut No
     let is_open = |port: &&PublishedPort| {
         !has(port, |options| options.redirect_to.is_some())
             && restricted.iter().any(|it| (it.target, it.protocol) == (port.target, port.protocol))
-            && restricted.iter().all(|it| origin(it) != origin(port))
+            && (restricted.iter().all(|it| origin(it) != origin(port))
+                || has(port, |options| options.strip_prefix && !options.is_restricted()))
     };
     if let Some(PublishedPort { target, .. }) = ports.iter().find(is_open) {
         let reason = format!("port {target} is also published without `allow` and `basic_auth`");

@@ -248,6 +248,22 @@ secrets: {pem: {external: true}, users: {file: users}}
 }
 
 #[test]
+fn open_route_that_strips_its_path_warns_beside_a_restricted_one() {
+    for (options, warns) in [
+        ("strip_prefix: true", true),
+        ("strip_prefix: false", false),
+        ("strip_prefix: true, allow: 10.0.0.0/8", false),
+    ] {
+        let routes = format!(
+            "[{{route: 'a.org/int:80', allow: 10.0.0.0/8}}, {{route: 'a.org/pub:80', {options}}}]"
+        );
+        let reading = accept(&format!("services:\n  web:\n    image: x\n    x-ports: {routes}\n"));
+        let mut warnings = reading.warnings.iter().map(ToString::to_string);
+        assert_eq!(warnings.any(|it| it.contains("also published without")), warns, "{options}");
+    }
+}
+
+#[test]
 fn whatever_limits_a_port_under_compose_limits_it_here() {
     let ports = |lines: &str| {
         let networks = "networks: {back: {internal: true}}";

@@ -40,12 +40,10 @@ pub(super) fn route(
     }
     let normal = path::without_dots(parts.uri.path());
     let Some(route) = routes.find(host, &normal) else { return Ok(None) };
-    let is_plain = |byte: u8| !byte.is_ascii_uppercase() && !b"%;\\".contains(&byte);
-    if !normal.bytes().chain(with_paths.flat_map(|it| it.key.path.bytes())).all(is_plain) {
+    if !with_paths.map(|it| it.key.path.as_str()).chain([&*normal]).all(path::has_one_reading) {
         for reading in path::lenient_readings(&normal) {
             let covers = |it: &&Arc<ActiveRoute>| {
-                it.covers(host)
-                    && path::after(&it.key.path.to_ascii_lowercase(), &reading).is_some()
+                it.covers(host) && path::after(&path::folded(&it.key.path), &reading).is_some()
             };
             let other = all.iter().find(covers).filter(|other| !Arc::ptr_eq(other, &route));
             let restricts = |it: &Arc<ActiveRoute>| {

@@ -186,6 +186,8 @@ pub(super) fn to_backend(
     }
     // The gateway has answered `100 Continue` itself.
     headers.remove(EXPECT);
+    // CGI makes it `HTTP_PROXY`, which sends the task's own requests to the client (CVE-2016-5385).
+    headers.remove("proxy");
     if let Some(protocol) = upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, protocol);
@@ -321,6 +323,13 @@ mod tests {
             ["x-forwarded-for: 1.2.3.4", "x-forwarded-host: a", "x-forwarded-proto: http"];
         assert_eq!(lines[..3], ["accept: x", "host: a", "te: trailers"]);
         assert_eq!(lines[3..], forwarded);
+    }
+
+    #[test]
+    fn client_cannot_choose_the_proxy_of_a_task() {
+        let headers = [("host", "a"), ("Proxy", "http://evil")];
+        let lines = sent("1.2.3.4", parts(Version::HTTP_11, "/", &headers)).join("\n");
+        assert!(!lines.contains("evil"), "{lines}");
     }
 
     #[test]

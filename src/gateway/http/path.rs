@@ -45,22 +45,55 @@ pub(crate) fn after<'a>(prefix: &str, mut path: &'a str) -> Option<&'a str> {
     Some(path)
 }
 
-/// What the most lenient servers make of a path: they take `%2f` and `\` for `/`, ignore case, and drop
-/// `;parameters` before or after they decode.
-pub(super) fn lenient_readings(path: &str) -> [String; 2] {
-    let decode = |path: &str| {
-        percent_decode_str(path).decode_utf8_lossy().replace('\\', "/").to_ascii_lowercase()
+/// False if [`lenient_readings`] can differ from the path.
+pub(super) fn has_one_reading(path: &str) -> bool {
+    let is_plain = |byte: u8| {
+        byte.is_ascii_graphic() && !byte.is_ascii_uppercase() && !b"%;\\".contains(&byte)
     };
+    path.bytes().all(is_plain) && !path.split('/').any(|segment| segment.ends_with('.'))
+}
+
+/// What the most lenient servers make of a path: they take `%2f` and `\` for `/`, ignore case, drop
+/// `;parameters` before or after they decode, trim segments, and stop at a zero byte.
+pub(super) fn lenient_readings(path: &str) -> [String; 3] {
+    let decode = |path: &str| percent_decode_str(path).decode_utf8_lossy().replace('\\', "/");
     let cut = |path: &str| {
         let segments = path.split('/').filter_map(|segment| segment.split(';').next());
         segments.collect::<Vec<_>>().join("/")
     };
-    [decode(&cut(path)), cut(&decode(path))]
+    let decoded = cut(&decode(path));
+    let until_zero = decoded.split('\0').next().unwrap_or_default();
+    [&decode(&cut(path)), &decoded, until_zero].map(folded)
+}
+
+/// In lower case, and without the spaces and final dots that Java's servers and Windows trim off a segment.
+pub(super) fn folded(path: &str) -> String {
+    let is_blank = |it: char| it.is_whitespace() || it.is_control();
+    let segments = path.split('/').map(|segment| {
+        let segment = segment.trim_matches(is_blank);
+        let name = segment.trim_end_matches(|it| it == '.' || is_blank(it));
+        if name.is_empty() { segment } else { name }
+    });
+    // Through upper case, in which a dotless i and a long s equal the letters of ASCII.
+    segments.collect::<Vec<_>>().join("/").to_uppercase().to_lowercase().replace("i\u{307}", "i")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lenient_readings_find_the_path_behind_each_disguise() {
+        let ends = ["/int%00", "/int%00.png", "/int%20", "/int%09/x", "/int.", "/int.%20./x"];
+        for path in ends.into_iter().chain(["/%20int", "/%c4%b1nt", "/%c4%b0NT", "/\u{131}nt"]) {
+            let is_found = lenient_readings(path).iter().any(|it| after("/int", it).is_some());
+            assert!(is_found && !has_one_reading(path), "{path}");
+        }
+        for path in ["/int.png", "/int%20x", "/.int", "/%c3%adnt"] {
+            assert!(lenient_readings(path).iter().all(|it| after("/int", it).is_none()), "{path}");
+        }
+        assert_eq!(lenient_readings("/a/..%20/.../b")[0], "/a/../.../b");
+    }
 
     #[test]
     fn dot_segments_are_resolved_and_nothing_else_changes() {
