@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::exposure::Scope;
 use raptor_model::service::{
     Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
     PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
@@ -82,6 +83,7 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     if spec.runtime == Runtime::Process {
         drop_engine_options(&mut spec, node.place, &mut reader.notes);
     }
+    leave_own_ports(node, &mut spec, &mut reader.notes);
     if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
         let reason = format!("two tasks of {name} write the same data during an update");
         reader.notes.warn(node.place, reason, "Remove `order: start-first` if it is a database");
@@ -275,6 +277,31 @@ fn close_internal_ports(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSp
         |port: &mut PublishedPort| port.http.as_ref().is_none_or(|it| it.host.is_empty());
     let closed = spec.ports.extract_if(.., is_plain);
     spec.expose.extend(closed.filter(|it| it.protocol == PortProtocol::Tcp).map(|it| it.target));
+}
+
+/// A task that listens on a port of the machine leaves no room there for the gateway. Compose discards all
+/// `ports` of such a container. A limit on the port would not hold, so that is refused.
+fn leave_own_ports(service: &Node, spec: &mut ServiceSpec, notes: &mut Notes) {
+    if !spec.owns_host_port() {
+        return;
+    }
+    let advice = "Publish another port than the one on which the service listens";
+    let is_own = |port: &mut PublishedPort| port.published == Some(port.target);
+    for port in spec.ports.extract_if(.., is_own) {
+        let number = format!("{}/{}", port.target, port.protocol);
+        let is_plain = port.http.is_none() && !port.proxy_protocol;
+        let is_limited = port.host_ip.is_some_and(|ip| !ip.is_unspecified())
+            || !port.limits.members.is_empty()
+            || port.limits.scope.is_some_and(|scope| scope != Scope::Public);
+        if is_plain && !is_limited {
+            let reason = format!("the service opens {number} itself, and only where it runs");
+            notes.warn(service.place, reason, advice);
+        } else {
+            let reason = format!("the service opens {number} itself, so its settings cannot hold");
+            notes.refuse(service.place, reason, advice);
+        }
+        spec.expose.extend((port.protocol == PortProtocol::Tcp).then_some(port.target));
+    }
 }
 
 fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut ServiceSpec) {

@@ -21,11 +21,14 @@ use crate::access_log::AccessLog;
 use crate::http::path;
 use crate::picker::ActiveHashing;
 use crate::table::RouteKey;
+use crate::http::path::foldings;
 use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
 
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
     pub(crate) key: RouteKey,
+    /// The [`foldings`] of its path.
+    pub(crate) folded_paths: [String; 3],
     /// It passes to the route that takes this one's place, with the connections that wait in it.
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) totals: Totals,
@@ -42,7 +45,8 @@ pub(crate) struct RouteSettings {
 
 impl ActiveRoute {
     pub(crate) fn new(key: RouteKey, upstream: Arc<Upstream>) -> Self {
-        Self { key, upstream, totals: Totals::default(), settings: Mutex::default() }
+        let folded_paths = foldings(&key.path);
+        Self { key, folded_paths, upstream, totals: Totals::default(), settings: Mutex::default() }
     }
 
     pub(crate) fn settings(&self) -> Arc<RouteSettings> {

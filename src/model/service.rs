@@ -341,13 +341,12 @@ impl ServiceSpec {
     /// else the exposed ones.
     pub fn readiness_ports(&self) -> Vec<u16> {
         let published = self.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
-        let mut ports: Vec<u16> =
-            published.map(|port| port.target).take(READINESS_PORTS_MAX).collect();
+        let mut ports: Vec<u16> = published.map(|port| port.target).collect();
         if ports.is_empty() {
-            ports.extend(self.expose.iter().take(READINESS_PORTS_MAX));
+            ports.extend(&self.expose);
         }
-        ports.dedup();
-        ports
+        let mut seen = BTreeSet::new();
+        ports.into_iter().filter(|port| seen.insert(*port)).take(READINESS_PORTS_MAX).collect()
     }
 
     /// The first of them: the port of an HTTP check, and of [`PORT_VARIABLE`].

@@ -41,9 +41,10 @@ pub(super) fn route(
     let normal = path::without_dots(parts.uri.path());
     let Some(route) = routes.find(host, &normal) else { return Ok(None) };
     if !with_paths.map(|it| it.key.path.as_str()).chain([&*normal]).all(path::has_one_reading) {
-        for reading in path::lenient_readings(&normal) {
+        let readings = path::lenient_readings(&normal);
+        for (folding, reading) in readings.iter().flat_map(|it| it.iter().enumerate()) {
             let covers = |it: &&Arc<ActiveRoute>| {
-                it.covers(host) && path::after(&path::folded(&it.key.path), &reading).is_some()
+                it.covers(host) && path::after(&it.folded_paths[folding], reading).is_some()
             };
             let other = all.iter().find(covers).filter(|other| !Arc::ptr_eq(other, &route));
             let restricts = |it: &Arc<ActiveRoute>| {

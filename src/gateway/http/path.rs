@@ -55,7 +55,8 @@ pub(super) fn has_one_reading(path: &str) -> bool {
 
 /// What the most lenient servers make of a path: they take `%2f` and `\` for `/`, ignore case, drop
 /// `;parameters` before or after they decode, trim segments, and stop at a zero byte.
-pub(super) fn lenient_readings(path: &str) -> [String; 3] {
+/// Each reading comes with every one of [`foldings`].
+pub(super) fn lenient_readings(path: &str) -> [[String; 3]; 3] {
     let decode = |path: &str| percent_decode_str(path).decode_utf8_lossy().replace('\\', "/");
     let cut = |path: &str| {
         let segments = path.split('/').filter_map(|segment| segment.split(';').next());
@@ -63,36 +64,42 @@ pub(super) fn lenient_readings(path: &str) -> [String; 3] {
     };
     let decoded = cut(&decode(path));
     let until_zero = decoded.split('\0').next().unwrap_or_default();
-    [&decode(&cut(path)), &decoded, until_zero].map(folded)
+    [&decode(&cut(path)), &decoded, until_zero].map(foldings)
 }
 
-/// In lower case, and without the spaces and final dots that Java's servers and Windows trim off a segment.
-pub(super) fn folded(path: &str) -> String {
+/// The path as it is; in lower case; and also without the spaces and final dots that Java's servers and
+/// Windows trim off a segment. A server that folds less can land in another route than one that folds more.
+pub(crate) fn foldings(path: &str) -> [String; 3] {
+    // Through upper case, in which a dotless i and a long s equal the letters of ASCII.
+    let lower = path.to_uppercase().to_lowercase().replace("i\u{307}", "i");
     let is_blank = |it: char| it.is_whitespace() || it.is_control();
-    let segments = path.split('/').map(|segment| {
+    let segments = lower.split('/').map(|segment| {
         let segment = segment.trim_matches(is_blank);
         let name = segment.trim_end_matches(|it| it == '.' || is_blank(it));
         if name.is_empty() { segment } else { name }
     });
-    // Through upper case, in which a dotless i and a long s equal the letters of ASCII.
-    segments.collect::<Vec<_>>().join("/").to_uppercase().to_lowercase().replace("i\u{307}", "i")
+    let trimmed = segments.collect::<Vec<_>>().join("/");
+    [path.to_owned(), lower, trimmed]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn is_found(path: &str) -> bool {
+        lenient_readings(path).iter().flatten().any(|it| after("/int", it).is_some())
+    }
+
     #[test]
     fn lenient_readings_find_the_path_behind_each_disguise() {
         let ends = ["/int%00", "/int%00.png", "/int%20", "/int%09/x", "/int.", "/int.%20./x"];
         for path in ends.into_iter().chain(["/%20int", "/%c4%b1nt", "/%c4%b0NT", "/\u{131}nt"]) {
-            let is_found = lenient_readings(path).iter().any(|it| after("/int", it).is_some());
-            assert!(is_found && !has_one_reading(path), "{path}");
+            assert!(is_found(path) && !has_one_reading(path), "{path}");
         }
         for path in ["/int.png", "/int%20x", "/.int", "/%c3%adnt"] {
-            assert!(lenient_readings(path).iter().all(|it| after("/int", it).is_none()), "{path}");
+            assert!(!is_found(path), "{path}");
         }
-        assert_eq!(lenient_readings("/a/..%20/.../b")[0], "/a/../.../b");
+        assert_eq!(lenient_readings("/a/..%20/.../b")[0][2], "/a/../.../b");
     }
 
     #[test]

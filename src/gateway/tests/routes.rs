@@ -94,8 +94,9 @@ async fn no_spelling_leaves_a_published_path() {
 #[tokio::test]
 async fn no_spelling_gets_round_a_password() {
     let (gateway, task) = (Fixture::start().await, mirror().await);
-    let both = [("/", RouteOptions::default()), ("/admin", with_password())];
-    let address = publish(&gateway, "a", routes(&task, &both)).await;
+    let open = RouteOptions::default;
+    let all = [("/", open()), ("/admin", with_password()), ("/admin/pub", open())];
+    let address = publish(&gateway, "a", routes(&task, &all)).await;
     for (target, headers, expected) in [
         ("/", "", "/"),
         ("/admin", ANN, "/admin"),
@@ -110,6 +111,9 @@ async fn no_spelling_gets_round_a_password() {
         ("/admin%2fy", "", "400"),
         ("/%2fadmin", "", "400"),
         ("/;x/admin", "", "400"),
+        ("/admin/pub/X.", "", "/admin/pub/X."),
+        ("/ADMIN/pub.", "", "400"),
+        ("/admin%2fPUB", "", "400"),
     ] {
         assert_eq!(ask(address, target, headers).await, expected, "{target} {headers}");
     }
