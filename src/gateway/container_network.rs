@@ -227,7 +227,7 @@ impl Shared {
 }
 
 /// Sockets stay in the namespace in which they were made.
-async fn inside<T: Send + 'static>(
+pub(crate) async fn inside<T: Send + 'static>(
     namespace: &Arc<File>,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -10,6 +10,7 @@ pub mod access_log;
 pub mod client;
 mod client_address;
 mod connections;
+mod container_dns;
 mod container_network;
 mod control;
 mod diverted_packet;

@@ -24,6 +24,7 @@ use tokio::task::spawn_blocking;
 
 use crate::access_log::AccessLogs;
 use crate::connections::{self, Connections};
+use crate::container_dns::ContainerDns;
 use crate::container_network::{self, NetworkListener};
 use crate::control::Predecessor;
 use crate::hashing::hash;
@@ -68,6 +69,7 @@ pub(crate) struct State {
     routes: BTreeMap<SocketKey, Arc<Routes>>,
     listening: BTreeMap<SocketKey, Listening>,
     networks: BTreeMap<ContainerNetwork, NetworkListener>,
+    container_dns: ContainerDns,
     peer_servers: PeerServers,
     /// By the socket of the agent that opens their streams, and the other member.
     links: BTreeMap<(PathBuf, NodeId), Arc<PeerLink>>,
@@ -129,6 +131,7 @@ impl Gateway {
 
     /// Takes back what it has changed in the machine's network.
     pub(crate) async fn release(&self) {
+        self.state.lock().await.container_dns.update(&[]).await;
         let networks = std::mem::take(&mut self.state.lock().await.networks);
         for network in networks.into_keys() {
             container_network::remove(network).await;
@@ -225,6 +228,7 @@ impl Gateway {
         self.has_left.store(true, Ordering::Relaxed);
         state.listening.clear();
         state.networks.clear();
+        state.container_dns = ContainerDns::default();
         state.update_peer_servers(&self.connections, false);
         self.connections.leave();
     }
@@ -308,6 +312,9 @@ impl State {
         if may_listen {
             self.update_sockets(connections);
             self.update_networks(connections).await;
+            let parts = self.parts.values().filter(|part| part.machine.may_change_network);
+            let containers: Vec<_> = parts.flat_map(|part| &part.containers).collect();
+            self.container_dns.update(&containers).await;
         }
     }
 

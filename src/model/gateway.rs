@@ -46,6 +46,16 @@ pub struct GatewayPart {
     pub proxy_protocol_ports: Vec<u16>,
     #[serde(default)]
     pub machine: GatewayMachine,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<ContainerNames>,
+}
+
+/// The services that a running container finds when it asks Docker's name server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerNames {
+    /// The file of its network namespace.
+    pub namespace: PathBuf,
+    pub addresses: BTreeMap<String, Ipv4Addr>,
 }
 
 /// What the gateway must know about its member's network.

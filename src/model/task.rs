@@ -170,6 +170,9 @@ pub struct TaskStatus {
     pub started_at: Option<Timestamp>,
     #[serde(default)]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
+    /// The file of a container's network namespace. Each start makes another.
+    #[serde(skip)]
+    pub namespace: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::{GatewayConfig, Home};
-use raptor_model::gateway::{GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport};
+use raptor_model::gateway::{ContainerNames, GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport};
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::files::{OWN_PROGRAM, create_folder, installed_program};
 use raptor_sys::systemd::SystemdRun;
@@ -61,6 +61,7 @@ pub(super) struct Table {
     pub(super) dead: BTreeSet<NodeId>,
     pub(super) machine: GatewayMachine,
     pub(super) config: GatewayConfig,
+    pub(super) containers: Vec<ContainerNames>,
 }
 
 /// What became of a table.
@@ -255,7 +256,7 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead, machine, config } = table.clone();
+        let Table { listeners, dead, machine, config, containers } = table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let (owner, part) = (
             self.me.to_string(),
@@ -266,6 +267,7 @@ impl Gateway for LocalGateway {
                 machine,
                 trusted_proxies,
                 proxy_protocol_ports,
+                containers,
             },
         );
         let deadline = Instant::now() + START_TIMEOUT;

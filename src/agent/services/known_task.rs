@@ -524,6 +524,7 @@ mod tests {
             restarts,
             started_at: None,
             unnamed_volumes: BTreeMap::new(),
+            namespace: None,
         }
     }
 

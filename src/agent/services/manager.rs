@@ -100,6 +100,22 @@ struct ManagedTask {
     hosts: Option<GivenHosts>,
 }
 
+impl ManagedTask {
+    /// None unless it is a running container that finds services at the gateway.
+    fn names(&self) -> Option<ContainerNames> {
+        let known = self.known.borrow();
+        let status = known.status.as_ref().filter(|status| status.phase == TaskPhase::Running)?;
+        let hosts = self.hosts.as_ref().map(|given| &given.hosts).or(known.hosts.as_ref())?;
+        let addresses = hosts.iter().filter_map(|(name, address)| match address {
+            IpAddr::V4(address) => Some((name.clone(), *address)),
+            IpAddr::V6(_) => None,
+        });
+        let names =
+            ContainerNames { namespace: status.namespace.clone()?, addresses: addresses.collect() };
+        Some(names).filter(|names| !names.addresses.is_empty())
+    }
+}
+
 /// The names that a container has since it was started last, as of a table.
 struct GivenHosts {
     table: u64,
@@ -494,6 +510,7 @@ impl TaskManager {
             dead: self.apps.dead_members.borrow().clone(),
             machine: self.apps.machine.borrow().clone(),
             config: self.apps.gateway_config.borrow().clone(),
+            containers: self.tasks.values().filter_map(ManagedTask::names).collect(),
         })
     }
 
@@ -551,6 +568,8 @@ impl TaskManager {
                 && last.map(|last| &last.hosts).or(known.hosts.as_ref()) != Some(&hosts)
             {
                 self.names.update_hosts(id.clone(), hosts.clone());
+                // The gateway's table has them, too.
+                self.context.wake.notify_one();
             }
             task.hosts = Some(GivenHosts { table, started_at, hosts });
         }

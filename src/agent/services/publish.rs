@@ -501,6 +501,7 @@ mod tests {
             restarts: 0,
             started_at: None,
             unnamed_volumes: BTreeMap::new(),
+            namespace: None,
         };
         let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status)];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);

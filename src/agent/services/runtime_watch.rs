@@ -263,6 +263,7 @@ mod tests {
             restarts: 0,
             started_at: None,
             unnamed_volumes: [].into(),
+            namespace: None,
         }];
         write(&file, &tasks);
         assert_eq!(read(&file), tasks);

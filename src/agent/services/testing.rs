@@ -174,6 +174,7 @@ impl TaskRuntime for FakeRuntime {
             restarts: 0,
             started_at: None,
             unnamed_volumes: BTreeMap::new(),
+            namespace: None,
         };
         self.detached(Call::Create, |state| drop(state.tasks.insert(status.id.clone(), status)))
             .await

@@ -8,11 +8,12 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use raptor_model::Timestamp;
 
-use crate::tun::netfilter::{
+use crate::tun::netfilter::{NETWORK, PROTOCOL, TRANSPORT, Verdict, decide, load, mask, meta, numbers,
     APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, batch,
     equals, expression, number, rules_in_force,
 };
 use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, attribute, nest, values};
+use crate::tun::packet::{TCP, UDP};
 
 const GET_ELEMENTS: u16 = NEW_ELEMENTS + 1;
 const DELETE_ELEMENTS: u16 = NEW_ELEMENTS + 2;
@@ -33,14 +34,8 @@ const ELEMENTS_MAX: usize = 1_000;
 /// One for each family and protocol.
 const RULES: usize = 4;
 
-/// `NFT_META_NFPROTO` and `NFT_META_L4PROTO`.
+/// `NFT_META_NFPROTO`.
 const FAMILY: u32 = 15;
-const PROTOCOL: u32 = 16;
-/// `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
-const NETWORK: u32 = 1;
-const TRANSPORT: u32 = 2;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 /// The bit of `ct state new`.
@@ -159,10 +154,7 @@ impl BanFilter {
             let set = set.with(3, &number(HAS_TIMEOUTS)).with(4, &number(family.key_type));
             messages.push(set.with(5, &number(family.length)).with(10, &number(family.key_type)));
             for opens in [opens_tcp(), opens_udp(mesh_port)] {
-                // The verdict 0 is `NF_DROP`.
-                let verdict = nest(2, &[nest(2, &[attribute(1, &number(0))])]);
-                let drops = expression(b"immediate\0", &[attribute(1, &number(0)), verdict]);
-                let all = [opens, is_banned(&family), vec![drops]].concat();
+                let all = [opens, is_banned(&family), vec![decide(Verdict::Drop)]].concat();
                 let rule = self.request(NEW_RULE, CREATE | APPEND).with(2, CHAIN);
                 messages.push(rule.and(&nest(4, &all)));
             }
@@ -202,9 +194,9 @@ fn address_of(element: &[u8]) -> Option<IpAddr> {
 
 fn is_banned(family: &Family) -> Vec<Vec<u8>> {
     vec![
-        load(b"meta\0", &[FAMILY]),
+        meta(FAMILY),
         equals(&[family.number]),
-        load(b"payload\0", &[NETWORK, family.offset, family.length]),
+        load(NETWORK, family.offset, family.length),
         expression(b"lookup\0", &[attribute(1, family.set), attribute(2, &number(1))]),
     ]
 }
@@ -212,45 +204,25 @@ fn is_banned(family: &Family) -> Vec<Vec<u8>> {
 /// Judged by the flags, because connection tracking takes a connection for new that is older than itself.
 fn opens_tcp() -> Vec<Vec<u8>> {
     vec![
-        load(b"meta\0", &[PROTOCOL]),
+        meta(PROTOCOL),
         equals(&[TCP]),
-        load(b"payload\0", &[TRANSPORT, 13, 1]),
-        mask(1, &[SYN | ACK]),
+        load(TRANSPORT, 13, 1),
+        mask(&[SYN | ACK]),
         equals(&[SYN]),
     ]
 }
 
 fn opens_udp(mesh_port: u16) -> Vec<Vec<u8>> {
     vec![
-        load(b"meta\0", &[PROTOCOL]),
+        meta(PROTOCOL),
         equals(&[UDP]),
-        load(b"payload\0", &[TRANSPORT, 2, 2]),
+        load(TRANSPORT, 2, 2),
         differs(&mesh_port.to_be_bytes()),
         // The key 0 is `NFT_CT_STATE`.
-        load(b"ct\0", &[0]),
-        mask(4, &NEW.to_ne_bytes()),
+        expression(b"ct\0", &numbers(&[(1, 1), (2, 0)])),
+        mask(&NEW.to_ne_bytes()),
         differs(&[0; 4]),
     ]
-}
-
-/// Loads something into register 1. In all these expressions the register is the first attribute, and the
-/// `arguments` are the next ones.
-fn load(name: &[u8], arguments: &[u32]) -> Vec<u8> {
-    let values = (1..).zip([&1].into_iter().chain(arguments));
-    let attributes: Vec<_> = values.map(|(kind, value)| attribute(kind, &number(*value))).collect();
-    expression(name, &attributes)
-}
-
-/// Keeps only these bits of register 1.
-fn mask(length: u32, bits: &[u8]) -> Vec<u8> {
-    let parts = [
-        attribute(1, &number(1)),
-        attribute(2, &number(1)),
-        attribute(3, &number(length)),
-        nest(4, &[attribute(1, bits)]),
-        nest(5, &[attribute(1, &vec![0; bits.len()])]),
-    ];
-    expression(b"bitwise\0", &parts)
 }
 
 fn differs(value: &[u8]) -> Vec<u8> {

@@ -5,7 +5,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use crate::tun::netfilter::{
+use crate::tun::netfilter::{NETWORK, PROTOCOL, TRANSPORT, immediate, load, meta,
     APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression,
     number, rules_in_force,
 };
@@ -27,13 +27,6 @@ const PRIORITY: i32 = -100;
 const PROTOCOLS: [u8; 2] = [17, 6];
 
 const DNS: u16 = 53;
-
-/// The header that `payload` reads from: `NFT_PAYLOAD_NETWORK_HEADER`, `NFT_PAYLOAD_TRANSPORT_HEADER`.
-const NETWORK: u32 = 1;
-const TRANSPORT: u32 = 2;
-
-/// `NFT_META_L4PROTO`.
-const PROTOCOL: u32 = 16;
 
 /// `NF_NAT_RANGE_PROTO_SPECIFIED`.
 const PORT_GIVEN: u32 = 2;
@@ -85,28 +78,19 @@ fn delete() -> NetlinkRequest {
 
 fn rule(address: Ipv4Addr, protocol: u8, port: u16) -> NetlinkRequest {
     let chain = chain_name(port);
-    let protocol_loaded =
-        expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(PROTOCOL))]);
-    let port = nest(2, &[attribute(1, &port.to_be_bytes())]);
     let redirected = [attribute(1, &number(1)), attribute(3, &number(PORT_GIVEN))];
     let expressions = [
         load(NETWORK, 16, 4),
         equals(&address.octets()),
-        protocol_loaded,
+        meta(PROTOCOL),
         equals(&[protocol]),
         load(TRANSPORT, 2, 2),
         equals(&DNS.to_be_bytes()),
-        expression(b"immediate\0", &[attribute(1, &number(1)), port]),
+        immediate(&port.to_be_bytes()),
         expression(b"redir\0", &redirected),
     ];
     NetlinkRequest::new(NEW_RULE, CREATE | APPEND, &IPV4)
         .with(1, TABLE)
         .with(2, &chain)
         .and(&nest(4, &expressions))
-}
-
-/// Loads `length` bytes of a header into register 1.
-fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
-    let parts = [(1, 1), (2, header), (3, offset), (4, length)];
-    expression(b"payload\0", &parts.map(|(kind, value)| attribute(kind, &number(value))))
 }

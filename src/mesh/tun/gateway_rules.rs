@@ -7,17 +7,21 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use rustix::io::Errno;
 
 use crate::socket::os::force_buffer_sizes;
-use crate::tun::netfilter::{
+use crate::tun::netfilter::{NETWORK, PROTOCOL, TRANSPORT, Verdict, decide, immediate, load, mask, meta, numbers,
     APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, number,
     rules_in_force,
 };
 use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest, values};
+use crate::tun::packet::{TCP, UDP};
 
 /// The addresses that stand for a host without one (RFC 7600, RFC 9780). No default rule trusts them.
 pub const DUMMY_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8)),
     IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 8)),
 ];
+
+/// Docker's name server, inside a container.
+pub const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Room for a burst of diverted packets, in bytes. A SYN that is lost costs its client a second.
 const DIVERTED_BYTES: usize = 4 << 20;
@@ -32,16 +36,15 @@ const MARK: u32 = 0x79;
 /// The routing table in which every address is local.
 const ROUTING_TABLE: u32 = 4863;
 
-/// `NF_INET_PRE_ROUTING`, `NF_INET_LOCAL_IN`.
-const PREROUTING: u32 = 0;
-const INPUT: u32 = 1;
-/// `NF_IP_PRI_MANGLE`.
-const PRIORITY: i32 = -150;
+/// Hooks (`enum nf_inet_hooks`) with priorities: `NF_IP_PRI_MANGLE`, and `NF_IP_PRI_RAW`, which is before
+/// connection tracking.
+const PREROUTING: (u32, i32) = (0, -150);
+const INPUT: (u32, i32) = (1, -150);
+const OUTPUT: (u32, i32) = (3, -300);
 
-/// `NFT_META_MARK`, `NFT_META_IIF`, `NFT_META_L4PROTO`, `NFT_META_IIFKIND`.
+/// `NFT_META_MARK`, `NFT_META_IIF`, `NFT_META_IIFKIND`.
 const META_MARK: u32 = 3;
 const META_INTERFACE: u32 = 4;
-const META_PROTOCOL: u32 = 16;
 const META_INTERFACE_KIND: u32 = 26;
 
 /// `RTM_NEWROUTE`, `RTM_NEWRULE`. The next number deletes.
@@ -89,28 +92,16 @@ pub fn release() {
 /// and gives a copy to the returned socket (`nfnetlink_log`; see [`diverted_packet`]). What comes through
 /// loopback passes. A later call takes over.
 pub fn divert_new_flows() -> io::Result<UdpSocket> {
-    const TCP: u8 = 6;
-    const UDP: u8 = 17;
     const SYN: u8 = 0x02;
     const SYN_RST_ACK: u8 = 0x16;
-    let fields = |fields: &[(u16, u32)]| -> Vec<_> {
-        fields.iter().map(|(kind, value)| attribute(*kind, &number(*value))).collect()
-    };
-    let [drop, accept] = [0, 1].map(|code| {
-        let verdict = nest(2, &[nest(2, &[attribute(1, &number(code))])]);
-        expression(b"immediate\0", &[attribute(1, &number(0)), verdict])
-    });
+    let [drop, accept] = [Verdict::Drop, Verdict::Accept].map(decide);
     let (socket, group) = bind_log_group()?;
     let divert = vec![expression(b"log\0", &[attribute(1, &group.to_be_bytes())]), drop];
-    // Byte 13 of the TCP header.
-    let flags = expression(b"payload\0", &fields(&[(1, 1), (2, 2), (3, 13), (4, 1)]));
-    let mask = [nest(4, &[attribute(1, &[SYN_RST_ACK])]), nest(5, &[attribute(1, &[0])])];
-    let masked =
-        expression(b"bitwise\0", &[&fields(&[(1, 1), (2, 1), (3, 1)]), &mask[..]].concat());
-    let is = |protocol: u8| vec![meta(META_PROTOCOL), equals(&[protocol])];
+    let opens = vec![load(TRANSPORT, 13, 1), mask(&[SYN_RST_ACK]), equals(&[SYN])];
+    let is = |protocol: u8| vec![meta(PROTOCOL), equals(&[protocol])];
     let mut rules = vec![
         vec![meta(META_INTERFACE), equals(&LOOPBACK_INDEX.to_ne_bytes()), accept.clone()],
-        [is(TCP), vec![flags, masked, equals(&[SYN])], divert.clone()].concat(),
+        [is(TCP), opens, divert.clone()].concat(),
         [is(UDP), vec![socket_is_transparent(), equals(&[0]), accept]].concat(),
         [is(UDP), divert].concat(),
     ];
@@ -120,6 +111,43 @@ pub fn divert_new_flows() -> io::Result<UdpSocket> {
         replace_table(INPUT, &rules)
     })?;
     Ok(socket)
+}
+
+/// In the network namespace of the calling thread, leads the UDP queries for `names` from
+/// [`DOCKER_RESOLVER`] to its `port`, and the answers back. The names are as in a query, in lower case.
+///
+/// Address translation cannot do this: it decides once for a socket, and nginx asks everything through one.
+pub fn divert_queries(names: &[Vec<u8>], port: u16) -> io::Result<()> {
+    const DNS: u16 = 53;
+    /// After the headers of UDP and DNS.
+    const NAME_OFFSET: u32 = 20;
+    // The places of the address in the IP header, and of the port in the UDP header.
+    let (source, destination) = ((12, 0), (16, 2));
+    let is = |(address, place), port: u16| {
+        let is_udp = [meta(PROTOCOL), equals(&[UDP])];
+        let has_address = [load(NETWORK, address, 4), equals(&DOCKER_RESOLVER.octets())];
+        [is_udp, has_address, [load(TRANSPORT, place, 2), equals(&port.to_be_bytes())]].concat()
+    };
+    let set = |(_, place), port: u16| {
+        // Writes register 1, and mends the checksum (`NFT_PAYLOAD_CSUM_INET`) at offset 6.
+        let write = numbers(&[(5, 1), (2, TRANSPORT), (3, place), (4, 2), (6, 1), (7, 6)]);
+        let write = expression(b"payload\0", &write);
+        vec![immediate(&port.to_be_bytes()), write, expression(b"notrack\0", &[])]
+    };
+    let mut rules = Vec::new();
+    for name in names {
+        let mut rule = is(destination, DNS);
+        // A register has 16 bytes. The mask ignores the case of letters.
+        for (offset, part) in (NAME_OFFSET..).step_by(16).zip(name.chunks(16)) {
+            let bits = part.iter().map(|byte| if byte.is_ascii_lowercase() { 0xdf } else { 0xff });
+            let length = u32::try_from(part.len()).map_err(io::Error::other)?;
+            rule.extend([load(TRANSPORT, offset, length), mask(&bits.collect::<Vec<_>>())]);
+            rule.push(equals(&part.to_ascii_uppercase()));
+        }
+        rules.push([rule, set(destination, port)].concat());
+    }
+    rules.extend((!names.is_empty()).then(|| [is(source, port), set(source, DNS)].concat()));
+    replace_table(OUTPUT, &rules)
 }
 
 /// The IP packet in what the socket of [`divert_new_flows`] has received.
@@ -187,9 +215,9 @@ fn change(kind: u16, is_removal: bool, header: &[u8]) -> NetlinkRequest {
     NetlinkRequest::new(kind + u16::from(is_removal), flags, header)
 }
 
-fn replace_table(hook: u32, rules: &[Vec<Vec<u8>>]) -> io::Result<()> {
+fn replace_table((hook, priority): (u32, i32), rules: &[Vec<Vec<u8>>]) -> io::Result<()> {
     let request = |kind, flags| NetlinkRequest::new(kind, flags, &IPV4).with(1, TABLE);
-    let place = [attribute(1, &number(hook)), attribute(2, &PRIORITY.to_be_bytes())];
+    let place = [attribute(1, &number(hook)), attribute(2, &priority.to_be_bytes())];
     let chain =
         request(NEW_CHAIN, CREATE).with(3, CHAIN).and(&nest(4, &place)).with(7, b"filter\0");
     // Create the table first: deleting a missing one is an error.
@@ -205,16 +233,7 @@ fn delete() -> NetlinkRequest {
     NetlinkRequest::new(DELETE_TABLE, 0, &IPV4).with(1, TABLE)
 }
 
-/// Loads a property of the packet into register 1.
-fn meta(key: u32) -> Vec<u8> {
-    expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(key))])
-}
-
 /// Loads 0 or 1 into register 1. If no socket takes the packet, the rule ends.
 fn socket_is_transparent() -> Vec<u8> {
     expression(b"socket\0", &[attribute(1, &number(0)), attribute(2, &number(1))])
-}
-
-fn immediate(value: &[u8]) -> Vec<u8> {
-    expression(b"immediate\0", &[attribute(1, &number(1)), nest(2, &[attribute(1, value)])])
 }

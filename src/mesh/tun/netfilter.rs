@@ -52,7 +52,11 @@ const PRIORITY: i32 = -300;
 /// `NFT_META_IIFNAME`, `NFT_META_OIFNAME` and `NFT_META_L4PROTO`.
 const IN_INTERFACE: u32 = 6;
 const OUT_INTERFACE: u32 = 7;
-const PROTOCOL: u32 = 16;
+pub(super) const PROTOCOL: u32 = 16;
+
+/// `NFT_PAYLOAD_NETWORK_HEADER` and `NFT_PAYLOAD_TRANSPORT_HEADER`.
+pub(super) const NETWORK: u32 = 1;
+pub(super) const TRANSPORT: u32 = 2;
 
 /// With the numbers of `enum nf_inet_hooks`.
 #[derive(Debug, Clone, Copy)]
@@ -73,7 +77,7 @@ impl Hook {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Verdict {
+pub(super) enum Verdict {
     Drop = 0,
     Accept = 1,
 }
@@ -205,13 +209,13 @@ impl Table {
         let own =
             if self.is_ipv4 { settings.own.map(IpAddr::V4) } else { Some(self.member.into()) };
         let (offset, length) = if self.is_ipv4 { (12, 4) } else { (8, 16) };
-        let (source, destination) = (load(1, offset, length), load(1, offset + length, length));
+        let (source, destination) = (load(NETWORK, offset, length), load(NETWORK, offset + length, length));
         let is_own = |field: &[u8]| own.map(|own| [field.to_vec(), equals(&octets(own))]);
         let is_member = |field: &[u8]| [field.to_vec(), is_in(self.members())];
         let passes = |key, name| [meta(key), equals(&padded(name))];
         let published = [(TCP, TCP_PORTS), (UDP, UDP_PORTS)].map(|(protocol, ports)| {
             let (from, over) = (meta(IN_INTERFACE), meta(PROTOCOL));
-            [from, is_in(BRIDGES), over, equals(&[protocol]), load(2, 2, 2), is_in(ports)]
+            [from, is_in(BRIDGES), over, equals(&[protocol]), load(TRANSPORT, 2, 2), is_in(ports)]
         });
         let accept = |hook, conditions: &[Vec<u8>]| self.rule(hook, conditions, Verdict::Accept);
         let refuse = |hook, conditions: &[Vec<u8>]| self.rule(hook, conditions, Verdict::Drop);
@@ -244,9 +248,7 @@ impl Table {
     }
 
     fn rule(&self, hook: Hook, conditions: &[Vec<u8>], verdict: Verdict) -> NetlinkRequest {
-        let verdict = nest(2, &[attribute(1, &number(verdict as u32))]);
-        let end = expression(b"immediate\0", &[attribute(1, &number(0)), nest(2, &[verdict])]);
-        let all = [conditions, &[end]].concat();
+        let all = [conditions, &[decide(verdict)]].concat();
         self.request(NEW_RULE, CREATE | APPEND).with(2, hook.name()).and(&nest(4, &all))
     }
 }
@@ -288,14 +290,36 @@ fn padded(interface: &str) -> [u8; 16] {
 }
 
 /// Loads a property of the packet into register 1.
-fn meta(key: u32) -> Vec<u8> {
+pub(super) fn meta(key: u32) -> Vec<u8> {
     expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(key))])
 }
 
-/// Loads bytes of the network header (1) or the transport header (2) into register 1.
-fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
-    let parts = [(1, 1), (2, header), (3, offset), (4, length)];
-    expression(b"payload\0", &parts.map(|(kind, value)| attribute(kind, &number(value))))
+/// Loads bytes from the [`NETWORK`] or the [`TRANSPORT`] header on into register 1.
+pub(super) fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
+    expression(b"payload\0", &numbers(&[(1, 1), (2, header), (3, offset), (4, length)]))
+}
+
+/// Ends the chain.
+pub(super) fn decide(verdict: Verdict) -> Vec<u8> {
+    let verdict = nest(2, &[attribute(1, &number(verdict as u32))]);
+    expression(b"immediate\0", &[attribute(1, &number(0)), nest(2, &[verdict])])
+}
+
+/// Keeps only these bits of register 1.
+pub(super) fn mask(bits: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(bits.len()).unwrap_or(u32::MAX);
+    let values = [nest(4, &[attribute(1, bits)]), nest(5, &[attribute(1, &vec![0; bits.len()])])];
+    expression(b"bitwise\0", &[&numbers(&[(1, 1), (2, 1), (3, length)]), &values[..]].concat())
+}
+
+/// Puts `value` into register 1.
+pub(super) fn immediate(value: &[u8]) -> Vec<u8> {
+    expression(b"immediate\0", &[attribute(1, &number(1)), nest(2, &[attribute(1, value)])])
+}
+
+/// Attributes that are numbers, each with its type.
+pub(super) fn numbers(fields: &[(u16, u32)]) -> Vec<Vec<u8>> {
+    fields.iter().map(|(kind, value)| attribute(*kind, &number(*value))).collect()
 }
 
 /// Looks register 1 up in a set.

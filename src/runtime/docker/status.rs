@@ -97,6 +97,8 @@ struct HostConfig {
 struct NetworkSettings {
     #[serde(default, deserialize_with = "or_default")]
     networks: BTreeMap<String, Network>,
+    #[serde(default, deserialize_with = "or_default")]
+    sandbox_key: String,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -235,7 +237,9 @@ impl Container {
             _ => TaskPhase::Exited { exit: self.exit() },
         };
         let unnamed = self.config.labels.get(UNNAMED_VOLUMES_LABEL);
+        let namespace = &self.network_settings.sandbox_key;
         Some(TaskStatus {
+            namespace: (!namespace.is_empty()).then(|| namespace.into()),
             id: self.task()?,
             revision: self.config.labels.get(REVISION_LABEL)?.as_str().into(),
             fingerprint: self

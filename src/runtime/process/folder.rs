@@ -211,6 +211,7 @@ impl TaskFolder {
         let TaskSpec { id, revision, fingerprint, unnamed_volumes, .. } = self.spec()?;
         let ProcessState { phase, health, restarts, started_at, addresses, .. } = self.state();
         Ok(TaskStatus {
+            namespace: None,
             is_listening: false,
             id,
             revision,

@@ -1,0 +1,164 @@
+//! Answers programs in a container that ask Docker's name server for a service, as nginx does with
+//! `resolver 127.0.0.11`. They do not read `/etc/hosts`, and Docker knows only the tasks of this machine.
+//!
+//! Only queries for the names of services come here. All others stay with Docker, and need no part of raptor.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raptor_mesh::tun::gateway_rules::{DOCKER_RESOLVER, divert_queries};
+use raptor_model::gateway::ContainerNames;
+use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
+
+use crate::container_network::inside;
+
+/// Seconds for which an answer may be kept, as in Docker's. The address of a service does not change.
+const TTL: u32 = 600;
+
+/// The length of a message's header (RFC 1035, 4.1.1).
+const HEADER: usize = 12;
+/// Type `A` and class `IN`.
+const ADDRESS: [u8; 4] = [0, 1, 0, 1];
+
+/// Addresses by name, as [`encode`] writes it.
+type Zone = BTreeMap<Vec<u8>, Ipv4Addr>;
+
+/// The name servers in containers, by network namespace.
+#[derive(Debug, Default)]
+pub(crate) struct ContainerDns {
+    servers: BTreeMap<PathBuf, Server>,
+}
+
+#[derive(Debug)]
+struct Server {
+    zone: Zone,
+    /// Empty if it could not start.
+    _serving: JoinSet<()>,
+}
+
+impl ContainerDns {
+    /// Serves exactly the `wanted` containers. Any other gets all its answers from Docker again.
+    pub(crate) async fn update(&mut self, wanted: &[&ContainerNames]) {
+        let mut before = std::mem::take(&mut self.servers);
+        for ContainerNames { namespace, addresses } in wanted {
+            let encoded = |(name, address): (&String, &Ipv4Addr)| Some((encode(name)?, *address));
+            let zone: Zone = addresses.iter().filter_map(encoded).collect();
+            let server = match before.remove(namespace) {
+                Some(server) if server.zone == zone => server,
+                // It answers until the rules lead to the new one.
+                _old => Server::start(namespace, zone).await,
+            };
+            self.servers.insert(namespace.clone(), server);
+        }
+        for namespace in before.keys() {
+            // Usually the container is gone, and its rules with it.
+            if let Ok(file) = File::open(namespace) {
+                let _ = inside(&Arc::new(file), || divert_queries(&[], 0)).await;
+            }
+        }
+    }
+}
+
+impl Server {
+    async fn start(namespace: &Path, zone: Zone) -> Self {
+        let mut serving = JoinSet::new();
+        match bind(namespace, zone.keys().cloned().collect()).await {
+            Ok(socket) => drop(serving.spawn(serve(socket, zone.clone()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !namespace.exists() => {}
+            Err(error) => {
+                tracing::warn!(%error, "a container finds services only in its /etc/hosts");
+            }
+        }
+        Self { zone, _serving: serving }
+    }
+}
+
+async fn bind(namespace: &Path, names: Vec<Vec<u8>>) -> io::Result<UdpSocket> {
+    let socket = inside(&Arc::new(File::open(namespace)?), move || {
+        // Port 53 must stay free for a name server in the container.
+        let socket = std::net::UdpSocket::bind((DOCKER_RESOLVER, 0))?;
+        socket.set_nonblocking(true)?;
+        divert_queries(&names, socket.local_addr()?.port())?;
+        Ok(socket)
+    });
+    UdpSocket::from_std(socket.await?)
+}
+
+async fn serve(socket: UdpSocket, zone: Zone) {
+    let mut query = [0; 512];
+    while let Ok((length, client)) = socket.recv_from(&mut query).await {
+        if let Some(answer) = answer(&zone, &query[..length]) {
+            // The client asks again.
+            let _ = socket.send_to(&answer, client).await;
+        }
+    }
+}
+
+/// In lower case, with the length before each label (RFC 1035, 3.1). None if it is no domain name.
+fn encode(name: &str) -> Option<Vec<u8>> {
+    let mut encoded = Vec::new();
+    for label in name.to_ascii_lowercase().split('.') {
+        encoded.push(u8::try_from(label.len()).ok().filter(|length| (1..64).contains(length))?);
+        encoded.extend(label.bytes());
+    }
+    encoded.push(0);
+    (encoded.len() <= 255).then_some(encoded)
+}
+
+/// A name has one record, of type `A`. None unless `query` is one question for a name in the zone.
+fn answer(zone: &Zone, query: &[u8]) -> Option<Vec<u8>> {
+    let (header, rest) = query.split_first_chunk::<HEADER>()?;
+    let name = &rest[..=rest.iter().position(|byte| *byte == 0)?];
+    let address = zone.get(&name.to_ascii_lowercase())?;
+    let kind = rest.get(name.len()..name.len() + ADDRESS.len())?;
+    let is_query = header[2] & 0xf8 == 0 && header[4..6] == [0, 1];
+    let has_record = kind == ADDRESS;
+    // An authoritative response with recursion available; the id and "recursion desired" are the query's.
+    let mut answer = vec![header[0], header[1], 0x84 | header[2] & 1, 0x80];
+    answer.extend([0, 1, 0, u8::from(has_record), 0, 0, 0, 0]);
+    answer.extend([name, kind].concat());
+    if has_record {
+        // The name is a pointer to the question's.
+        let record = [&[0xc0, 12][..], &ADDRESS, &TTL.to_be_bytes(), &[0, 4], &address.octets()];
+        answer.extend(record.concat());
+    }
+    is_query.then_some(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const QUERY: &[u8] = b"id\x01\x20\0\x01\0\0\0\0\0\0\x03WeB\0\0\x01\0\x01";
+
+    fn zone() -> Zone {
+        Zone::from([(encode("Web").unwrap(), Ipv4Addr::new(172, 18, 255, 2))])
+    }
+
+    #[test]
+    fn name_has_an_address_and_no_other_record() {
+        let expected = b"id\x85\x80\0\x01\0\x01\0\0\0\0\x03WeB\0\0\x01\0\x01\
+                         \xc0\x0c\0\x01\0\x01\0\0\x02\x58\0\x04\xac\x12\xff\x02";
+        assert_eq!(answer(&zone(), QUERY).unwrap(), expected);
+        let ipv6 = [&QUERY[..18], b"\x1c\0\x01"].concat();
+        assert_eq!(answer(&zone(), &ipv6).unwrap()[2..8], *b"\x85\x80\0\x01\0\0");
+        assert_eq!(answer(&zone(), expected), None, "an answer gets no answer");
+        assert_eq!([encode("a..b"), encode(&"a".repeat(64))], [None, None]);
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_query_does_not_panic(place in 0..QUERY.len(), byte: u8, end in 0..=QUERY.len()) {
+            let mut query = QUERY.to_vec();
+            query[place] = byte;
+            answer(&zone(), &query[..end]);
+        }
+    }
+}
