@@ -318,6 +318,9 @@ pub struct MemberReport {
     pub docker_problem: Option<DockerProblem>,
     /// Why its gateway has not answered, or not taken its listeners, for a long time.
     pub gateway_problem: Option<String>,
+    /// Its gateway may not change the machine's network: tasks do not see their clients' addresses.
+    #[serde(default)]
+    pub is_unprivileged: bool,
     /// Its architecture, as Docker names it.
     pub architecture: String,
     /// Its memory; 0 if unknown.

@@ -79,7 +79,8 @@ impl Server {
 }
 
 async fn bind(namespace: &Path, names: Vec<Vec<u8>>) -> io::Result<UdpSocket> {
-    let socket = inside(&Arc::new(File::open(namespace)?), move || {
+    let namespace = Arc::new(File::open(namespace)?);
+    let socket = inside(&namespace, move || {
         // Port 53 must stay free for a name server in the container.
         let socket = std::net::UdpSocket::bind((DOCKER_RESOLVER, 0))?;
         socket.set_nonblocking(true)?;

@@ -19,9 +19,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::access_log::AccessLog;
 use crate::http::path;
+use crate::http::path::foldings;
 use crate::picker::ActiveHashing;
 use crate::table::RouteKey;
-use crate::http::path::foldings;
 use crate::target::{Latency, Lease, LeaseKind, RETRY_DELAY, Target, TargetState};
 
 #[derive(Debug)]

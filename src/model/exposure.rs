@@ -120,6 +120,14 @@ impl Access {
         };
         needed <= self.scope && (client.is_ipv6() || !self.is_ipv6_only)
     }
+
+    /// A load balancer has a private address, and must not lead the internet to a private host name. A proxy
+    /// on this machine was put before the route on purpose.
+    pub fn admits_forwarded(&self, proxy: IpAddr, client: IpAddr) -> bool {
+        self.scope != Scope::Private
+            || proxy.to_canonical().is_loopback()
+            || !(is_public(client) || client.is_unspecified())
+    }
 }
 
 pub fn is_public(address: IpAddr) -> bool {
@@ -194,6 +202,21 @@ impl fmt::Display for OpenPorts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn load_balancer_does_not_lead_the_internet_to_a_private_route() {
+        for (scope, proxy, client, expected) in [
+            (Scope::Private, "10.0.0.1", "192.168.1.2", true),
+            (Scope::Private, "10.0.0.1", "93.184.216.34", false),
+            (Scope::Private, "10.0.0.1", "::", false),
+            (Scope::Private, "::ffff:127.0.0.1", "93.184.216.34", true),
+            (Scope::Public, "10.0.0.1", "93.184.216.34", true),
+        ] {
+            let access = Access { scope, ..Access::default() };
+            let admits = access.admits_forwarded(proxy.parse().unwrap(), client.parse().unwrap());
+            assert_eq!(admits, expected, "{scope:?} {proxy} {client}");
+        }
+    }
 
     #[test]
     fn each_scope_admits_its_clients_and_those_of_the_narrower_ones() {

@@ -42,6 +42,7 @@ use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
+use crate::services::published_ports::PublishedPorts;
 use crate::state::{ProtectedIpv4, Storage};
 
 /// How often the document is compared with a random member's, in case a pushed update was lost.
@@ -247,7 +248,7 @@ impl Core {
     }
 
     /// Changes when other ports are published.
-    pub fn published_ports(&self) -> watch::Receiver<BTreeSet<(u8, u16)>> {
+    pub fn published_ports(&self) -> watch::Receiver<PublishedPorts> {
         self.parts.controller.apps.published_ports.subscribe()
     }
 

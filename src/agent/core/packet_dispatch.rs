@@ -1,9 +1,12 @@
 //! Moves packets between the socket, the mesh, gossip and the streams.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::net::Ipv6Addr;
 
 use bytes::Bytes;
 use raptor_mesh::gossip::GossipOutput;
+use raptor_mesh::tun::address_protection::ContainerPorts;
 use raptor_mesh::{
     AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy, interfaces,
 };
@@ -74,7 +77,16 @@ impl Core {
             self.document_members.get_or_init(|| DocumentMembers::read(&self.parts.document));
         // Programs may still have connections to evicted members.
         let former = document.evicted.keys().map(NodeId::address);
-        let ports = self.parts.controller.apps.published_ports.borrow().clone();
+        let published = self.parts.controller.apps.published_ports.borrow().clone();
+        let mut limited = BTreeSet::new();
+        for (node, member) in &document.members {
+            let ipv4 = document.ipv4.members.get(node).copied().map(IpAddr::V4);
+            for port in published.only_at(*node, member.name.as_str()) {
+                limited
+                    .extend(ipv4.into_iter().chain([node.address().into()]).map(|at| (at, port)));
+            }
+        }
+        let ports = ContainerPorts { everywhere: published.everywhere, limited };
         let before = (self.parts.interface.addresses(), self.family_facts());
         let protected = self.parts.interface.set_members(members, former, &document.ipv4, ports);
         if before != (self.parts.interface.addresses(), self.family_facts()) {

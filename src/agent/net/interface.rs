@@ -10,8 +10,9 @@ use std::sync::Arc;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::initialise;
+use raptor_mesh::tun::address_protection::{self, ContainerPorts};
 use raptor_mesh::tun::packet::unreachable;
-use raptor_mesh::tun::{address_protection, dns_redirect, gateway_rules};
+use raptor_mesh::tun::{dns_redirect, gateway_rules};
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
     MeshSocket, PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
@@ -129,7 +130,7 @@ impl Interface {
         members: impl Iterator<Item = Ipv6Addr>,
         former: impl Iterator<Item = Ipv6Addr>,
         ipv4: &Ipv4Addresses,
-        published: BTreeSet<(u8, u16)>,
+        published: ContainerPorts,
     ) -> ProtectedIpv4 {
         let Ok(parts) = &mut self.parts else { return ProtectedIpv4::default() };
         let (range, me) = (ipv4.range, parts.plane.own());
@@ -153,7 +154,8 @@ impl Interface {
         let members = members.chain(others.map(|(address, member)| ((*address).into(), *member)));
         parts.members = members.map(|(at, member)| (at, parts.plane.payload_max(member))).collect();
         parts.pump.set_ipv4(Ipv4Members(table));
-        let bridges = if published.is_empty() { BTreeSet::new() } else { parts.bridges.clone() };
+        let is_closed = published == ContainerPorts::default();
+        let bridges = if is_closed { BTreeSet::new() } else { parts.bridges.clone() };
         let foreign = foreign.into_iter().map(IpAddr::V4).collect();
         let settings = ProtectionSettings { range, own, foreign, bridges, ports: published };
         let protected = former.map(IpAddr::V6).chain(addresses.iter().copied().map(IpAddr::V4));

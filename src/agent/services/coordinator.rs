@@ -41,7 +41,9 @@ use crate::services::hooks::AppHooks;
 use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
-use crate::services::member_trouble::{gateway_problem, name_member, note_full_members};
+use crate::services::member_trouble::{
+    gateway_problem, name_member, note_full_members, privilege_warnings,
+};
 use crate::services::spare_images::SpareImages;
 
 /// Time between two rounds: while something changes, and otherwise.
@@ -340,6 +342,9 @@ impl Coordinator {
             let report = term.known[name].report(name, plan, members, wall_clock());
             let mut report = AppReport { log, ..report };
             report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
+            if let Some(app) = term.known[name].target_spec() {
+                report.problems.extend(members.values().flat_map(|it| privilege_warnings(app, it)));
+            }
             note_full_members(&mut report, plan, seen);
             reports.insert(name.clone(), report);
         }

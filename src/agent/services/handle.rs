@@ -33,6 +33,7 @@ use crate::services::known_task::OwnTasks;
 use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::member_link::Membership;
 use crate::services::one_off::{OneOff, exec_with_options};
+use crate::services::published_ports::PublishedPorts;
 
 /// How long the answer with a member's tasks waits for a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -59,7 +60,7 @@ pub struct AppsHandle {
     /// Set by the event loop.
     pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
     /// The protocol numbers and ports that containers may reach on members.
-    pub published_ports: Arc<watch::Sender<BTreeSet<(u8, u16)>>>,
+    pub published_ports: Arc<watch::Sender<PublishedPorts>>,
     /// `gateway` of the document.
     pub gateway_config: Arc<watch::Sender<GatewayConfig>>,
     /// Of this member. The event loop sets it before `records`.

@@ -5,11 +5,13 @@
 //! `JoinSet`s, and ends with it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::TaskAction;
+use raptor_model::gateway::ContainerNames;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, TaskId, TaskPhase, TaskStatus,
     Timestamp,
@@ -31,7 +33,8 @@ use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
-use crate::services::publish::{Publisher, add_logins, listeners, merge_listeners, open_ports};
+use crate::services::publish::{Publisher, add_logins, listeners, merge_listeners};
+use crate::services::published_ports::PublishedPorts;
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
 use crate::services::service_names::ServiceNames;
@@ -520,7 +523,12 @@ impl TaskManager {
         let apps: Vec<&AppSpec> =
             self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
         if published.reports.is_some() {
-            send_if_changed(&self.apps.published_ports, &open_ports(published.outcomes()));
+            let running = self.known.values().flat_map(|known| {
+                let specs = known.target_spec().into_iter().chain(known.replaced_spec());
+                specs.map(|spec| (&**spec, &known.record))
+            });
+            let ports = PublishedPorts::new(published.outcomes(), running);
+            send_if_changed(&self.apps.published_ports, &ports);
         }
         for (id, task) in &mut self.tasks {
             let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
@@ -621,6 +629,7 @@ impl TaskManager {
                 has_docker: docker_problem.is_none(),
                 docker_problem,
                 gateway_problem: self.context.gateway.problem(),
+                is_unprivileged: !self.apps.machine.borrow().may_change_network,
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),

@@ -1,7 +1,9 @@
 //! Says which member is at fault when its engine, its disk or its gateway keeps a service from working.
 
 use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
-use raptor_model::{Name, Problem, ProblemKind};
+use raptor_model::exposure::Scope;
+use raptor_model::service::{PublishedPort, Runtime};
+use raptor_model::{AppSpec, Name, Problem, ProblemKind, Severity};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
@@ -31,6 +33,46 @@ pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
         format!("the gateway of {name} does not work: {why}"),
         remedy,
     ))
+}
+
+/// What the tasks of `app` lack on a member without root. A `local` member has no clients from outside, and
+/// all tasks beside it.
+pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
+    let (name, report) = (&member.name, &member.report);
+    if !report.is_unprivileged || report.network.is_local {
+        return Vec::new();
+    }
+    let runs = |service: &str| {
+        report
+            .tasks
+            .iter()
+            .any(|it| it.report.id.app() == app.name && it.report.id.service() == service)
+    };
+    let hides_client = |port: &PublishedPort| {
+        let is_loopback = port.host_ip.is_some_and(|ip| ip.is_loopback())
+            || port.limits.scope == Some(Scope::Loopback);
+        port.http.is_none() && !port.proxy_protocol && !is_loopback
+    };
+    let mut found = Vec::new();
+    for (service, spec) in app.services.iter().filter(|(service, _)| runs(service)) {
+        let task = format!("{}/{service} on {name}", app.name);
+        let is_container = spec.runtime != Runtime::Process;
+        if spec.ports.iter().any(hides_client) {
+            let seen = if is_container { "a private" } else { "the loopback" };
+            found.push(format!(
+                "{task} sees every client at {seen} address, which its rules may trust"
+            ));
+        }
+        if is_container && app.services.len() > 1 {
+            found.push(format!("{task} finds by name only the containers of its own machine"));
+        }
+    }
+    let remedy = "run the agent there as root, or keep the service away with `x-machines`";
+    let warn = |text| Problem {
+        severity: Severity::Warning,
+        ..Problem::new(ProblemKind::Port, text, remedy)
+    };
+    found.into_iter().map(warn).collect()
 }
 
 /// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.

@@ -25,6 +25,7 @@ mod one_off;
 mod project_folder;
 mod project_merge;
 mod publish;
+pub(crate) mod published_ports;
 mod restarts;
 mod runner;
 mod runtime_watch;

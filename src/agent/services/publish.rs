@@ -6,11 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use raptor_api::ANY_ADDRESS;
-use raptor_mesh::tun::packet::{TCP, UDP};
 use raptor_model::exposure::{Access, MemberNetwork, Scope, is_public};
 use raptor_model::gateway::{
     Backend, BackendAddress, BackendState, EVERY_PORT, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
-    ListenerReport, MemberPort, Protocol, Replica, Route, service_port,
+    MemberPort, Protocol, Replica, Route, service_port,
 };
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
@@ -372,20 +371,7 @@ fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener 
     }
 }
 
-/// The protocol numbers and ports that the gateway has on all addresses. A port that it chose is left out: on
-/// another member it may be anybody's.
-pub(super) fn open_ports<'a>(
-    outcomes: impl Iterator<Item = (&'a Listener, &'a ListenerReport)>,
-) -> BTreeSet<(u8, u16)> {
-    let open = outcomes.filter(|(it, _)| it.network.is_none() && it.port.is_some());
-    open.filter_map(|(listener, report)| {
-        let address = report.address.filter(|address| address.ip().is_unspecified())?;
-        Some((if listener.protocol == Protocol::Udp { UDP } else { TCP }, address.port()))
-    })
-    .collect()
-}
-
-fn usual_port(http: &HttpRoute) -> Option<u16> {
+pub(super) fn usual_port(http: &HttpRoute) -> Option<u16> {
     (!http.options.is_exact_port).then_some(if http.https { HTTPS_PORT } else { HTTP_PORT })
 }
 

@@ -102,6 +102,8 @@ struct RoutesQuery {
 struct LogsQuery {
     app: String,
     service: Option<String>,
+    #[serde(default)]
+    access: bool,
 }
 
 pub async fn answer(
@@ -177,14 +179,20 @@ async fn routes(
 
 async fn logs(
     server: &Server,
-    LogsQuery { app, service }: LogsQuery,
+    LogsQuery { app, service, access }: LogsQuery,
 ) -> Result<Response, ErrorResponse> {
     let permit = server.limits.logs.turn().await?;
     let connection = server.relay.connection()?;
     // A log has no heartbeats, so only the watch notices a member that hangs.
     let mut lost = Box::pin(server.relay.lost(Arc::clone(&connection)));
-    let request =
-        LogsRequest { app, service, tail: Some(LOG_TAIL), follow: true, ..LogsRequest::default() };
+    let request = LogsRequest {
+        app,
+        service,
+        access,
+        tail: Some(LOG_TAIL),
+        follow: true,
+        ..LogsRequest::default()
+    };
     let records = tokio::select! {
         records = connection.client.lines(&request) => records?,
         () = &mut lost => return Err(ErrorResponse::unavailable("the connection to the cluster is lost")),

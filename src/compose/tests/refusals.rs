@@ -116,6 +116,20 @@ fn deep_nesting_and_repeated_aliases_are_refused() {
 }
 
 #[test]
+fn port_that_a_task_opens_itself_is_left_to_it_and_cannot_be_limited() {
+    let file =
+        |ports| format!("services: {{web: {{image: web, network_mode: host, ports: {ports}}}}}");
+    let reading = accept(&file("['80:80', '8081:81']"));
+    let web = &reading.app.services["web"];
+    assert_eq!(web.ports.iter().map(|port| port.target).collect::<Vec<_>>(), [81]);
+    assert!(web.expose.contains(&80));
+    assert!(reading.warnings.iter().any(|it| it.to_string().contains("opens 80/tcp itself")));
+    for ports in ["['127.0.0.1:80:80']", "[{target: 80, published: 80, x-scope: mesh}]"] {
+        assert!(refusals(&file(ports))[0].contains("its settings cannot hold"), "{ports}");
+    }
+}
+
+#[test]
 fn what_works_differently_is_said() {
     let reading = accept(
         "\

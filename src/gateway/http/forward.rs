@@ -31,6 +31,7 @@ use crate::http::{HEADERS_MAX, HttpConnection, admission, own_answer, redirect};
 use crate::picker::Picker;
 use crate::route::{ActiveRoute, Clients, RouteSettings, Upstream, WAITING_TIME};
 use crate::stream::Stream;
+use crate::table::RouteKey;
 use crate::target::{Lease, Target};
 use crate::tcp::{self, Side};
 
@@ -79,9 +80,8 @@ pub(super) async fn answer(
     let own = own_answer(connection, &parts);
     let mut answer = match own.map_or_else(|| find(connection, &mut parts).map_err(text), Err) {
         Err(answer) => answer,
-        Ok((route, host)) => {
-            let (settings, routes) = (route.settings(), &connection.routes);
-            let client = connection.visitor.client(&parts.headers, |it| routes.is_trusted(it));
+        Ok((route, host, client)) => {
+            let settings = route.settings();
             let name = host.to_str().unwrap_or_default();
             let mut entry = settings.log.as_ref().map(|log| log.begin(client, name, &parts));
             let request = Routed { route: &route, settings: &settings, host, client };
@@ -121,17 +121,23 @@ fn text((status, why): Refused) -> Response<AnswerBody> {
     answer
 }
 
-type Found = (Arc<ActiveRoute>, HeaderValue);
+/// The route, the host and the client of a request.
+type Found = (Arc<ActiveRoute>, HeaderValue, IpAddr);
 
 fn find(connection: &HttpConnection, parts: &mut Parts) -> Result<Found, Refused> {
     headers::check(parts)?;
     let host = headers::host(parts)?;
     let route = admission::route(&connection.routes, &headers::host_name(&host), parts)?;
     let Client { source, destination, .. } = connection.peer;
-    let route = route.filter(|it| it.key.access.admits(source.ip(), destination.ip()));
+    let client = connection.visitor.client(&parts.headers, |it| connection.routes.is_trusted(it));
+    let route = route.filter(|it| {
+        let RouteKey { access, host, .. } = &it.key;
+        access.admits(source.ip(), destination.ip())
+            && (host.is_none() || access.admits_forwarded(source.ip(), client))
+    });
     // The listener for other members goes with the last task, and their connections stay.
     let is_internal = connection.routes.clients() == Clients::Gateways;
-    Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host))
+    Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host, client))
 }
 
 /// What is known about a request once it has a route.

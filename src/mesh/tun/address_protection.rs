@@ -34,9 +34,17 @@ pub struct ProtectionSettings {
     pub own: Option<Ipv4Addr>,
     /// Addresses of members that one of this machine's networks has too. They are left to that network.
     pub foreign: BTreeSet<IpAddr>,
-    /// The interfaces of containers, and the ports of members that they may reach, with their protocol.
+    /// The interfaces of containers.
     pub bridges: BTreeSet<String>,
-    pub ports: BTreeSet<(u8, u16)>,
+    pub ports: ContainerPorts,
+}
+
+/// The ports of members that containers may reach, each after the number of its protocol.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerPorts {
+    pub everywhere: BTreeSet<(u8, u16)>,
+    /// Only at this address.
+    pub limited: BTreeSet<(IpAddr, (u8, u16))>,
 }
 
 #[derive(Debug)]

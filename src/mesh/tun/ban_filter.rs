@@ -8,9 +8,10 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use raptor_model::Timestamp;
 
-use crate::tun::netfilter::{NETWORK, PROTOCOL, TRANSPORT, Verdict, decide, load, mask, meta, numbers,
-    APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, batch,
-    equals, expression, number, rules_in_force,
+use crate::tun::netfilter::{
+    APPEND, DELETE_TABLE, HEADER, NETWORK, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE,
+    PROTOCOL, TRANSPORT, Verdict, batch, decide, equals, expression, load, mask, meta, number,
+    numbers, rules_in_force,
 };
 use crate::tun::netlink::{ALL, CREATE, Netlink, NetlinkRequest, attribute, nest, values};
 use crate::tun::packet::{TCP, UDP};
@@ -203,13 +204,7 @@ fn is_banned(family: &Family) -> Vec<Vec<u8>> {
 
 /// Judged by the flags, because connection tracking takes a connection for new that is older than itself.
 fn opens_tcp() -> Vec<Vec<u8>> {
-    vec![
-        meta(PROTOCOL),
-        equals(&[TCP]),
-        load(TRANSPORT, 13, 1),
-        mask(&[SYN | ACK]),
-        equals(&[SYN]),
-    ]
+    vec![meta(PROTOCOL), equals(&[TCP]), load(TRANSPORT, 13, 1), mask(&[SYN | ACK]), equals(&[SYN])]
 }
 
 fn opens_udp(mesh_port: u16) -> Vec<Vec<u8>> {

@@ -5,9 +5,9 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use crate::tun::netfilter::{NETWORK, PROTOCOL, TRANSPORT, immediate, load, meta,
-    APPEND, DELETE_TABLE, HEADER, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression,
-    number, rules_in_force,
+use crate::tun::netfilter::{
+    APPEND, DELETE_TABLE, HEADER, NETWORK, NEW_CHAIN, NEW_RULE, NEW_TABLE, PROTOCOL, TRANSPORT,
+    batch, equals, expression, immediate, load, meta, number, rules_in_force,
 };
 use crate::tun::netlink::{CREATE, Netlink, NetlinkRequest, attribute, nest};
 

@@ -7,8 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use rustix::io::Errno;
 
 use crate::socket::os::force_buffer_sizes;
-use crate::tun::netfilter::{NETWORK, PROTOCOL, TRANSPORT, Verdict, decide, immediate, load, mask, meta, numbers,
-    APPEND, DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, batch, equals, expression, number,
+use crate::tun::netfilter::{
+    APPEND, DELETE_TABLE, NETWORK, NEW_CHAIN, NEW_RULE, NEW_TABLE, PROTOCOL, TRANSPORT, Verdict,
+    batch, decide, equals, expression, immediate, load, mask, meta, number, numbers,
     rules_in_force,
 };
 use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest, values};

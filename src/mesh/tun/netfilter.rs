@@ -141,6 +141,12 @@ impl Table {
         if self.is_ipv4 { (b"members\0", 7, 4) } else { (b"members\0", 8, 16) }
     }
 
+    /// Address, protocol and port. The type has six bits for the type of each part.
+    fn endpoints(&self) -> Set {
+        let (_, address, length) = self.members();
+        (b"endpoints\0", address << 12 | 12 << 6 | 13, length + 8)
+    }
+
     fn request(&self, kind: u16, flags: u16) -> NetlinkRequest {
         NetlinkRequest::new(kind, flags, &self.family()).with(1, &table(self.member))
     }
@@ -174,10 +180,16 @@ impl Table {
         let new = self.request(NEW_TABLE, CREATE);
         let mut messages = vec![new.clone(), self.request(DELETE_TABLE, 0), new];
         let ports = |protocol| {
-            let ports = settings.ports.iter().filter(|(of, _)| *of == protocol);
+            let ports = settings.ports.everywhere.iter().filter(|(of, _)| *of == protocol);
             ports.map(|(_, port)| port.to_be_bytes().to_vec()).collect()
         };
-        let sets: [(Set, Vec<Vec<u8>>); 4] = [
+        let limited = settings.ports.limited.iter().filter(|(address, _)| self.is_for(*address));
+        // Each part of a key is padded to whole registers.
+        let endpoints = limited.map(|(address, (protocol, port))| {
+            [&octets(*address)[..], &[*protocol, 0, 0, 0], &port.to_be_bytes(), &[0, 0]].concat()
+        });
+        let sets: [(Set, Vec<Vec<u8>>); 5] = [
+            (self.endpoints(), endpoints.collect()),
             (self.members(), members.iter().copied().map(octets).collect()),
             (BRIDGES, settings.bridges.iter().map(|name| padded(name).to_vec()).collect()),
             (TCP_PORTS, ports(TCP)),
@@ -209,7 +221,8 @@ impl Table {
         let own =
             if self.is_ipv4 { settings.own.map(IpAddr::V4) } else { Some(self.member.into()) };
         let (offset, length) = if self.is_ipv4 { (12, 4) } else { (8, 16) };
-        let (source, destination) = (load(NETWORK, offset, length), load(NETWORK, offset + length, length));
+        let (source, destination) =
+            (load(NETWORK, offset, length), load(NETWORK, offset + length, length));
         let is_own = |field: &[u8]| own.map(|own| [field.to_vec(), equals(&octets(own))]);
         let is_member = |field: &[u8]| [field.to_vec(), is_in(self.members())];
         let passes = |key, name| [meta(key), equals(&padded(name))];
@@ -217,6 +230,16 @@ impl Table {
             let (from, over) = (meta(IN_INTERFACE), meta(PROTOCOL));
             [from, is_in(BRIDGES), over, equals(&[protocol]), load(TRANSPORT, 2, 2), is_in(ports)]
         });
+        // The registers of four bytes after the address (`NFT_REG32_00` is 8).
+        let next = 8 + length / 4;
+        let limited = [
+            meta(IN_INTERFACE),
+            is_in(BRIDGES),
+            destination.clone(),
+            expression(b"meta\0", &numbers(&[(1, next), (2, PROTOCOL)])),
+            expression(b"payload\0", &numbers(&[(1, next + 1), (2, TRANSPORT), (3, 2), (4, 2)])),
+            is_in(self.endpoints()),
+        ];
         let accept = |hook, conditions: &[Vec<u8>]| self.rule(hook, conditions, Verdict::Accept);
         let refuse = |hook, conditions: &[Vec<u8>]| self.rule(hook, conditions, Verdict::Drop);
         let mut rules = Vec::new();
@@ -227,7 +250,7 @@ impl Table {
         rules.extend(is_own(&source).map(|it| refuse(Prerouting, &it)));
         rules.push(refuse(Prerouting, &is_member(&source)));
         for hook in [Prerouting, Forward] {
-            rules.extend(published.iter().map(|it| accept(hook, it)));
+            rules.extend(published.iter().chain([&limited]).map(|it| accept(hook, it)));
         }
         rules.extend(is_own(&destination).map(|it| refuse(Prerouting, &it)));
         // `ct direction reply`: a member has connected to a port that Docker leads to a container.

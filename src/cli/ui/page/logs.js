@@ -21,12 +21,12 @@ function line({ task, at, stream, text }, key) {
 }
 
 /** `{lines, error}`. The stream is open only while the tab is visible; it begins with the last lines. */
-function useLog(app, service) {
+function useLog(app, service, access) {
   const [log, setLog] = useState({ lines: [] });
   useEffect(() => {
     if (!isVisible.value || !isLive.value) return undefined;
     const stop = new AbortController();
-    const path = `/api/logs?${new URLSearchParams(service ? { app, service } : { app })}`;
+    const path = `/api/logs?${new URLSearchParams({ app, access, ...(service && { service }) })}`;
     let [timer, serial] = [null, 0];
     async function follow() {
       let lines = [];
@@ -45,13 +45,14 @@ function useLog(app, service) {
       stop.abort();
       clearTimeout(timer);
     };
-  }, [app, service, isVisible.value, isLive.value]);
+  }, [app, service, access, isVisible.value, isLive.value]);
   return log;
 }
 
 export function Logs({ app, services }) {
   const [service, setService] = useState("");
-  const { lines, error } = useLog(app, service);
+  const [access, setAccess] = useState(false);
+  const { lines, error } = useLog(app, service, access);
   const [box, isAtEnd] = [useRef(), useRef(true)];
   // Somebody who has scrolled up is reading, and stays where they are.
   useLayoutEffect(() => {
@@ -61,6 +62,10 @@ export function Logs({ app, services }) {
     isAtEnd.current = target.scrollHeight - target.scrollTop - target.clientHeight < 20;
   };
   const choice = html`
+    <label>
+      <input type="checkbox" checked=${access} onChange=${(event) => setAccess(event.target.checked)} />
+      Requests
+    </label>
     <select aria-label="Service" value=${service} onChange=${(event) => setService(event.target.value)}>
       <option value="">All services</option>
       ${services.map((name) => html`<option value=${name}>${name}</option>`)}
@@ -73,6 +78,6 @@ export function Logs({ app, services }) {
       >
         ${lines.length > 0 ? lines : "No lines yet."}
       </div>
-      <${Command} words="logs -f ${quote(service ? `${app}/${service}` : app)}" />
+      <${Command} words="logs -f ${access ? "--access " : ""}${quote(service ? `${app}/${service}` : app)}" />
     <//>`;
 }

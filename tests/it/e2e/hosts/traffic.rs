@@ -21,7 +21,11 @@ const APP: &str = "
   far:
     <<: *base
     environment: {WORD: far}
-    ports: ['8080:8000', '8080:8000/udp']
+    ports:
+      - 8080:8000
+      - 8080:8000/udp
+      - {published: 8081, target: 40000, mode: host}
+      - {published: 8082, target: 8000, x-machines: [one]}
     networks: [back, default]
     x-machines: [two]
   near: {<<: *base, environment: {WORD: near}, networks: [default, front], x-machines: [one]}
@@ -34,6 +38,22 @@ const LATER_APP: &str = "
   wiki: {<<: *base, environment: {WORD: wiki}, networks: [front], x-machines: [two]}
 networks: {front: {external: true}}
 ";
+
+/// Asks Docker's name server through one socket, as nginx does. `docker` stands for the container's own name.
+const RESOLVE: &str = r#"
+use IO::Socket::INET; use Sys::Hostname; alarm 20;
+my $server = IO::Socket::INET->new(PeerAddr => '127.0.0.11:53', Proto => 'udp');
+print join ', ', map {
+    my $name = $_ eq 'docker' ? hostname : $_;
+    $server->send(pack 'n6 C/a C n2', 7, 256, 1, 0, 0, 0, $name, 0, 1, 1);
+    $server->recv(my $answer, 512);
+    $_ eq 'docker' ? (unpack('x6 n', $answer) ? 'from Docker' : 'none')
+        : substr($answer, -4) eq gethostbyname($name) ? 'as in hosts' : 'wrong'
+} @ARGV"#;
+
+fn mesh_ipv4(host: &Container) -> String {
+    host.sh("ip -4 -o address show raptor0 | tr / ' ' | awk '{print $4}'").trim().to_owned()
+}
 
 fn deploy(site: &Site, name: &str, services: &str) {
     let folder = site.sandbox.path().join(name);
@@ -96,6 +116,15 @@ fn containers_see_their_clients_and_reach_every_port_of_each_other() {
     two.sh("ip rule delete priority 89");
     check_client_addresses(&site, [&two, &one]);
 
+    let mesh = [&one, &two].map(mesh_ipv4);
+    two.sh(&format!(
+        "cat >/tmp/net.pl <<'END'\n{NET}END\nperl /tmp/net.pl serve 8082 >/dev/null 2>&1 &"
+    ));
+    let ask = format!("WORD= perl /tmp/net.pl ask {} 8082", mesh[1]);
+    wait_until(CONVERGENCE_LIMIT, "the member's own program", || {
+        let answer = two.sh(&ask);
+        if answer.contains("8082") { Ok(()) } else { Err(answer) }
+    });
     let perl = |service: &str, arguments: &[&str]| {
         let exec = site.sandbox.raptor(["service", "exec", service, "--", "perl"]);
         exec.args(arguments).success().stdout.trim().to_owned()
@@ -109,9 +138,16 @@ fn containers_see_their_clients_and_reach_every_port_of_each_other() {
         ("later/wiki", "near", "8000", "near 8000"),
         ("later/wiki", "far", "8000", "no answer"),
         ("net/near", "wiki", "8000", "wiki 8000"),
+        ("net/near", &mesh[1], "8080", "far 8000"),
+        ("net/near", &mesh[1], "8081", "far 40000"),
+        ("later/wiki", &mesh[0], "8082", "far 8000"),
+        // The other member does not publish this port, and has a program of its own there.
+        ("net/near", &mesh[1], "8082", "no answer"),
     ] {
         assert_eq!(perl(from, &["/net.pl", "ask", name, port]), answer, "{from} to {name}:{port}");
     }
+    let found = perl("net/near", &["-e", RESOLVE, "far", "docker", "WIKI", "far"]);
+    assert_eq!(found, "as in hosts, from Docker, as in hosts, as in hosts");
     // Scripts wait for a database in this way.
     let knock = "IO::Socket::INET->new(PeerAddr => 'far:5432', Timeout => 5) or print $!";
     assert_eq!(perl("net/near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
