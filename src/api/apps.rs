@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::gateway::ListenerReport;
+use raptor_model::service::PortProtocol;
 use raptor_model::{
     Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
     Severity, TaskId, Timestamp, UnnamedVolume,
@@ -304,6 +305,15 @@ impl ReportedState {
     }
 }
 
+/// A published port that the member's module `firewall` keeps closed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedPort {
+    /// `APP/SERVICE`.
+    pub service: String,
+    pub port: u16,
+    pub protocol: PortProtocol,
+}
+
 /// `GET /v1/apps/member?after=VERSION`: what a member runs. The answer comes when there is something newer
 /// than VERSION, or after some seconds. `POST /v1/apps/member` performs [`TaskAction`]s, and answers with the
 /// same.
@@ -321,6 +331,8 @@ pub struct MemberReport {
     /// Its gateway may not change the machine's network: tasks do not see their clients' addresses.
     #[serde(default)]
     pub is_unprivileged: bool,
+    #[serde(default)]
+    pub blocked_ports: Vec<BlockedPort>,
     /// Its architecture, as Docker names it.
     pub architecture: String,
     /// Its memory; 0 if unknown.

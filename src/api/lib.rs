@@ -26,10 +26,10 @@ pub mod watch;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    ANY_ADDRESS, AppReport, AppState, AppStatus, CertificateStatus, CommandRequest, DockerProblem,
-    JobReport, LogRecord, LogsRequest, MemberReport, MemberTask, PlanRequest, ReportedState,
-    ServiceKind, ServiceReport, TaskAction, TaskCommand, TaskReport, VolumeDriver, VolumeReport,
-    VolumeRequest,
+    ANY_ADDRESS, AppReport, AppState, AppStatus, BlockedPort, CertificateStatus, CommandRequest,
+    DockerProblem, JobReport, LogRecord, LogsRequest, MemberReport, MemberTask, PlanRequest,
+    ReportedState, ServiceKind, ServiceReport, TaskAction, TaskCommand, TaskReport, VolumeDriver,
+    VolumeReport, VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use error::{AgentError, ClientError};

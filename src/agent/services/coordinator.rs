@@ -42,7 +42,7 @@ use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{
-    gateway_problem, name_member, note_full_members, privilege_warnings,
+    firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings,
 };
 use crate::services::spare_images::SpareImages;
 
@@ -344,6 +344,7 @@ impl Coordinator {
             report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
             if let Some(app) = term.known[name].target_spec() {
                 report.problems.extend(members.values().flat_map(|it| privilege_warnings(app, it)));
+                report.problems.extend(members.values().filter_map(|it| firewall_warning(app, it)));
             }
             note_full_members(&mut report, plan, seen);
             reports.insert(name.clone(), report);

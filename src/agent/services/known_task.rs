@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_api::{DockerProblem, MemberReport, MemberTask, ReportedState, TaskReport};
+use raptor_api::{BlockedPort, DockerProblem, MemberReport, MemberTask, ReportedState, TaskReport};
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
@@ -418,6 +418,7 @@ pub(super) struct OwnTasks {
     pub(super) docker_problem: Option<DockerProblem>,
     pub(super) gateway_problem: Option<String>,
     pub(super) is_unprivileged: bool,
+    pub(super) blocked_ports: Vec<BlockedPort>,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
     pub(super) listeners: Vec<ListenerReport>,
     pub(super) network: MemberNetwork,
@@ -449,6 +450,7 @@ impl OwnTasks {
             docker_problem: self.docker_problem.clone(),
             gateway_problem: self.gateway_problem.clone(),
             is_unprivileged: self.is_unprivileged,
+            blocked_ports: self.blocked_ports.clone(),
             architecture: architecture().to_owned(),
             memory_bytes: memory_bytes(),
             tasks,

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::core::send_if_changed;
 use crate::services::app::{KnownApp, KnownApps};
 use crate::services::data_guard::DataGuard;
+use crate::services::firewall::Firewall;
 use crate::services::gateway::{GatewayLink, Table};
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::hooks::AppHooks;
@@ -76,6 +77,7 @@ pub(super) struct TaskManager {
     removed: BTreeSet<String>,
     /// Set when all runtimes have given a first listing. See [`STARTUP_TIMEOUT`].
     startup_deadline: Option<Instant>,
+    firewall: Firewall,
 }
 
 struct RuntimeState {
@@ -148,6 +150,7 @@ impl TaskManager {
             socket,
             apps,
             hooks,
+            firewall: Firewall::default(),
             names,
             context: Arc::new(context),
             runtimes,
@@ -205,6 +208,7 @@ impl TaskManager {
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)));
         watchers.spawn(gateway.clone().ping(Arc::clone(wake)));
+        watchers.spawn(self.firewall.clone().follow(Arc::clone(wake)));
         watchers
     }
 
@@ -628,6 +632,7 @@ impl TaskManager {
                 version: 0,
                 has_docker: docker_problem.is_none(),
                 docker_problem,
+                blocked_ports: self.firewall.blocked(published.outcomes()),
                 gateway_problem: self.context.gateway.problem(),
                 is_unprivileged: !self.apps.machine.borrow().may_change_network,
                 tasks,

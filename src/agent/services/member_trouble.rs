@@ -1,5 +1,7 @@
 //! Says which member is at fault when its engine, its disk or its gateway keeps a service from working.
 
+use std::collections::BTreeSet;
+
 use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
@@ -35,6 +37,23 @@ pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
     ))
 }
 
+pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
+    let blocked = member.report.blocked_ports.iter();
+    let own = blocked.filter(|it| it.service.split('/').next() == Some(&app.name));
+    let ports: BTreeSet<_> = own.map(|it| format!("{}/{}", it.port, it.protocol)).collect();
+    let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
+    let remedy =
+        "list them in `tcp_ports` or `udp_ports` of the module `firewall`, or set `x-scope: mesh`";
+    Some(warning(
+        format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name),
+        remedy,
+    ))
+}
+
+fn warning(message: String, remedy: &str) -> Problem {
+    Problem { severity: Severity::Warning, ..Problem::new(ProblemKind::Port, message, remedy) }
+}
+
 /// What the tasks of `app` lack on a member without root. A `local` member has no clients from outside, and
 /// all tasks beside it.
 pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
@@ -68,11 +87,7 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
         }
     }
     let remedy = "run the agent there as root, or keep the service away with `x-machines`";
-    let warn = |text| Problem {
-        severity: Severity::Warning,
-        ..Problem::new(ProblemKind::Port, text, remedy)
-    };
-    found.into_iter().map(warn).collect()
+    found.into_iter().map(|message| warning(message, remedy)).collect()
 }
 
 /// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.

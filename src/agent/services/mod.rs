@@ -10,6 +10,7 @@ mod coordinator;
 pub(crate) mod data_guard;
 mod data_records;
 pub(crate) mod file_work;
+mod firewall;
 mod foreign_containers;
 mod gateway;
 mod handle;

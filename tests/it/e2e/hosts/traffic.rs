@@ -151,4 +151,14 @@ fn containers_see_their_clients_and_reach_every_port_of_each_other() {
     // Scripts wait for a database in this way.
     let knock = "IO::Socket::INET->new(PeerAddr => 'far:5432', Timeout => 5) or print $!";
     assert_eq!(perl("net/near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
+
+    // What the module `firewall` writes.
+    two.sh(
+        "mkdir -p /etc/nftables.d; echo 'tcp dport { 8080 } accept' >/etc/nftables.d/raptor.nft",
+    );
+    wait_until(CONVERGENCE_LIMIT, "the warning of blocked ports", || {
+        let status = site.sandbox.raptor(["status"]).run().stdout;
+        let warning = "the firewall of two blocks ports of net: 8080/udp, 8081/tcp";
+        if status.contains(warning) { Ok(()) } else { Err(status) }
+    });
 }
