@@ -1,8 +1,7 @@
 //! Moves packets between the socket, the mesh, gossip and the streams.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use bytes::Bytes;
 use raptor_mesh::gossip::GossipOutput;

@@ -143,8 +143,10 @@ impl Table {
 
     /// Address, protocol and port. The type has six bits for the type of each part.
     fn endpoints(&self) -> Set {
+        const PROTOCOL: u32 = 12;
+        const PORT: u32 = 13;
         let (_, address, length) = self.members();
-        (b"endpoints\0", address << 12 | 12 << 6 | 13, length + 8)
+        (b"endpoints\0", address << 12 | PROTOCOL << 6 | PORT, length + 8)
     }
 
     fn request(&self, kind: u16, flags: u16) -> NetlinkRequest {

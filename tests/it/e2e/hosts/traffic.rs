@@ -41,10 +41,10 @@ networks: {front: {external: true}}
 
 /// Asks Docker's name server through one socket, as nginx does. `docker` stands for the container's own name.
 const RESOLVE: &str = r#"
-use IO::Socket::INET; use Sys::Hostname; alarm 20;
+use IO::Socket::INET; alarm 20;
 my $server = IO::Socket::INET->new(PeerAddr => '127.0.0.11:53', Proto => 'udp');
 print join ', ', map {
-    my $name = $_ eq 'docker' ? hostname : $_;
+    my $name = $_ eq 'docker' ? $ENV{HOSTNAME} : $_;
     $server->send(pack 'n6 C/a C n2', 7, 256, 1, 0, 0, 0, $name, 0, 1, 1);
     $server->recv(my $answer, 512);
     $_ eq 'docker' ? (unpack('x6 n', $answer) ? 'from Docker' : 'none')
@@ -52,7 +52,8 @@ print join ', ', map {
 } @ARGV"#;
 
 fn mesh_ipv4(host: &Container) -> String {
-    host.sh("ip -4 -o address show raptor0 | tr / ' ' | awk '{print $4}'").trim().to_owned()
+    let line = host.sh("ip -4 -o address show raptor0");
+    line.split(['/', ' ']).skip_while(|word| *word != "inet").nth(1).unwrap().to_owned()
 }
 
 fn deploy(site: &Site, name: &str, services: &str) {
@@ -102,55 +103,55 @@ fn check_client_addresses(site: &Site, hosts: [&Container; 2]) {
     }
 }
 
-#[test]
-#[ignore = "end to end: run by ./runtests.sh"]
-fn containers_see_their_clients_and_reach_every_port_of_each_other() {
-    let site = site();
-    let (one, two) = (host(&site, "one"), host(&site, "two"));
-    add(&site, &[&one, &two]);
-    deploy(&site, "net", APP);
-    deploy(&site, "later", LATER_APP);
-    check_client_addresses(&site, [&two, &one]);
+fn perl(site: &Site, service: &str, arguments: &[&str]) -> String {
+    let exec = site.sandbox.raptor(["service", "exec", service, "--", "perl"]);
+    exec.args(arguments).success().stdout.trim().to_owned()
+}
+
+fn check_answers(site: &Site, cases: &[(&str, &str, &str, &str)]) {
+    for (from, name, port, answer) in cases {
+        let got = perl(site, from, &["/net.pl", "ask", name, port]);
+        assert_eq!(got, *answer, "{from} to {name}:{port}");
+    }
+}
+
+/// What holds with and without `raptor0`.
+fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
+    add(site, &[one, two]);
+    deploy(site, "net", APP);
+    deploy(site, "later", LATER_APP);
+    check_client_addresses(site, [two, one]);
     // As a reload of the firewall does.
     two.nft("delete table ip raptor_gateway");
     two.sh("ip rule delete priority 89");
-    check_client_addresses(&site, [&two, &one]);
+    check_client_addresses(site, [two, one]);
 
-    let mesh = [&one, &two].map(mesh_ipv4);
-    two.sh(&format!(
-        "cat >/tmp/net.pl <<'END'\n{NET}END\nperl /tmp/net.pl serve 8082 >/dev/null 2>&1 &"
-    ));
-    let ask = format!("WORD= perl /tmp/net.pl ask {} 8082", mesh[1]);
-    wait_until(CONVERGENCE_LIMIT, "the member's own program", || {
-        let answer = two.sh(&ask);
-        if answer.contains("8082") { Ok(()) } else { Err(answer) }
-    });
-    let perl = |service: &str, arguments: &[&str]| {
-        let exec = site.sandbox.raptor(["service", "exec", service, "--", "perl"]);
-        exec.args(arguments).success().stdout.trim().to_owned()
-    };
-    for (from, name, port, answer) in [
-        ("net/near", "far", "40000", "far 40000"),
-        ("net/near", "far", "8125/udp", "far 8125"),
-        ("net/far", "near", "8000/udp", "near 8000"),
-        ("net/apart", "far", "8000", "far 8000"),
-        ("net/apart", "near", "8000", "no answer"),
-        ("later/wiki", "near", "8000", "near 8000"),
-        ("later/wiki", "far", "8000", "no answer"),
-        ("net/near", "wiki", "8000", "wiki 8000"),
-        ("net/near", &mesh[1], "8080", "far 8000"),
-        ("net/near", &mesh[1], "8081", "far 40000"),
-        ("later/wiki", &mesh[0], "8082", "far 8000"),
-        // The other member does not publish this port, and has a program of its own there.
-        ("net/near", &mesh[1], "8082", "no answer"),
-    ] {
-        assert_eq!(perl(from, &["/net.pl", "ask", name, port]), answer, "{from} to {name}:{port}");
-    }
-    let found = perl("net/near", &["-e", RESOLVE, "far", "docker", "WIKI", "far"]);
+    check_answers(
+        site,
+        &[
+            ("net/near", "far", "40000", "far 40000"),
+            ("net/near", "far", "8125/udp", "far 8125"),
+            ("net/far", "near", "8000/udp", "near 8000"),
+            ("net/apart", "far", "8000", "far 8000"),
+            ("net/apart", "near", "8000", "no answer"),
+            ("later/wiki", "near", "8000", "near 8000"),
+            ("later/wiki", "far", "8000", "no answer"),
+            ("net/near", "wiki", "8000", "wiki 8000"),
+        ],
+    );
+    let found = perl(site, "net/near", &["-e", RESOLVE, "far", "docker", "WIKI", "far"]);
     assert_eq!(found, "as in hosts, from Docker, as in hosts, as in hosts");
     // Scripts wait for a database in this way.
     let knock = "IO::Socket::INET->new(PeerAddr => 'far:5432', Timeout => 5) or print $!";
-    assert_eq!(perl("net/near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
+    assert_eq!(perl(site, "net/near", &["-MIO::Socket::INET", "-e", knock]), "Connection refused");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn containers_see_their_clients_and_reach_each_other_over_streams() {
+    let site = site();
+    let (one, two) = (host(&site, "one"), host(&site, "two"));
+    deploy_and_check(&site, &one, &two);
 
     // What the module `firewall` writes.
     two.sh(
@@ -161,4 +162,34 @@ fn containers_see_their_clients_and_reach_every_port_of_each_other() {
         let warning = "the firewall of two blocks ports of net: 8080/udp, 8081/tcp";
         if status.contains(warning) { Ok(()) } else { Err(status) }
     });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn containers_see_their_clients_and_reach_each_other_and_open_ports_over_raptor0() {
+    let site = site();
+    let (one, two) = (host(&site, "one"), host(&site, "two"));
+    for host in [&one, &two] {
+        host.sh("mkdir -p /dev/net; mknod /dev/net/tun c 10 200");
+    }
+    deploy_and_check(&site, &one, &two);
+
+    let mesh = [&one, &two].map(mesh_ipv4);
+    two.sh(&format!(
+        "cat >/tmp/net.pl <<'END'\n{NET}END\nperl /tmp/net.pl serve 8082 >/dev/null 2>&1 &"
+    ));
+    wait_until(CONVERGENCE_LIMIT, "the member's own program", || {
+        let answer = two.sh(&format!("perl /tmp/net.pl ask {} 8082", mesh[1]));
+        if answer.contains("8082") { Ok(()) } else { Err(answer) }
+    });
+    check_answers(
+        &site,
+        &[
+            ("net/near", &mesh[1], "8080", "far 8000"),
+            ("net/near", &mesh[1], "8081", "far 40000"),
+            ("later/wiki", &mesh[0], "8082", "far 8000"),
+            // The other member does not publish this port, and has a program of its own there.
+            ("net/near", &mesh[1], "8082", "no answer"),
+        ],
+    );
 }
