@@ -19,6 +19,8 @@ table inet raptor {
         ct state invalid drop
         iif lo accept
         iifname "$RAPTOR_INTERFACE" accept
+        # raptor marks what containers send to a published port at this member's mesh address.
+        meta mark 0x7a accept
         icmp type { echo-request, destination-unreachable, time-exceeded, parameter-problem } accept
         icmpv6 type { echo-request, destination-unreachable, packet-too-big, time-exceeded, parameter-problem, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query } accept
         ip6 saddr fe80::/10 udp dport 546 accept

@@ -116,7 +116,13 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
             None => problems.extend(readiness_problem(&name, app, service)),
         }
         for why in &service.unpublished {
-            let remedy = "stop the program that has the port, or publish another port";
+            let remedy = if why.contains("Permission denied") {
+                "publish a port from 1024, or limit it to members with root by `x-machines`"
+            } else if why.contains("cannot listen") {
+                "check the address, or name the members that have it in the port's `x-machines`"
+            } else {
+                "stop the program that has the port, or publish another port"
+            };
             problems.push(Problem::new(ProblemKind::Port, format!("{name}: {why}"), remedy));
         }
         for closed in service.open.iter().filter(|ports| ports.awaits_consent) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use raptor_model::exposure::{PortLimits, Scope};
+use raptor_model::exposure::{PortLimits, Scope, is_public};
 use raptor_model::route_options::{AddressRange, BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, OwnCertificate, PortProtocol, PublishedPort};
 
@@ -214,7 +214,13 @@ fn long(item: &Node, notes: &mut Notes) -> Option<(PublishedPort, bool)> {
         ))
     };
     match parse() {
-        Ok(port) => Some(port),
+        Ok((port, has_choice)) => {
+            if port.limits.scope == Some(Scope::Private) && port.host_ip.is_some_and(is_public) {
+                let reason = "nobody reaches this port: `x-scope: private` closes public addresses";
+                notes.warn(item.place, reason, "Remove `x-scope`, or name a private address");
+            }
+            Some((port, has_choice))
+        }
         Err(reason) => {
             let reason: &str = reason;
             notes.refuse(item.place, reason, GRAMMAR);

@@ -90,9 +90,10 @@ impl NetworkListener {
         connections: &Arc<Connections>,
     ) -> io::Result<Self> {
         // `ip` runs up to nine times, and the gateway has only one thread for all requests.
-        let namespace = Arc::new(spawn_blocking(move || connect(&network)).await??);
-        let (receiver, sender) = inside(&namespace, || {
-            Ok((divert_new_flows()?, Socket::new(Domain::IPV4, Type::RAW, Some(RAW.into()))?))
+        let prepare = move || io::Result::Ok((Arc::new(connect(&network)?), router(&network)?));
+        let (namespace, router) = spawn_blocking(prepare).await??;
+        let (receiver, sender) = inside(&namespace, move || {
+            Ok((divert_new_flows(router)?, Socket::new(Domain::IPV4, Type::RAW, Some(RAW.into()))?))
         })
         .await?;
         sender.set_nonblocking(true)?;
@@ -201,7 +202,7 @@ impl Shared {
         }
         let (address, is_udp) = key;
         self.find(key).ok_or(io::ErrorKind::NotFound)?;
-        let socket: OwnedFd = inside(&self.namespace, move || bind(address, is_udp)).await?;
+        let socket: OwnedFd = inside(&self.namespace, move || bind(address, is_udp, false)).await?;
         // The table may have changed meanwhile.
         let routes = self.find(key).ok_or(io::ErrorKind::NotFound)?;
         let mut serving = JoinSet::new();
@@ -243,12 +244,27 @@ pub(crate) async fn inside<T: Send + 'static>(
 /// Opens the namespace, and creates it if it is not on the bridge.
 fn connect(network: &ContainerNetwork) -> io::Result<File> {
     let place = Path::new(NAMESPACES).join(namespace(network));
-    let is_connected = Path::new(DEVICES).join(device(network)).join("master").exists();
-    if !is_connected || !place.exists() {
+    if !is_connected(network) || !place.exists() {
         remove_blocking(network);
         create(network).inspect_err(|_| remove_blocking(network))?;
     }
     File::open(place)
+}
+
+/// False after somebody has removed the bridge or the `veth` pair, or has taken that down.
+pub(crate) fn is_connected(network: &ContainerNetwork) -> bool {
+    let device = Path::new(DEVICES).join(device(network));
+    device.join("master").exists()
+        && std::fs::read(device.join("carrier")).is_ok_and(|it| it == b"1\n")
+}
+
+/// The MAC address of the bridge, and the IP address that Docker gives it.
+fn router(network: &ContainerNetwork) -> io::Result<([u8; 6], Ipv4Addr)> {
+    let text = std::fs::read_to_string(Path::new(DEVICES).join(&network.bridge).join("address"))?;
+    let number =
+        u64::from_str_radix(&text.trim().replace(':', ""), 16).map_err(io::Error::other)?;
+    let [_, _, mac @ ..] = number.to_be_bytes();
+    Ok((mac, Ipv4Addr::from(u32::from(network.subnet) | 1)))
 }
 
 fn namespace(network: &ContainerNetwork) -> String {
@@ -270,9 +286,11 @@ pub(crate) async fn remove(network: ContainerNetwork) {
 fn create(network: &ContainerNetwork) -> io::Result<()> {
     let (name, device) = (namespace(network), device(network));
     let own = network.address(1).ok_or(io::ErrorKind::AddrNotAvailable)?;
+    // Always the same, because containers remember it when the pair is made again.
+    let mac = format!("02:72:{}", own.octets().map(|byte| format!("{byte:02x}")).join(":"));
     let own = format!("{own}/{}", network.prefix_length);
     ip(["netns", "add", &name])?;
-    let pair = ["type", "veth", "peer", "name", INNER_DEVICE, "netns", &name];
+    let pair = ["type", "veth", "peer", "name", INNER_DEVICE, "address", &mac, "netns", &name];
     ip([&["link", "add", &device][..], &pair].concat())?;
     ip(["link", "set", &device, "master", &network.bridge, "up"])?;
     ip(["-n", &name, "address", "add", &own, "dev", INNER_DEVICE])?;

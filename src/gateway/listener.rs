@@ -62,24 +62,23 @@ impl AsFd for Listening {
     }
 }
 
-/// Binds a socket. `::` covers IPv4 as well, also where the machine has no IPv6.
-pub(crate) fn bind(address: SocketAddr, is_udp: bool) -> io::Result<OwnedFd> {
+/// Binds a socket. Unless `is_ipv6_only`, `::` covers IPv4 as well, also where the machine has no IPv6.
+pub(crate) fn bind(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Result<OwnedFd> {
     let no_ipv6 = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(|errno| Some(errno.raw_os_error()));
-    match bind_exactly(address, is_udp) {
-        Err(error)
-            if address.ip() == Ipv6Addr::UNSPECIFIED && no_ipv6.contains(&error.raw_os_error()) =>
-        {
-            bind_exactly((Ipv4Addr::UNSPECIFIED, address.port()).into(), is_udp)
+    let takes_ipv4 = address.ip() == Ipv6Addr::UNSPECIFIED && !is_ipv6_only;
+    match bind_exactly(address, is_udp, is_ipv6_only) {
+        Err(error) if takes_ipv4 && no_ipv6.contains(&error.raw_os_error()) => {
+            bind_exactly((Ipv4Addr::UNSPECIFIED, address.port()).into(), is_udp, false)
         }
         bound => bound,
     }
 }
 
-fn bind_exactly(address: SocketAddr, is_udp: bool) -> io::Result<OwnedFd> {
+fn bind_exactly(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Result<OwnedFd> {
     let kind = if is_udp { Type::DGRAM } else { Type::STREAM };
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if address.is_ipv6() {
-        socket.set_only_v6(false)?;
+        socket.set_only_v6(is_ipv6_only)?;
     }
     if !is_udp {
         // Connections of the last gateway that still close must not keep this one from listening.
@@ -174,7 +173,10 @@ async fn serve(mut stream: TcpStream, peer: Client, routes: Arc<Routes>, guard: 
     let Some(client) = behind_proxy(&mut stream, peer, guard.connections()).await else { return };
     let protocol = routes.protocol();
     if protocol == Protocol::Tcp {
-        return tcp::serve(stream, &client, &routes, guard).await;
+        return tokio::select! {
+            () = tcp::serve(stream, &client, &routes, guard) => {}
+            () = routes.closed_to(peer.source.ip(), peer.destination.ip()) => {}
+        };
     }
     // Its future is large, and an idle TCP connection must not pay for that.
     Box::pin(serve_http(stream, [peer, client], routes, guard.clone())).await;

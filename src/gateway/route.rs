@@ -15,7 +15,7 @@ use raptor_model::gateway::Protocol;
 use raptor_model::route_options::{AddressRange, RouteOptions};
 use raptor_sys::sync::lock;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::access_log::AccessLog;
 use crate::http::path;
@@ -107,6 +107,7 @@ pub(crate) struct Routes {
     clients: Clients,
     current: Mutex<(Protocol, Arc<[Arc<ActiveRoute>]>)>,
     trusted_proxies: Mutex<BTreeSet<AddressRange>>,
+    changed: Notify,
 }
 
 impl Routes {
@@ -115,6 +116,7 @@ impl Routes {
             clients,
             current: Mutex::new((protocol, Arc::new([]))),
             trusted_proxies: Mutex::default(),
+            changed: Notify::new(),
         }
     }
 
@@ -147,6 +149,7 @@ impl Routes {
             (rank, std::cmp::Reverse(route.key.path.len()))
         });
         *lock(&self.current) = (protocol, routes.into());
+        self.changed.notify_waiters();
     }
 
     /// The only route of a TCP or UDP listener.
@@ -160,6 +163,23 @@ impl Routes {
         protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
     }
 
+    /// Ends when a plain port has been closed to the client for [`CLOSING_TIME`]. Under Docker such a change
+    /// replaces the container, and so ends its connections.
+    pub(crate) async fn closed_to(&self, client: IpAddr, dialed: IpAddr) {
+        let is_open =
+            || self.protocol().has_routes() || self.only().is_some() && self.admits(client, dialed);
+        loop {
+            let changed = self.changed.notified();
+            if !is_open() {
+                Box::pin(sleep(CLOSING_TIME)).await;
+                if !is_open() {
+                    return;
+                }
+            }
+            changed.await;
+        }
+    }
+
     /// The route of a request: an exact host before `*.`, that before any host; then the longest path.
     /// `host` is in lower case, without a port, and `path` has no dot segments.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<Arc<ActiveRoute>> {
@@ -170,6 +190,9 @@ impl Routes {
         routes.iter().find(fits).cloned()
     }
 }
+
+/// As long as an update leaves connections at the old task.
+const CLOSING_TIME: Duration = Duration::from_secs(30);
 
 /// Limit of requests and connections that wait for a backend of one route.
 const WAITING_MAX: usize = 1024;
@@ -344,7 +367,7 @@ impl Drop for QueueSlot<'_> {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::exposure::Access;
+    use raptor_model::exposure::{Access, Scope};
     use raptor_model::gateway::BackendAddress;
 
     use super::*;
@@ -366,6 +389,29 @@ mod tests {
         let routes = Routes::new(Protocol::Http, Clients::Anybody);
         routes.set(Protocol::Http, places.iter().map(route).collect());
         routes
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_ends_when_its_port_is_closed_to_the_client_or_removed() {
+        let (client, dialed) = ([93, 184, 216, 34].into(), [10, 0, 0, 1].into());
+        let with_scope = |scope| {
+            let mut key = routes(&[("", "/")]).only().unwrap().key.clone();
+            key.access.scope = scope;
+            vec![Arc::new(ActiveRoute::new(key, Arc::default()))]
+        };
+        let cases = [
+            (with_scope(Scope::Public), false),
+            (with_scope(Scope::Mesh), true),
+            (Vec::new(), true),
+        ];
+        for (next, ends) in cases {
+            let routes = Routes::new(Protocol::Tcp, Clients::Anybody);
+            routes.set(Protocol::Tcp, with_scope(Scope::Public));
+            let mut closed = std::pin::pin!(routes.closed_to(client, dialed));
+            assert!(timeout_at(Instant::now() + CLOSING_TIME * 2, &mut closed).await.is_err());
+            routes.set(Protocol::Tcp, next);
+            assert_eq!(timeout_at(Instant::now() + CLOSING_TIME * 2, closed).await.is_ok(), ends);
+        }
     }
 
     #[test]

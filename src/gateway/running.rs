@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use raptor_sys::files::{self, FileError};
 use raptor_sys::process::boot_id;
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
+use socket2::SockRef;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 
@@ -208,11 +209,13 @@ impl Gateway {
         status
     }
 
-    /// Opens listeners again that failed. Returns whether the table has any part.
+    /// Opens listeners again that failed or have lost their network. Returns whether the table has any part.
     pub(crate) async fn retry(&self) -> bool {
         self.connections.task_sockets.repair();
         let mut state = self.state.lock().await;
-        if !self.has_left() && !state.errors.is_empty() {
+        let before = state.networks.len();
+        state.networks.retain(|network, _| container_network::is_connected(network));
+        if !self.has_left() && (!state.errors.is_empty() || state.networks.len() < before) {
             state.apply(&self.connections, true).await;
         }
         !state.parts.is_empty() || !state.tls.is_empty()
@@ -307,14 +310,17 @@ impl State {
 
     /// Makes routes, backends and sockets match the parts.
     async fn apply(&mut self, connections: &Arc<Connections>, may_listen: bool) {
+        if may_listen {
+            // First, or a new task could get a request, and remember Docker's answer for a name.
+            let parts = self.parts.values().filter(|part| part.machine.may_change_network);
+            let containers: Vec<_> = parts.flat_map(|part| &part.containers).collect();
+            self.container_dns.update(&containers).await;
+        }
         self.update_routes(connections);
         self.update_peer_servers(connections, may_listen);
         if may_listen {
             self.update_sockets(connections);
             self.update_networks(connections).await;
-            let parts = self.parts.values().filter(|part| part.machine.may_change_network);
-            let containers: Vec<_> = parts.flat_map(|part| &part.containers).collect();
-            self.container_dns.update(&containers).await;
         }
     }
 
@@ -508,11 +514,12 @@ impl State {
             PortKey::Any { .. } => self.ports.get(key).copied().unwrap_or_default(),
         };
         let address = SocketAddr::new(key.address, port);
-        let socket = match self.inherit(address, key.is_udp) {
+        let bind = |address| bind(address, key.is_udp, key.is_ipv6_only);
+        let socket = match self.inherit(address, key) {
             Some(socket) => Ok(socket),
-            None => bind(address, key.is_udp).or_else(|error| match &key.port {
+            None => bind(address).or_else(|error| match &key.port {
                 // Another program took the port meanwhile.
-                PortKey::Any { .. } if port != 0 => bind((key.address, 0).into(), key.is_udp),
+                PortKey::Any { .. } if port != 0 => bind((key.address, 0).into()),
                 _ => Err(error),
             }),
         };
@@ -525,14 +532,19 @@ impl State {
     }
 
     /// The socket of the gateway before. One for `::` is bound to `0.0.0.0` where there is no IPv6.
-    fn inherit(&mut self, address: SocketAddr, is_udp: bool) -> Option<OwnedFd> {
-        let is_same = |ip: IpAddr| {
-            ip == address.ip() || (ip.is_unspecified() && address.ip().is_unspecified())
+    fn inherit(&mut self, address: SocketAddr, key: &SocketKey) -> Option<OwnedFd> {
+        let is_same = |ip: IpAddr, socket: &OwnedFd| match ip {
+            _ if address.ip() != Ipv6Addr::UNSPECIFIED => ip == address.ip(),
+            IpAddr::V4(_) => ip.is_unspecified() && !key.is_ipv6_only,
+            IpAddr::V6(_) => {
+                ip.is_unspecified()
+                    && SockRef::from(socket).only_v6().ok() == Some(key.is_ipv6_only)
+            }
         };
-        let fits = |(handed, _): &InheritedSocket| {
-            handed.is_udp == is_udp
+        let fits = |(handed, socket): &InheritedSocket| {
+            handed.is_udp == key.is_udp
                 && handed.address.port() == address.port()
-                && is_same(handed.address.ip())
+                && is_same(handed.address.ip(), socket)
         };
         let place = self.inherited.iter().position(fits)?;
         Some(self.inherited.swap_remove(place).1)

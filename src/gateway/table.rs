@@ -1,7 +1,7 @@
 //! Merges the parts of all members into one table. Pure: opens nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use raptor_model::exposure::Access;
 use raptor_model::gateway::{
@@ -17,6 +17,9 @@ use crate::route::Clients;
 pub(crate) struct SocketKey {
     pub(crate) address: IpAddr,
     pub(crate) is_udp: bool,
+    /// It leaves the same port of IPv4 to others. Sockets with routes do not: services share them.
+    #[serde(default)]
+    pub(crate) is_ipv6_only: bool,
     #[serde(default)]
     pub(crate) is_internal: bool,
     #[serde(default)]
@@ -81,6 +84,9 @@ impl SocketKey {
         Self {
             address: listener.address,
             is_udp: listener.protocol == Protocol::Udp,
+            is_ipv6_only: !listener.protocol.has_routes()
+                && listener.address == Ipv6Addr::UNSPECIFIED
+                && listener.routes.iter().all(|route| route.access.is_ipv6_only),
             is_internal: listener.is_internal,
             network: listener.network.clone(),
             port: listener.port.filter(|port| *port != 0).map_or_else(any, PortKey::Fixed),

@@ -123,7 +123,14 @@ impl WebPorts {
         [(self.http, Protocol::Http), (self.https, Protocol::Https)].map(|(port, protocol)| {
             let address = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
             let port = PortKey::Fixed(port);
-            let key = SocketKey { address, is_udp: false, port, is_internal: false, network: None };
+            let key = SocketKey {
+                address,
+                is_udp: false,
+                is_ipv6_only: false,
+                port,
+                is_internal: false,
+                network: None,
+            };
             (key, protocol)
         })
     }

@@ -96,7 +96,7 @@ pub struct Access {
     pub scope: Scope,
     /// The member's mesh addresses.
     pub mesh: BTreeSet<IpAddr>,
-    /// `[::]:80:80`. The gateway's socket for `::` takes IPv4, too.
+    /// `[::]:80:80`. A socket with routes of HTTP takes IPv4, too.
     pub is_ipv6_only: bool,
 }
 

@@ -376,7 +376,7 @@ fn places(
     members: &KnownReports,
 ) -> (Vec<String>, Vec<OpenPorts>, Vec<String>) {
     let (mut places, mut open) = (Vec::new(), Vec::new());
-    let mut problems = BTreeMap::<String, Vec<&str>>::new();
+    let mut problems = BTreeMap::<String, BTreeSet<&str>>::new();
     for port in &spec.ports {
         let listener = ListenerKey::Published { app, service, port }.to_string();
         let reports = members.iter().filter_map(|(node, member)| {
@@ -390,7 +390,7 @@ fn places(
             match &report.error {
                 Some(ListenerError::Failed { .. }) if is_elsewhere => {}
                 Some(why) => {
-                    problems.entry(why.to_string()).or_default().push(member.name.as_str());
+                    problems.entry(why.to_string()).or_default().insert(member.name.as_str());
                 }
                 None => {}
             }
@@ -402,7 +402,8 @@ fn places(
             }
         }
     }
-    let text = |(why, names): (String, Vec<&str>)| {
+    let text = |(why, names): (String, BTreeSet<&str>)| {
+        let names = Vec::from_iter(names);
         if names.len() == members.len() { why } else { format!("{why} on {}", names.join(", ")) }
     };
     (places, exposure::open_ports(open), problems.into_iter().map(text).collect())

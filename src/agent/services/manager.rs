@@ -34,7 +34,9 @@ use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
-use crate::services::publish::{Publisher, add_logins, listeners, merge_listeners};
+use crate::services::publish::{
+    Publisher, add_logins, listeners, merge_listeners, release_task_ports,
+};
 use crate::services::published_ports::PublishedPorts;
 use crate::services::runner::{RunnerContext, TaskRunner};
 use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
@@ -507,8 +509,11 @@ impl TaskManager {
                 found
             };
             let new = listeners_of(&publisher);
-            let old =
-                known.replaced_spec().map(|app| listeners_of(&Publisher { app, ..publisher }));
+            let old = known.replaced_spec().map(|old| {
+                let mut found = listeners_of(&Publisher { app: old, ..publisher });
+                release_task_ports(&mut found, old, app);
+                found
+            });
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
         add_logins(&mut table, &self.context.preparer.vault);

@@ -42,8 +42,8 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
     let own = blocked.filter(|it| it.service.split('/').next() == Some(&app.name));
     let ports: BTreeSet<_> = own.map(|it| format!("{}/{}", it.port, it.protocol)).collect();
     let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
-    let remedy =
-        "list them in `tcp_ports` or `udp_ports` of the module `firewall`, or set `x-scope: mesh`";
+    let remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
+                  again, or set `x-scope: mesh`";
     Some(warning(
         format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name),
         remedy,
@@ -86,7 +86,7 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
             found.push(format!("{task} finds by name only the containers of its own machine"));
         }
     }
-    let remedy = "run the agent there as root, or keep the service away with `x-machines`";
+    let remedy = "keep the service on members whose agent is root, with `x-machines`";
     found.into_iter().map(|message| warning(message, remedy)).collect()
 }
 
@@ -99,5 +99,36 @@ pub(super) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen
         {
             waiting.note = format!("the disk of {} is full", member.name);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn member_without_root_is_named_for_what_its_tasks_lack() {
+        let warnings = |port, is_unprivileged: bool| {
+            let db = json!({"ports": [port]});
+            let app =
+                from_value(json!({"name": "shop", "services": {"db": db, "web": {}}})).unwrap();
+            let task = json!({
+                "id": "shop.db.1.1", "state": "ready", "is_container": true, "revision": "a", "restarts": 0,
+                "problem": "", "fingerprint": "1", "condition": "Starting", "traffic": "Open", "failures": 0,
+            });
+            let report =
+                from_value(json!({"is_unprivileged": is_unprivileged, "tasks": [task]})).unwrap();
+            let member =
+                KnownReport { name: "pi".parse().unwrap(), report, age: std::time::Duration::ZERO };
+            privilege_warnings(&app, &member).into_iter().map(|it| it.message).collect::<Vec<_>>()
+        };
+        let hidden =
+            "shop/db on pi sees every client at a private address, which its rules may trust";
+        let alone = "shop/db on pi finds by name only the containers of its own machine";
+        assert_eq!(warnings(json!({"target": 5432}), true), [hidden, alone]);
+        assert_eq!(warnings(json!({"target": 5432, "host_ip": "127.0.0.1"}), true), [alone]);
+        assert!(warnings(json!({"target": 5432}), false).is_empty());
     }
 }

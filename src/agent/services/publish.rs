@@ -126,6 +126,25 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     listeners
 }
 
+/// Removes the listeners of the `old` revision on ports that tasks of the `new` one open themselves. Those
+/// could not start otherwise.
+pub(super) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, new: &AppSpec) {
+    let opens_ports =
+        |it: &&ServiceSpec| it.network_mode == NetworkMode::Host || it.owns_host_port();
+    for (service, spec) in &old.services {
+        let Some(next) = new.services.get(service).filter(opens_ports) else {
+            continue;
+        };
+        let is_released = |port: &&PublishedPort| {
+            port.published.is_some_and(|it| it == port.target || next.expose.contains(&it))
+        };
+        for port in spec.ports.iter().filter(is_released) {
+            let name = ListenerKey::Published { app: &old.name, service, port }.to_string();
+            listeners.retain(|listener| listener.name != name);
+        }
+    }
+}
+
 /// The listeners while the revision of `new` replaces that of `old`. Whatever the old one publishes works
 /// until the new one is accepted.
 pub(super) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec<Listener> {
@@ -575,6 +594,22 @@ mod tests {
             network: &MemberNetwork::default(),
             socket,
         })
+    }
+
+    #[test]
+    fn gateway_releases_a_port_that_the_next_revision_opens_itself() {
+        for (published, network_mode, left) in
+            [(80, NetworkMode::Host, 0), (80, NetworkMode::App, 1), (8080, NetworkMode::Host, 1)]
+        {
+            let port = serde_json::json!({"target": 80, "published": published});
+            let port: PublishedPort = serde_json::from_value(port).unwrap();
+            let (mut listeners, old) = (listeners_of(port.clone()), app(port));
+            let mut new = old.clone();
+            new.services
+                .insert("web".to_owned(), ServiceSpec { network_mode, ..ServiceSpec::default() });
+            release_task_ports(&mut listeners, &old, &new);
+            assert_eq!(listeners.len(), left, "{published} {network_mode:?}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use raptor_api::error::chain;
 use raptor_model::gateway::{ContainerNetwork, EVERY_PORT, Listener};
-use raptor_model::{AppSpec, ClusterId, TaskId};
+use raptor_model::{AppSpec, ClusterId, ServiceSpec, TaskId};
 use raptor_runtime::{RuntimeKind, TaskRuntime};
 use raptor_sys::files::{self, FileError};
 use tokio::task::{self, JoinSet};
@@ -247,27 +247,37 @@ impl ServiceNames {
         let networks: Vec<_> =
             own.network_keys().filter_map(|key| self.network(app, key)).filter(is_open).collect();
         let others = others.iter().copied().filter(|other| other.name != app.name);
+        // They come last, so that none hides the name of a service.
+        let mut aliases = Vec::new();
         for owner in std::iter::once(app).chain(others) {
             for (name, other) in &owner.services {
-                let mut theirs = other.network_keys().filter_map(|key| self.network(owner, key));
-                let common = theirs.find(|network| networks.contains(network));
-                let Some(address) = common.and_then(|it| self.address(owner, name, it)) else {
-                    continue;
-                };
                 if owner.name == app.name && name == service {
                     continue;
                 }
-                // A task that listens on its own name needs an address of its own.
-                for name in
-                    std::iter::once(name).chain(&other.aliases).filter(|name| *name != service)
-                {
-                    let given = format!("--add-host={name}:");
-                    if !own.engine_options.iter().any(|option| option.starts_with(&given)) {
-                        hosts.entry(name.clone()).or_insert(address);
-                    }
+                for key in other.network_keys() {
+                    let common = self.network(owner, key).filter(|it| networks.contains(it));
+                    let Some(address) = common.and_then(|it| self.address(owner, name, it)) else {
+                        continue;
+                    };
+                    hosts.entry(name.clone()).or_insert(address);
+                    let named = owner.networks.get(key).and_then(|network| network.name.clone());
+                    let network = named.unwrap_or_else(|| format!("{}_{key}", owner.name));
+                    aliases.push((format!("{name}.{network}"), address));
+                    let more = other.aliases.iter().map(String::as_str).chain(hostname(other));
+                    aliases.extend(more.map(|alias| (alias.to_owned(), address)));
                 }
             }
         }
+        for (alias, address) in aliases {
+            hosts.entry(alias).or_insert(address);
+        }
+        // A task that listens on its own name needs an address of its own.
+        hosts.retain(|name, _| {
+            let given = format!("--add-host={name}:");
+            name != service
+                && hostname(own) != Some(name)
+                && !own.engine_options.iter().any(|option| option.starts_with(&given))
+        });
         hosts
     }
 
@@ -328,6 +338,13 @@ fn network_id(app: &AppSpec, key: &str) -> String {
     name.map_or_else(|| key.to_owned(), |name| format!("/{name}"))
 }
 
+/// Docker's name server knows a container by its `hostname`, too.
+fn hostname(service: &ServiceSpec) -> Option<&str> {
+    let name = service.engine_options.iter().find_map(|it| it.strip_prefix("--hostname="))?;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    (!["", "localhost"].contains(&name) && name.bytes().all(is_allowed)).then_some(name)
+}
+
 fn service_key(app: &AppSpec, service: &str) -> String {
     format!("{}/{service}", app.name)
 }
@@ -341,7 +358,7 @@ mod tests {
     use raptor_model::exposure::MemberNetwork;
     use raptor_model::gateway::{ListenerReport, Protocol};
     use raptor_model::identity::testing::key;
-    use raptor_model::{AppRecord, Moment, ServiceSpec};
+    use raptor_model::{AppRecord, Moment};
 
     use super::*;
     use crate::services::testing::{FakeRuntime, cluster};
@@ -372,7 +389,7 @@ mod tests {
         let services = [
             ("web", service(&["front"], &["--add-host=other:1.2.3.4"])),
             ("api", service(&["front", "back"], &[])),
-            ("db", service(&["back"], &[])),
+            ("db", service(&["back"], &["--hostname=pg"])),
         ];
         let services = services.map(|(name, service)| (name.to_owned(), service)).into();
         let app = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
@@ -419,10 +436,17 @@ mod tests {
             let hosts = names.hosts(&app, name, &[], reports);
             hosts.into_keys().collect::<Vec<String>>()
         };
-        assert_eq!(found("web", &reports), ["api"]);
-        assert_eq!(found("api", &reports), ["db", "other", "web"]);
-        assert_eq!(found("db", &reports), ["api", "other"]);
+        assert_eq!(found("web", &reports), ["api", "api.shop_front"]);
+        assert_eq!(
+            found("api", &reports),
+            ["db", "db.shop_back", "other", "pg", "web", "web.shop_front"]
+        );
+        assert_eq!(found("db", &reports), ["api", "api.shop_back", "other"]);
         let reports = outcome("back", "");
-        assert_eq!(found("api", &reports), ["other", "web"], "Docker's names remain");
+        assert_eq!(
+            found("api", &reports),
+            ["other", "web", "web.shop_front"],
+            "Docker's names remain"
+        );
     }
 }

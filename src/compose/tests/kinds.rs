@@ -279,6 +279,11 @@ fn whatever_limits_a_port_under_compose_limits_it_here() {
             r#"[{"limits":{"is_host_mode":true},"target":80}]"#,
             0,
         ),
+        (
+            "    ports: [{target: 80, host_ip: 203.0.113.5, x-scope: private}]",
+            r#"[{"host_ip":"203.0.113.5","limits":{"scope":"private"},"target":80}]"#,
+            1,
+        ),
         ("    ports: ['80']\n    networks: [back]", "[]", 1),
         ("    ports: ['80']\n    networks: [back, default]", r#"[{"target":80}]"#, 0),
     ] {

@@ -1,6 +1,6 @@
 //! TCP, UDP and listeners.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use raptor_model::gateway::{
@@ -201,4 +201,16 @@ async fn client_that_a_trusted_proxy_names_reaches_the_task_by_the_proxy_protoco
     assert_eq!(ask(&claim).await, "203.0.113.7 hi");
     assert!(ask(&header("127.0.0.1")).await.starts_with("24"));
     assert_eq!(ask("no header at all\r\n").await, "");
+}
+
+#[tokio::test]
+async fn port_for_ipv6_only_leaves_that_of_ipv4_to_another_program() {
+    let (gateway, task) = (Fixture::start().await, reversing_task().await);
+    let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut part = part(Protocol::Tcp, Some(other.local_addr().unwrap().port()), &[task.ready()]);
+    part.listeners[0].address = Ipv6Addr::UNSPECIFIED.into();
+    let reports = gateway.put("member", part.clone()).await;
+    assert!(matches!(reports[0].error, Some(ListenerError::Taken { .. })), "{reports:?}");
+    part.listeners[0].routes[0].access.is_ipv6_only = true;
+    assert_eq!(gateway.put("member", part).await[0].error, None);
 }

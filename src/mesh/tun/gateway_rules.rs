@@ -9,8 +9,8 @@ use rustix::io::Errno;
 use crate::socket::os::force_buffer_sizes;
 use crate::tun::netfilter::{
     APPEND, DELETE_TABLE, NETWORK, NEW_CHAIN, NEW_RULE, NEW_TABLE, PROTOCOL, TRANSPORT, Verdict,
-    batch, decide, equals, expression, immediate, load, mask, meta, number, numbers,
-    rules_in_force,
+    batch, decide, differs, equals, expression, immediate, load, mask, meta, number, numbers,
+    rules_in_force, set_mark,
 };
 use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest, values};
 use crate::tun::packet::{TCP, UDP};
@@ -43,8 +43,7 @@ const PREROUTING: (u32, i32) = (0, -150);
 const INPUT: (u32, i32) = (1, -150);
 const OUTPUT: (u32, i32) = (3, -300);
 
-/// `NFT_META_MARK`, `NFT_META_IIF`, `NFT_META_IIFKIND`.
-const META_MARK: u32 = 3;
+/// `NFT_META_IIF`, `NFT_META_IIFKIND`.
 const META_INTERFACE: u32 = 4;
 const META_INTERFACE_KIND: u32 = 26;
 
@@ -63,15 +62,9 @@ pub fn catch_answers() -> io::Result<()> {
     if !rules_in_force(IPV4, TABLE)?.is_empty() {
         return Ok(());
     }
-    let set_mark = [attribute(2, &number(META_MARK)), attribute(3, &number(1))];
-    let rule = vec![
-        meta(META_INTERFACE_KIND),
-        equals(b"bridge\0"),
-        socket_is_transparent(),
-        equals(&[1]),
-        immediate(&MARK.to_ne_bytes()),
-        expression(b"meta\0", &set_mark),
-    ];
+    let mut rule =
+        vec![meta(META_INTERFACE_KIND), equals(b"bridge\0"), socket_is_transparent(), equals(&[1])];
+    rule.extend(set_mark(MARK));
     replace_table(PREROUTING, &[rule])
 }
 
@@ -92,23 +85,31 @@ pub fn release() {
 /// In the network namespace of the calling thread, drops each TCP SYN and each datagram for a closed port,
 /// and gives a copy to the returned socket (`nfnetlink_log`; see [`diverted_packet`]). What comes through
 /// loopback passes. A later call takes over.
-pub fn divert_new_flows() -> io::Result<UdpSocket> {
+///
+/// `router` is the MAC address and the IP address of the bridge. What it forwards is dropped: a stranger
+/// could send such packets with the source address of a container.
+pub fn divert_new_flows(router: ([u8; 6], Ipv4Addr)) -> io::Result<UdpSocket> {
+    /// `NFT_PAYLOAD_LL_HEADER`.
+    const LINK: u32 = 0;
     const SYN: u8 = 0x02;
     const SYN_RST_ACK: u8 = 0x16;
     let [drop, accept] = [Verdict::Drop, Verdict::Accept].map(decide);
     let (socket, group) = bind_log_group()?;
-    let divert = vec![expression(b"log\0", &[attribute(1, &group.to_be_bytes())]), drop];
+    let divert = vec![expression(b"log\0", &[attribute(1, &group.to_be_bytes())]), drop.clone()];
+    let is_forwarded =
+        [load(LINK, 6, 6), equals(&router.0), load(NETWORK, 12, 4), differs(&router.1.octets())];
     let opens = vec![load(TRANSPORT, 13, 1), mask(&[SYN_RST_ACK]), equals(&[SYN])];
     let is = |protocol: u8| vec![meta(PROTOCOL), equals(&[protocol])];
     let mut rules = vec![
         vec![meta(META_INTERFACE), equals(&LOOPBACK_INDEX.to_ne_bytes()), accept.clone()],
+        [&is_forwarded[..], &[drop]].concat(),
         [is(TCP), opens, divert.clone()].concat(),
         [is(UDP), vec![socket_is_transparent(), equals(&[0]), accept]].concat(),
         [is(UDP), divert].concat(),
     ];
     replace_table(INPUT, &rules).or_else(|_| {
         // Without the module `nft_socket`, every datagram takes the slow way.
-        rules.remove(2);
+        rules.remove(3);
         replace_table(INPUT, &rules)
     })?;
     Ok(socket)

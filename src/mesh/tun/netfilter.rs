@@ -49,6 +49,10 @@ const ELEMENTS_MAX: usize = 1_000;
 /// `NF_IP6_PRI_RAW`: before connection tracking and address translation.
 const PRIORITY: i32 = -300;
 
+/// Marks what a container sends to a published port at this member's mesh address, so that the module
+/// `firewall` lets it in. Its bits are none that Kubernetes or Tailscale test.
+const PUBLISHED_MARK: u32 = 0x7a;
+
 /// `NFT_META_IIFNAME`, `NFT_META_OIFNAME` and `NFT_META_L4PROTO`.
 const IN_INTERFACE: u32 = 6;
 const OUT_INTERFACE: u32 = 7;
@@ -62,6 +66,7 @@ pub(super) const TRANSPORT: u32 = 2;
 #[derive(Debug, Clone, Copy)]
 enum Hook {
     Prerouting = 0,
+    Input = 1,
     Forward = 2,
     Postrouting = 4,
 }
@@ -70,6 +75,7 @@ impl Hook {
     fn name(self) -> &'static [u8] {
         match self {
             Self::Prerouting => b"prerouting\0",
+            Self::Input => b"input\0",
             Self::Forward => b"forward\0",
             Self::Postrouting => b"postrouting\0",
         }
@@ -206,7 +212,7 @@ impl Table {
             messages.push(if set == BRIDGES { new.with(13, &in_host_order) } else { new });
             messages.extend(self.elements(set, &keys));
         }
-        for hook in [Hook::Prerouting, Hook::Forward, Hook::Postrouting] {
+        for hook in [Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Postrouting] {
             let place = [attribute(1, &number(hook as u32)), attribute(2, &PRIORITY.to_be_bytes())];
             let chain = self.request(NEW_CHAIN, CREATE).with(3, hook.name());
             messages.push(chain.and(&nest(4, &place)).with(7, b"filter\0"));
@@ -219,7 +225,7 @@ impl Table {
     /// or from members, and nothing can leave for members. Nothing is forwarded into `interface` but answers.
     /// The one exception: containers reach published ports.
     fn rules(&self, interface: &str, settings: &ProtectionSettings) -> Vec<NetlinkRequest> {
-        use Hook::{Forward, Postrouting, Prerouting};
+        use Hook::{Forward, Input, Postrouting, Prerouting};
         let own =
             if self.is_ipv4 { settings.own.map(IpAddr::V4) } else { Some(self.member.into()) };
         let (offset, length) = if self.is_ipv4 { (12, 4) } else { (8, 16) };
@@ -255,6 +261,10 @@ impl Table {
             rules.extend(published.iter().chain([&limited]).map(|it| accept(hook, it)));
         }
         rules.extend(is_own(&destination).map(|it| refuse(Prerouting, &it)));
+        rules.extend(is_own(&destination).map(|is_own| {
+            let from_container = [meta(IN_INTERFACE), is_in(BRIDGES)];
+            accept(Input, &[from_container, is_own, set_mark(PUBLISHED_MARK)].concat())
+        }));
         // `ct direction reply`: a member has connected to a port that Docker leads to a container.
         let direction = expression(b"ct\0", &[attribute(1, &number(1)), attribute(2, &number(1))]);
         rules.push(accept(Forward, &[direction, equals(&[1])]));
@@ -301,8 +311,17 @@ pub(super) fn expression(name: &[u8], data: &[Vec<u8>]) -> Vec<u8> {
 
 /// Compares register 1 with `value`.
 pub(super) fn equals(value: &[u8]) -> Vec<u8> {
+    compare(0, value)
+}
+
+pub(super) fn differs(value: &[u8]) -> Vec<u8> {
+    compare(1, value)
+}
+
+/// `operator` is one of `enum nft_cmp_ops`.
+fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
     let value = nest(3, &[attribute(1, value)]);
-    expression(b"cmp\0", &[attribute(1, &number(1)), attribute(2, &number(0)), value])
+    expression(b"cmp\0", &[attribute(1, &number(1)), attribute(2, &number(operator)), value])
 }
 
 fn padded(interface: &str) -> [u8; 16] {
@@ -317,6 +336,12 @@ fn padded(interface: &str) -> [u8; 16] {
 /// Loads a property of the packet into register 1.
 pub(super) fn meta(key: u32) -> Vec<u8> {
     expression(b"meta\0", &[attribute(1, &number(1)), attribute(2, &number(key))])
+}
+
+pub(super) fn set_mark(mark: u32) -> [Vec<u8>; 2] {
+    /// `NFT_META_MARK`.
+    const MARK: u32 = 3;
+    [immediate(&mark.to_ne_bytes()), expression(b"meta\0", &numbers(&[(2, MARK), (3, 1)]))]
 }
 
 /// Loads bytes from the [`NETWORK`] or the [`TRANSPORT`] header on into register 1.

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::e2e::hosts::images::{add, host, site};
@@ -20,6 +20,7 @@ const NET: &str = include_str!("../../../compose/net.pl");
 const APP: &str = "
   far:
     <<: *base
+    hostname: distant
     environment: {WORD: far}
     ports:
       - 8080:8000
@@ -40,7 +41,7 @@ networks: {front: {external: true}}
 ";
 
 /// Asks Docker's name server through one socket, as nginx does. `docker` stands for the container's own name.
-const RESOLVE: &str = r#"
+const RESOLVE: &str = r"
 use IO::Socket::INET; alarm 20;
 my $server = IO::Socket::INET->new(PeerAddr => '127.0.0.11:53', Proto => 'udp');
 print join ', ', map {
@@ -49,7 +50,7 @@ print join ', ', map {
     $server->recv(my $answer, 512);
     $_ eq 'docker' ? (unpack('x6 n', $answer) ? 'from Docker' : 'none')
         : substr($answer, -4) eq gethostbyname($name) ? 'as in hosts' : 'wrong'
-} @ARGV"#;
+} @ARGV";
 
 fn mesh_ipv4(host: &Container) -> String {
     let line = host.sh("ip -4 -o address show raptor0");
@@ -115,6 +116,27 @@ fn check_answers(site: &Site, cases: &[(&str, &str, &str, &str)]) {
     }
 }
 
+/// A stranger uses `one` as its router, and sends a datagram to `far` with the address of a container.
+fn check_forged_container_address(site: &Site, one: &Container, stranger: &Container) {
+    let far = perl(site, "net/near", &["-MSocket", "-e", "print inet_ntoa(inet_aton('far'))"]);
+    let [first, second, ..] = far.parse::<Ipv4Addr>().unwrap().octets();
+    let (forged, router) = (format!("{first}.{second}.0.99"), one.address(&site.network));
+    let send = |to: &str, from: &str| {
+        format!("IO::Socket::INET->new(PeerAddr => '{to}', Proto => 'udp', {from})->send(1) or die")
+    };
+    stranger.sh(&format!("ip address add {forged}/32 dev lo; ip route add {far} via {router}"));
+    let forging = send(&format!("{far}:4369"), &format!("LocalAddr => '{forged}'"));
+    stranger.input(&["perl", "-MIO::Socket::INET", "-e", &forging], b"");
+    stranger.sh(&format!("ip address delete {forged}/32 dev lo; ip route delete {far}"));
+    perl(site, "net/near", &["-MIO::Socket::INET", "-e", &send("far:8738", "")]);
+    // The gateway opens a port for its first datagram. Linux lists ports in hexadecimal.
+    let ports = wait_until(CONVERGENCE_LIMIT, "the port of the honest datagram", || {
+        let ports = one.sh("for it in /run/netns/*; do nsenter --net=$it cat /proc/net/udp; done");
+        if ports.contains(":2222 ") { Ok(ports) } else { Err(ports) }
+    });
+    assert!(!ports.contains(":1111 "), "{ports}");
+}
+
 /// What holds with and without `raptor0`.
 fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
     add(site, &[one, two]);
@@ -137,6 +159,8 @@ fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
             ("later/wiki", "near", "8000", "near 8000"),
             ("later/wiki", "far", "8000", "no answer"),
             ("net/near", "wiki", "8000", "wiki 8000"),
+            ("net/near", "wiki.front", "8000", "wiki 8000"),
+            ("net/near", "distant", "8000", "far 8000"),
         ],
     );
     let found = perl(site, "net/near", &["-e", RESOLVE, "far", "docker", "WIKI", "far"]);
@@ -152,6 +176,13 @@ fn containers_see_their_clients_and_reach_each_other_over_streams() {
     let site = site();
     let (one, two) = (host(&site, "one"), host(&site, "two"));
     deploy_and_check(&site, &one, &two);
+    check_forged_container_address(&site, &one, &two);
+    // As when the bridges are made again.
+    one.sh("cd /sys/class/net; for it in rp-*; do ip link set $it nomaster; done");
+    wait_until(CONVERGENCE_LIMIT, "an answer after the repair", || {
+        let answer = perl(&site, "net/near", &["/net.pl", "ask", "far", "8000"]);
+        if answer == "far 8000" { Ok(()) } else { Err(answer) }
+    });
 
     // What the module `firewall` writes.
     two.sh(
@@ -192,4 +223,10 @@ fn containers_see_their_clients_and_reach_each_other_and_open_ports_over_raptor0
             ("net/near", &mesh[1], "8082", "no answer"),
         ],
     );
+
+    let firewall = include_str!("../../../../provisioning/firewall/rules.sh");
+    let variables =
+        "ssh_ports=22 tcp_ports= udp_ports= RAPTOR_INTERFACE=raptor0 RAPTOR_MESH_PORT=4863";
+    one.nft(&one.sh(&format!("{variables}\n{firewall}")));
+    check_answers(&site, &[("net/near", &mesh[0], "8082", "far 8000")]);
 }
