@@ -310,3 +310,23 @@ fn killed_gateway_is_started_again() {
     shop.sandbox.processes_with(&["agent gateway"]).pop().unwrap().kill();
     assert_eq!(wait_until(FAILOVER_MAX, "an answer", || get(shop.port)), before);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn port_passes_from_the_gateway_to_the_task_and_back() {
+    let shop = Shop::new(1);
+    for (word, is_own) in [("one", false), ("two", true), ("three", false)] {
+        shop.write_web(word, 1, "");
+        if is_own {
+            let port = shop.port.to_string();
+            let file = std::fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml"));
+            shop.write(
+                "compose.yaml",
+                &file.unwrap().replace("$$PORT", &port).replace(":8000", &format!(":{port}")),
+            );
+        }
+        shop.deploy(&[]).success();
+        let answer = get(shop.port).unwrap();
+        assert!(answer.contains(word), "{answer}");
+    }
+}

@@ -84,6 +84,10 @@ fn log_is_live_and_plain_text(shop: &Shop, browser: &Browser) {
     browser.click("news");
     browser.wait_for_all(".log .source", &["news.1"; 2]);
     browser.wait_for(".command code", "raptor logs -f shop/news");
+    browser.click("Requests");
+    browser.wait_for(".command code", "raptor logs -f --access shop/news");
+    browser.wait_for(".log", "No lines yet.");
+    browser.click("Requests");
     browser.click("All services");
 }
 
