@@ -400,6 +400,7 @@ impl Cluster {
     /// Kills the agent before it, if there is one.
     pub(super) fn start_agent(self: &Arc<Self>, index: usize) {
         let (member, apps) = (&self.members[index], AppsHandle::default());
+        apps.machine.send_modify(|machine| machine.may_change_network = true);
         let (me, folder, vault) =
             (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
         let (hooks, _) = AppHooks::new(me);
