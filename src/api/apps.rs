@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
-use raptor_model::gateway::ListenerReport;
+use raptor_model::gateway::{ListenerError, ListenerReport};
 use raptor_model::service::PortProtocol;
 use raptor_model::{
     Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
@@ -159,9 +159,9 @@ pub struct ServiceReport {
     /// With `balance: hash`: what chooses the task of a request, such as `path`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash_key: Option<String>,
-    /// Why ports are not published, with the members if it is not all.
+    /// The ports that some or all members could not open.
     #[serde(default)]
-    pub unpublished: Vec<String>,
+    pub unpublished: Vec<UnpublishedPort>,
     /// For each member that has or must have its containers, and whose Docker engine does not answer: the
     /// member, why, and the remedy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -254,6 +254,15 @@ pub struct TaskReport {
     /// How bad that is; none if it is long ago.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
+}
+
+/// Why some members do not publish a port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnpublishedPort {
+    /// The cause, with the members if it is not all.
+    pub message: String,
+    /// What their gateways have reported.
+    pub cause: ListenerError,
 }
 
 /// The [`TaskState`] and [`Traffic`] of a task in one word, for people.

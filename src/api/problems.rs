@@ -1,9 +1,12 @@
 //! The cluster's list of problems, which `status`, `plan` and the web page show. Pure.
 
+use raptor_model::gateway::ListenerError;
 use raptor_model::{JobState, Problem, ProblemKind, Severity};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 
-use crate::{AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport};
+use crate::{
+    AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport, UnpublishedPort,
+};
 
 /// For a port that nobody has agreed to open on a public address.
 pub const CONSENT_REMEDY: &str =
@@ -115,16 +118,7 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
             Some(job) => problems.extend(job_problem(&name, app, service, job)),
             None => problems.extend(readiness_problem(&name, app, service)),
         }
-        for why in &service.unpublished {
-            let remedy = if why.contains("Permission denied") {
-                "publish a port from 1024, or limit it to members with root by `x-machines`"
-            } else if why.contains("cannot listen") {
-                "check the address, or name the members that have it in the port's `x-machines`"
-            } else {
-                "stop the program that has the port, or publish another port"
-            };
-            problems.push(Problem::new(ProblemKind::Port, format!("{name}: {why}"), remedy));
-        }
+        problems.extend(service.unpublished.iter().map(|port| port_problem(&name, port)));
         for closed in service.open.iter().filter(|ports| ports.awaits_consent) {
             let message = format!("{name}: {} is closed to the internet", closed.place());
             problems.push(Problem::new(ProblemKind::Port, message, CONSENT_REMEDY).warning());
@@ -137,6 +131,22 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
         }
     }
     problems
+}
+
+fn port_problem(name: &str, port: &UnpublishedPort) -> Problem {
+    let remedy = match port.cause {
+        ListenerError::Taken { .. } => {
+            "stop the program that has the port, or publish another port"
+        }
+        ListenerError::Conflict { .. } => "give one of the two services another port, host or path",
+        ListenerError::Denied { .. } => {
+            "publish port 1024 or higher, or name members with root in the port's `x-machines`"
+        }
+        ListenerError::Failed { .. } => {
+            "check the address, or name the members that have it in the port's `x-machines`"
+        }
+    };
+    Problem::new(ProblemKind::Port, format!("{name}: {}", port.message), remedy)
 }
 
 fn with_logs(kind: ProblemKind, message: String, name: &str) -> Problem {

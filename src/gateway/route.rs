@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_model::gateway::Protocol;
+use raptor_model::gateway::{DRAIN_TIMEOUT, Protocol};
 use raptor_model::route_options::{AddressRange, RouteOptions};
 use raptor_sys::sync::lock;
 use tokio::sync::Notify;
@@ -148,8 +148,15 @@ impl Routes {
             let rank = host.map_or(2, |host| u8::from(host.starts_with("*.")));
             (rank, std::cmp::Reverse(route.key.path.len()))
         });
-        *lock(&self.current) = (protocol, routes.into());
-        self.changed.notify_waiters();
+        let mut current = lock(&self.current);
+        let is_same = current.0 == protocol
+            && current.1.iter().map(Arc::as_ptr).eq(routes.iter().map(Arc::as_ptr));
+        // Every open connection waits for this, and most tables change only other ports.
+        if !is_same {
+            *current = (protocol, routes.into());
+            drop(current);
+            self.changed.notify_waiters();
+        }
     }
 
     /// The only route of a TCP or UDP listener.
@@ -163,7 +170,7 @@ impl Routes {
         protocol.has_routes() || routes.iter().all(|route| route.key.access.admits(client, dialed))
     }
 
-    /// Ends when a plain port has been closed to the client for [`CLOSING_TIME`]. Under Docker such a change
+    /// Ends when a plain port has been closed to the client for [`DRAIN_TIMEOUT`]. Under Docker such a change
     /// replaces the container, and so ends its connections.
     pub(crate) async fn closed_to(&self, client: IpAddr, dialed: IpAddr) {
         let is_open =
@@ -171,7 +178,7 @@ impl Routes {
         loop {
             let changed = self.changed.notified();
             if !is_open() {
-                Box::pin(sleep(CLOSING_TIME)).await;
+                Box::pin(sleep(DRAIN_TIMEOUT)).await;
                 if !is_open() {
                     return;
                 }
@@ -190,9 +197,6 @@ impl Routes {
         routes.iter().find(fits).cloned()
     }
 }
-
-/// As long as an update leaves connections at the old task.
-const CLOSING_TIME: Duration = Duration::from_secs(30);
 
 /// Limit of requests and connections that wait for a backend of one route.
 const WAITING_MAX: usize = 1024;
@@ -408,9 +412,9 @@ mod tests {
             let routes = Routes::new(Protocol::Tcp, Clients::Anybody);
             routes.set(Protocol::Tcp, with_scope(Scope::Public));
             let mut closed = std::pin::pin!(routes.closed_to(client, dialed));
-            assert!(timeout_at(Instant::now() + CLOSING_TIME * 2, &mut closed).await.is_err());
+            assert!(timeout_at(Instant::now() + DRAIN_TIMEOUT * 2, &mut closed).await.is_err());
             routes.set(Protocol::Tcp, next);
-            assert_eq!(timeout_at(Instant::now() + CLOSING_TIME * 2, closed).await.is_ok(), ends);
+            assert_eq!(timeout_at(Instant::now() + DRAIN_TIMEOUT * 2, closed).await.is_ok(), ends);
         }
     }
 

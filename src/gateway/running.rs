@@ -527,6 +527,9 @@ impl State {
         let listening = socket.and_then(|socket| Listening::start(socket, routes, connections));
         listening.map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => ListenerError::Taken { port, by: None },
+            io::ErrorKind::PermissionDenied => {
+                ListenerError::Denied { address: address.to_string() }
+            }
             _ => ListenerError::Failed { address: address.to_string(), why: error.to_string() },
         })
     }

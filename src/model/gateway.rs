@@ -8,6 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
@@ -26,6 +27,9 @@ pub const GATEWAY_MESSAGE_MAX: usize = 4 * 1024 * 1024;
 
 /// Limit of listeners in a part, of routes in a listener and of backends in a route.
 pub const GATEWAY_ENTRIES_MAX: usize = 4096;
+
+/// How long open requests and connections may go on after their task was replaced or their port was closed.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What one member publishes on its computer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -305,7 +309,9 @@ pub struct ListenerReport {
     pub error: Option<ListenerError>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum ListenerError {
     /// Another program listens there.
@@ -318,6 +324,9 @@ pub enum ListenerError {
     /// Another service has the same address, host and path.
     #[error("{address} already leads to {service} of cluster {cluster}")]
     Conflict { address: String, service: String, cluster: String },
+    /// The gateway is not root, and the port is below 1024.
+    #[error("cannot listen on {address}: permission denied")]
+    Denied { address: String },
     #[error("cannot listen on {address}: {why}")]
     Failed { address: String, why: String },
 }

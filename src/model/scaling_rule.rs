@@ -129,6 +129,9 @@ pub struct FleetLimits {
     pub replace_stopped_after_ms: u64,
     /// Milliseconds without changes before surplus machines are removed.
     pub stabilization_window_ms: u64,
+    /// Milliseconds for which a surplus machine is marked before it is removed. The mark must reach all
+    /// members in this time, and is taken back if the machine is needed after all.
+    pub removal_delay_ms: u64,
     /// Milliseconds after which another member takes over the creation of a machine when its creator is
     /// silent.
     pub lease_ms: u64,
@@ -153,6 +156,7 @@ impl Default for FleetLimits {
             mass_failure_hold_ms: 60_000,
             replace_stopped_after_ms: 600_000,
             stabilization_window_ms: 10_000,
+            removal_delay_ms: 2_000,
             lease_ms: 60_000,
             destroy_stopped_after_ms: 60_000,
             node_startup_timeout_ms: 600_000,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raptor_api::{
     AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskReport,
+    UnpublishedPort,
 };
 use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::ListenerError;
@@ -374,9 +375,9 @@ fn places(
     service: &str,
     spec: &ServiceSpec,
     members: &KnownReports,
-) -> (Vec<String>, Vec<OpenPorts>, Vec<String>) {
+) -> (Vec<String>, Vec<OpenPorts>, Vec<UnpublishedPort>) {
     let (mut places, mut open) = (Vec::new(), Vec::new());
-    let mut problems = BTreeMap::<String, BTreeSet<&str>>::new();
+    let mut problems = BTreeMap::<&ListenerError, BTreeSet<&str>>::new();
     for port in &spec.ports {
         let listener = ListenerKey::Published { app, service, port }.to_string();
         let reports = members.iter().filter_map(|(node, member)| {
@@ -390,7 +391,7 @@ fn places(
             match &report.error {
                 Some(ListenerError::Failed { .. }) if is_elsewhere => {}
                 Some(why) => {
-                    problems.entry(why.to_string()).or_default().insert(member.name.as_str());
+                    problems.entry(why).or_default().insert(member.name.as_str());
                 }
                 None => {}
             }
@@ -402,9 +403,13 @@ fn places(
             }
         }
     }
-    let text = |(why, names): (String, BTreeSet<&str>)| {
-        let names = Vec::from_iter(names);
-        if names.len() == members.len() { why } else { format!("{why} on {}", names.join(", ")) }
+    let unpublished = |(cause, names): (&ListenerError, BTreeSet<&str>)| {
+        let message = if names.len() == members.len() {
+            cause.to_string()
+        } else {
+            format!("{cause} on {}", Vec::from_iter(names).join(", "))
+        };
+        UnpublishedPort { message, cause: cause.clone() }
     };
-    (places, exposure::open_ports(open), problems.into_iter().map(text).collect())
+    (places, exposure::open_ports(open), problems.into_iter().map(unpublished).collect())
 }

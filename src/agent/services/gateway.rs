@@ -64,6 +64,9 @@ pub(super) struct Table {
     pub(super) machine: GatewayMachine,
     pub(super) config: GatewayConfig,
     pub(super) containers: Vec<ContainerNames>,
+    /// The tasks that open ports of the machine themselves. The end of one makes a new table, so the gateway
+    /// tries a taken port again at once.
+    pub(super) port_owners: BTreeSet<TaskId>,
 }
 
 /// What became of a table.
@@ -72,6 +75,8 @@ pub(super) struct Published {
     /// Its number.
     pub(super) table: u64,
     pub(super) listeners: Vec<Listener>,
+    /// See [`Table::port_owners`].
+    pub(super) port_owners: BTreeSet<TaskId>,
     /// One for each listener. None if the gateway has not taken the table.
     pub(super) reports: Option<Vec<ListenerReport>>,
     /// Why it has not.
@@ -194,6 +199,7 @@ impl GatewayLink {
             let published = Arc::new(Published {
                 table: number,
                 listeners: table.listeners,
+                port_owners: table.port_owners,
                 reports: answer.ok(),
                 error: refusal,
             });
@@ -258,7 +264,7 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead, machine, config, containers } = table.clone();
+        let Table { listeners, dead, machine, config, containers, .. } = table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let (owner, part) = (
             self.me.to_string(),

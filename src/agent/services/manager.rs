@@ -35,7 +35,7 @@ use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
 use crate::services::publish::{
-    Publisher, add_logins, listeners, merge_listeners, release_task_ports,
+    Publisher, add_logins, listeners, may_open_host_ports, merge_listeners, release_task_ports,
 };
 use crate::services::published_ports::PublishedPorts;
 use crate::services::runner::{RunnerContext, TaskRunner};
@@ -517,7 +517,11 @@ impl TaskManager {
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
         add_logins(&mut table, &self.context.preparer.vault);
+        let owns_ports =
+            |task: &ManagedTask| task.known.borrow().service().is_some_and(may_open_host_ports);
+        let port_owners = self.tasks.iter().filter(|(_, task)| owns_ports(task));
         self.context.gateway.publish(Table {
+            port_owners: port_owners.map(|(id, _)| id.clone()).collect(),
             listeners: table,
             dead: self.apps.dead_members.borrow().clone(),
             machine: self.apps.machine.borrow().clone(),
@@ -605,7 +609,10 @@ impl TaskManager {
     fn report(&self) {
         let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
         self.apps.own.send_if_modified(|own| {
-            let awaited = own.tasks.iter().filter(|(_, task)| self.awaits_network_removal(task));
+            // A deploy waits for the end of a task that may have its port, and then asks for that port.
+            let awaited = own.tasks.iter().filter(|(id, task)| {
+                published.port_owners.contains(id) || self.awaits_network_removal(task)
+            });
             let mut tasks: BTreeMap<TaskId, KnownTask> =
                 awaited.map(|(id, task)| (id.clone(), task.clone())).collect();
             for (id, task) in &self.tasks {

@@ -79,7 +79,7 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
         if spec.ports.iter().any(hides_client) {
             let seen = if is_container { "a private" } else { "the loopback" };
             found.push(format!(
-                "{task} sees every client at {seen} address, which its rules may trust"
+                "{task} sees every client at {seen} address, which its access rules may trust"
             ));
         }
         if is_container && app.services.len() > 1 {
@@ -124,8 +124,7 @@ mod tests {
                 KnownReport { name: "pi".parse().unwrap(), report, age: std::time::Duration::ZERO };
             privilege_warnings(&app, &member).into_iter().map(|it| it.message).collect::<Vec<_>>()
         };
-        let hidden =
-            "shop/db on pi sees every client at a private address, which its rules may trust";
+        let hidden = "shop/db on pi sees every client at a private address, which its access rules may trust";
         let alone = "shop/db on pi finds by name only the containers of its own machine";
         assert_eq!(warnings(json!({"target": 5432}), true), [hidden, alone]);
         assert_eq!(warnings(json!({"target": 5432, "host_ip": "127.0.0.1"}), true), [alone]);

@@ -126,13 +126,16 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     listeners
 }
 
+/// A container in the machine's network can open any port, also one that the file does not name.
+pub(super) fn may_open_host_ports(service: &ServiceSpec) -> bool {
+    service.network_mode == NetworkMode::Host || service.owns_host_port()
+}
+
 /// Removes the listeners of the `old` revision on ports that tasks of the `new` one open themselves. Those
 /// could not start otherwise.
 pub(super) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, new: &AppSpec) {
-    let opens_ports =
-        |it: &&ServiceSpec| it.network_mode == NetworkMode::Host || it.owns_host_port();
     for (service, spec) in &old.services {
-        let Some(next) = new.services.get(service).filter(opens_ports) else {
+        let Some(next) = new.services.get(service).filter(|it| may_open_host_ports(it)) else {
             continue;
         };
         let is_released = |port: &&PublishedPort| {

@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, RestartCondition, UpdateOrder};
 use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
@@ -38,11 +39,8 @@ const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a start that an earlier agent began may take to finish by itself.
 const ADOPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time for the open requests of a task that is replaced.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The same if its successor waits for its end. New requests wait, too, and its program may finish the open
-/// ones after its signal.
+/// Replaces [`DRAIN_TIMEOUT`] if a task's successor waits for its end. New requests wait, too, and its
+/// program may finish the open ones after its signal.
 const STOP_FIRST_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long `post_start` and `pre_stop` wait for the program to run. Without it they are left out.

@@ -247,9 +247,9 @@ impl ServiceNames {
         let networks: Vec<_> =
             own.network_keys().filter_map(|key| self.network(app, key)).filter(is_open).collect();
         let others = others.iter().copied().filter(|other| other.name != app.name);
-        // They come last, so that none hides the name of a service.
-        let mut aliases = Vec::new();
         for owner in std::iter::once(app).chain(others) {
+            // They come last, so that none hides the name of a service of the same app.
+            let mut aliases = Vec::new();
             for (name, other) in &owner.services {
                 if owner.name == app.name && name == service {
                     continue;
@@ -267,9 +267,9 @@ impl ServiceNames {
                     aliases.extend(more.map(|alias| (alias.to_owned(), address)));
                 }
             }
-        }
-        for (alias, address) in aliases {
-            hosts.entry(alias).or_insert(address);
+            for (alias, address) in aliases {
+                hosts.entry(alias).or_insert(address);
+            }
         }
         // A task that listens on its own name needs an address of its own.
         hosts.retain(|name, _| {
@@ -379,6 +379,34 @@ mod tests {
     }
 
     #[test]
+    fn alias_of_the_own_app_wins_over_a_service_of_another_app() {
+        let app = |name: &str, services| -> AppSpec {
+            let networks = serde_json::json!({"default": {"name": "shared"}});
+            let networks = serde_json::from_value(networks).unwrap();
+            AppSpec { name: name.to_owned(), services, networks, ..AppSpec::default() }
+        };
+        let service = |name: &str, aliases: &[&str]| {
+            let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
+            (name.to_owned(), ServiceSpec { aliases, ..ServiceSpec::default() })
+        };
+        let shop = app("shop", [service("web", &[]), service("postgres", &["db"])].into());
+        let blog = app("blog", [service("db", &[]), service("cache", &[])].into());
+        let folder = tempfile::tempdir().unwrap();
+        let mut names = names_in(folder.path());
+        let (bridge, subnet) = ("br-0".to_owned(), [172, 18, 0, 0].into());
+        let network = ContainerNetwork { bridge, subnet, prefix_length: 16 };
+        for owner in [&shop, &blog] {
+            names.networks.insert((owner.name.clone(), "/shared".to_owned()), network.clone());
+            for service in owner.services.keys() {
+                names.number("br-0", &service_key(owner, service));
+            }
+        }
+        let hosts = names.hosts(&shop, "web", &[&blog], &Published::default());
+        assert_eq!(hosts["db"], hosts["postgres"]);
+        assert_ne!(hosts["db"], hosts["db.shared"]);
+    }
+
+    #[test]
     fn task_finds_the_others_in_its_networks_but_not_itself() {
         let service = |networks: &[&str], options: &[&str]| ServiceSpec {
             networks: networks.iter().map(|name| (*name).to_owned()).collect(),
@@ -428,7 +456,7 @@ mod tests {
                 table: 1,
                 listeners: vec![listener],
                 reports: Some(vec![report]),
-                error: None,
+                ..Published::default()
             }
         };
         let reports = outcome("front", "172.18.128.2:80");

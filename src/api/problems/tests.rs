@@ -99,7 +99,11 @@ fn only_what_harms_now_is_a_problem() {
             "public_addresses": ["203.0.113.5"], "awaits_consent": true}]}),
             &["Warning Port"],
         ),
-        ("ready", json!({"unpublished": ["port 80 is taken"]}), &["Problem Port"]),
+        (
+            "ready",
+            json!({"unpublished": [{"message": "", "cause": {"taken": {"port": 80}}}]}),
+            &["Problem Port"],
+        ),
     ] {
         assert_eq!(kinds(&of_apps(&[app(state, &changes)])), expected, "{state} {changes}");
     }

@@ -259,7 +259,8 @@ impl Report for Deployed {
             let note = Some(&service.note).filter(|note| !note.is_empty());
             let notices: BTreeSet<&String> =
                 service.tasks.iter().flat_map(|task| &task.notices).collect();
-            for warning in service.unpublished.iter().chain(note).chain(notices) {
+            let ports = service.unpublished.iter().map(|port| &port.message);
+            for warning in ports.chain(note).chain(notices) {
                 text.note(format!("warning: {}: {warning}", service.service));
             }
         }

@@ -116,7 +116,8 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let is_over = app.state == AppState::RolledBack && service.ready >= service.replicas;
     let error = app.error.as_ref().filter(is_blamed).filter(|_| !is_over);
     let lately = service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
-    let own = std::iter::once(&service.note).chain(&service.unpublished).chain(lately);
+    let ports = service.unpublished.iter().map(|port| &port.message);
+    let own = std::iter::once(&service.note).chain(ports).chain(lately);
     let mut notes: Vec<&str> = Vec::new();
     for note in error.into_iter().chain(&service.engine_problems).chain(own) {
         if !note.is_empty() && !notes.iter().any(|known| known.contains(note.as_str())) {

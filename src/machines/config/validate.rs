@@ -382,6 +382,7 @@ impl Validator {
             ("mass_failure_hold_ms", fleet.mass_failure_hold_ms, 1_000),
             ("replace_stopped_after_ms", fleet.replace_stopped_after_ms, 0),
             ("stabilization_window_ms", fleet.stabilization_window_ms, 1_000),
+            ("removal_delay_ms", fleet.removal_delay_ms, 1_000),
             ("lease_ms", fleet.lease_ms, 1_000),
             ("destroy_stopped_after_ms", fleet.destroy_stopped_after_ms, 1_000),
             ("node_startup_timeout_ms", fleet.node_startup_timeout_ms, 1_000),

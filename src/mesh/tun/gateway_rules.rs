@@ -100,18 +100,16 @@ pub fn divert_new_flows(router: ([u8; 6], Ipv4Addr)) -> io::Result<UdpSocket> {
         [load(LINK, 6, 6), equals(&router.0), load(NETWORK, 12, 4), differs(&router.1.octets())];
     let opens = vec![load(TRANSPORT, 13, 1), mask(&[SYN_RST_ACK]), equals(&[SYN])];
     let is = |protocol: u8| vec![meta(PROTOCOL), equals(&[protocol])];
-    let mut rules = vec![
+    let first = [
         vec![meta(META_INTERFACE), equals(&LOOPBACK_INDEX.to_ne_bytes()), accept.clone()],
         [&is_forwarded[..], &[drop]].concat(),
         [is(TCP), opens, divert.clone()].concat(),
-        [is(UDP), vec![socket_is_transparent(), equals(&[0]), accept]].concat(),
-        [is(UDP), divert].concat(),
     ];
-    replace_table(INPUT, &rules).or_else(|_| {
+    let open_udp = [[is(UDP), vec![socket_is_transparent(), equals(&[0]), accept]].concat()];
+    let other_udp = [[is(UDP), divert].concat()];
+    replace_table(INPUT, &[&first[..], &open_udp, &other_udp].concat())
         // Without the module `nft_socket`, every datagram takes the slow way.
-        rules.remove(3);
-        replace_table(INPUT, &rules)
-    })?;
+        .or_else(|_| replace_table(INPUT, &[&first[..], &other_udp].concat()))?;
     Ok(socket)
 }
 

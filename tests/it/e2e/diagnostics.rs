@@ -58,7 +58,9 @@ fn mesh_command_shows_links_and_routes() {
     let shown = sandbox.raptor(["mesh", "--node", "local-2"]).success();
     let heads: Vec<&str> =
         shown.stdout.lines().filter(|line| !line.starts_with("local-")).collect();
-    assert_eq!(heads[0], "address translation: unknown", "{shown:?}");
+    // A link takes the address that answers first. One over loopback says nothing about translation.
+    let nat = heads[0].strip_prefix("address translation: ");
+    assert!(matches!(nat, Some("unknown" | "none")), "{shown:?}");
     assert_eq!(heads[2].split_whitespace().next(), Some("Link"), "{shown:?}");
     assert!(shown.stdout.starts_with("local-2 (fc"), "{shown:?}");
     let wide = sandbox.raptor(["mesh", "-o", "wide"]).success();

@@ -107,22 +107,15 @@ fn rule_never_creates_more_machines_than_requested() {
     }
     let sandbox = &fleets[0];
     // The user changes the number while a surplus machine is marked for removal but still running.
-    let ids = || -> BTreeSet<String> {
-        sandbox.wait_for_alive(4).iter().map(|it| text(&it["id"])).collect()
-    };
-    let before = ids();
+    sandbox.raptor(["config", "set", "fleet.removal_delay_ms", "600000"]).success();
     sandbox.raptor(["scale", "2"]).success();
-    wait_until(MENDED, "a mark", || {
+    wait_until(MENDED, "the marks", || {
         let plan = sandbox.raptor(["plan"]).run().stdout;
-        let is_marked = plan.contains("is to be removed") || sandbox.folders().len() < 4;
-        if is_marked { Ok(()) } else { Err(plan) }
+        if plan.matches("is to be removed").count() == 2 { Ok(()) } else { Err(plan) }
     });
     sandbox.raptor(["scale", "4"]).success();
     wait_for_rest(sandbox, 4);
-    // A mark can be taken back for two seconds, and a busy computer misses that. The planner's own tests
-    // show that it is taken back in time.
-    let replaced = before.difference(&ids()).count();
-    assert_eq!(created(sandbox), 1 + replaced, "only those that were removed are replaced");
+    assert_eq!(created(sandbox), 1, "those that were there are kept");
     // Two users change the number at two members after all agents were restarted.
     for name in sandbox.folders() {
         sandbox.agent(&name, "run").unwrap().kill();
@@ -131,13 +124,12 @@ fn rule_never_creates_more_machines_than_requested() {
     for name in sandbox.folders() {
         sandbox.wait_for_view(&name, 4);
     }
-    let names: Vec<String> = sandbox.folders().into_iter().collect();
-    for name in &names[..2] {
+    for name in ["local-1", "local-2"] {
         sandbox.raptor_at(name, ["scale", "5"]).success();
     }
     wait_for_rest(sandbox, 5);
-    assert_eq!(created(sandbox), 2 + replaced);
-    let output = sandbox.raptor(["destroy", &names[1], "--dry-run"]).success();
+    assert_eq!(created(sandbox), 2);
+    let output = sandbox.raptor(["destroy", "local-2", "--dry-run"]).success();
     output.stderr_contains("`raptor scale 4` first prevents that");
 }
 

@@ -304,9 +304,6 @@ impl Deployment {
         {
             outcome = wait_for_jobs(client, app, &self.jobs, outcome, interrupt).await?;
         }
-        if self.record.as_ref().is_some_and(|it| it.last_good.is_some()) {
-            outcome = wait_for_ports(client, app, outcome, interrupt).await?;
-        }
         let is_given_up = outcome.result.is_given_up();
         // A plan assumes that every task works, so it fails only if no member can run one.
         let has_no_member = is_given_up
@@ -549,24 +546,4 @@ impl ProjectFiles for Project {
         }
         Ok(Some(text))
     }
-}
-
-/// An old task may have had the port itself. The gateway tries again every five seconds.
-async fn wait_for_ports(
-    client: &ApiClient,
-    app: &str,
-    deployed: DeployOutcome,
-    interrupt: &Interrupt,
-) -> Result<DeployOutcome, CliError> {
-    const TIMEOUT: Duration = Duration::from_secs(8);
-    let is_taken =
-        |it: &DeployOutcome| it.clone().checking_ports().result == DeployResult::PortTaken;
-    if !is_taken(&deployed) {
-        return Ok(deployed);
-    }
-    let waiting = wait_until(client, interrupt, TIMEOUT, |apps| {
-        let status = Some(apps.iter().find(|status| status.app == app)?.clone());
-        Some(DeployOutcome { status, ..deployed.clone() }).filter(|it| !is_taken(it))
-    });
-    Ok(if let Waited::Done(outcome) = waiting.await? { outcome } else { deployed })
 }

@@ -40,7 +40,7 @@ function Job({ job: { state, at, schedule } }) {
 function serviceRow(app, report) {
   const { service, ready, replicas, published, unpublished, engine_problems, note, job, tasks } = report;
   const lately = tasks.find((task) => task.severity)?.note;
-  const notes = [note, lately, ...unpublished, ...(engine_problems ?? [])].filter(Boolean);
+  const notes = [note, lately, ...unpublished.map((port) => port.message), ...(engine_problems ?? [])].filter(Boolean);
   const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);
   return html`
     <tr key=${service}>

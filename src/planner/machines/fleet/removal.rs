@@ -15,11 +15,6 @@ use crate::machines::fleet::view::{
     DriverListing, FleetView, ListedMachine, MachinePhase, MachineState, SeenMember,
 };
 
-/// How long a running machine is marked before it is removed. Two members that found a surplus at the same
-/// moment may have marked each other's machine. Both marks must reach both members first, which takes well
-/// under a second.
-const MARK_PROPAGATION: Duration = Duration::from_secs(2);
-
 const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
 /// How often each compute type is asked for its machines.
@@ -107,13 +102,11 @@ fn is_undecided(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
         && !view.limits.paused
 }
 
-/// Whether this member has known the mark of a machine for long enough.
+/// Whether this member has known the mark of a machine for long enough. Two members that found a surplus at
+/// the same moment may have marked each other's machine, and both marks must reach both members first.
 fn has_mark_propagated(builder: &PlanBuilder<'_>, request_id: RequestId) -> bool {
-    builder
-        .view
-        .mark_known_for
-        .get(&request_id)
-        .is_some_and(|known_for| *known_for >= MARK_PROPAGATION)
+    let delay = Duration::from_millis(builder.view.limits.removal_delay_ms);
+    builder.view.mark_known_for.get(&request_id).is_some_and(|known_for| *known_for >= delay)
 }
 
 fn destroy(builder: &mut PlanBuilder<'_>, unit: &MachineState<'_>) {
