@@ -263,6 +263,9 @@ pub struct UnpublishedPort {
     pub message: String,
     /// What their gateways have reported.
     pub cause: ListenerError,
+    /// True while a task of an earlier revision that may have the port is ending.
+    #[serde(default)]
+    pub awaits_old_task: bool,
 }
 
 /// The [`TaskState`] and [`Traffic`] of a task in one word, for people.

@@ -1,6 +1,5 @@
 //! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
 
-use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, NodeId, Revision};
 use raptor_planner::services::survey::DataPlan;
@@ -8,7 +7,7 @@ use raptor_store::document::APPS;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{AppState, AppStatus, DocumentChange, ReportedState};
+use crate::{AppState, AppStatus, DocumentChange};
 
 /// The apps in `document`. Leaves out those that cannot be read.
 pub fn records(document: &Value) -> AppRecords {
@@ -192,8 +191,11 @@ impl DeployOutcome {
                 error,
             });
         }
+        let mut ports = status.services.iter().flat_map(|service| &service.unpublished);
         let result = match status.state {
-            AppState::Ready | AppState::Degraded if may_release_port(status) => return None,
+            AppState::Ready | AppState::Degraded if ports.any(|port| port.awaits_old_task) => {
+                return None;
+            }
             AppState::Ready => DeployResult::Deployed,
             // A service that the deploy did not change fails as before.
             AppState::Degraded if status.is_settled => DeployResult::Deployed,
@@ -218,14 +220,6 @@ impl DeployOutcome {
             _ => self,
         }
     }
-}
-
-/// Whether a port is taken while old tasks end. One of them may have opened that port itself.
-fn may_release_port(status: &AppStatus) -> bool {
-    let mut ports = status.services.iter().flat_map(|service| &service.unpublished);
-    let mut tasks = status.services.iter().flat_map(|service| &service.tasks);
-    ports.any(|port| matches!(port.cause, ListenerError::Taken { .. }))
-        && tasks.any(|task| matches!(task.state, ReportedState::Draining | ReportedState::Stopping))
 }
 
 #[cfg(test)]
@@ -266,21 +260,16 @@ mod tests {
 
     #[test]
     fn deploy_waits_for_old_tasks_only_while_they_may_have_its_port() {
-        let (taken, denied) = (json!({"taken": {"port": 80}}), json!({"denied": {"address": ""}}));
-        for (cause, old_task, desired, expected) in [
-            (&taken, "draining", "b", None),
-            (&taken, "stopping", "b", None),
-            (&taken, "stopping", "c", Some(DeployResult::Superseded)),
-            (&taken, "unknown", "b", Some(DeployResult::PortTaken)),
-            (&denied, "stopping", "b", Some(DeployResult::PortTaken)),
+        for (awaits, desired, expected) in [
+            (true, "b", None),
+            (true, "c", Some(DeployResult::Superseded)),
+            (false, "b", Some(DeployResult::PortTaken)),
         ] {
-            let task = json!({
-                "id": "shop.web.1.1", "state": old_task, "is_container": true, "revision": "a",
-                "restarts": 0, "problem": "",
-            });
+            let port =
+                json!({"message": "", "cause": {"taken": {"port": 80}}, "awaits_old_task": awaits});
             let service = json!({
                 "service": "web", "ready": 1, "replicas": 1, "kind": "free", "published": [], "note": "",
-                "unpublished": [{"message": "", "cause": cause}], "tasks": [task],
+                "unpublished": [port], "tasks": [],
             });
             let status = json!({
                 "app": "shop", "revision": "b", "desired": desired, "state": "ready", "nodes": [],
@@ -289,7 +278,7 @@ mod tests {
             let status = serde_json::from_value(status).unwrap();
             let outcome = DeployOutcome::of(Some(&status), &"b".into());
             let result = outcome.map(|outcome| outcome.checking_ports().result);
-            assert_eq!(result, expected, "{cause} {old_task} {desired}");
+            assert_eq!(result, expected, "{awaits} {desired}");
         }
     }
 

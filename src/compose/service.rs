@@ -325,7 +325,8 @@ fn networks(reader: &mut Reader<'_>, service: &str, map: &Map, spec: &mut Servic
                 spec.networks.insert(name.clone());
                 let Some(settings) = notes.section(node, NETWORK_KEYS) else { continue };
                 if let Some(aliases) = settings.get("aliases") {
-                    spec.aliases.extend(notes.strings(aliases));
+                    let known = spec.network_aliases.entry(name.clone()).or_default();
+                    known.extend(notes.strings(aliases));
                 }
             }
         }

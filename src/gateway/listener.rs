@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::{AbortHandle, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
@@ -30,6 +30,8 @@ pub(crate) const BACKLOG: i32 = 4096;
 
 const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Pause after the system had no descriptor or memory for a connection.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
@@ -41,7 +43,7 @@ pub(crate) struct Listening {
     task: AbortHandle,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum ListeningSocket {
     Tcp(Arc<TcpListener>),
     Udp(Arc<UdpListener>),
@@ -93,6 +95,20 @@ fn bind_exactly(address: SocketAddr, is_udp: bool, is_ipv6_only: bool) -> io::Re
 }
 
 impl Listening {
+    /// Ends when the port is free. The tasks that use the socket end on other threads.
+    pub(crate) async fn close(self) {
+        let socket = self.socket.clone();
+        drop(self);
+        let is_shared = || match &socket {
+            ListeningSocket::Tcp(listener) => Arc::strong_count(listener) > 1,
+            ListeningSocket::Udp(listener) => Arc::strong_count(listener) > 1,
+        };
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while is_shared() && Instant::now() < deadline {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     pub(crate) fn start(
         socket: OwnedFd,
         routes: Arc<Routes>,

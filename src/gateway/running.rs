@@ -319,7 +319,7 @@ impl State {
         self.update_routes(connections);
         self.update_peer_servers(connections, may_listen);
         if may_listen {
-            self.update_sockets(connections);
+            self.update_sockets(connections).await;
             self.update_networks(connections).await;
         }
     }
@@ -415,8 +415,13 @@ impl State {
         }
     }
 
-    fn update_sockets(&mut self, connections: &Arc<Connections>) {
-        self.listening.retain(|key, _| self.merged.sockets.contains_key(key));
+    async fn update_sockets(&mut self, connections: &Arc<Connections>) {
+        let unwanted =
+            self.listening.extract_if(.., |key, _| !self.merged.sockets.contains_key(key));
+        // A new socket may need the same port at another address.
+        for (_, listening) in unwanted.collect::<Vec<_>>() {
+            listening.close().await;
+        }
         self.ports.retain(|key, _| self.merged.sockets.contains_key(key));
         self.errors.clear();
         let missing: Vec<SocketKey> = self.merged.sockets.keys().cloned().collect();
@@ -526,12 +531,25 @@ impl State {
         let routes = Arc::clone(&self.routes[key]);
         let listening = socket.and_then(|socket| Listening::start(socket, routes, connections));
         listening.map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => ListenerError::Taken { port, by: None },
+            io::ErrorKind::AddrInUse => {
+                self.own_rival(key, port).unwrap_or(ListenerError::Taken { port, by: None })
+            }
             io::ErrorKind::PermissionDenied => {
                 ListenerError::Denied { address: address.to_string() }
             }
             _ => ListenerError::Failed { address: address.to_string(), why: error.to_string() },
         })
+    }
+
+    /// The service for which this gateway has the port open at an address that overlaps that of `key`.
+    fn own_rival(&self, key: &SocketKey, port: u16) -> Option<ListenerError> {
+        let (other, _) = self.listening.iter().find(|(other, listening)| {
+            let overlaps = other.address.is_unspecified() || key.address.is_unspecified();
+            overlaps && other.is_udp == key.is_udp && listening.address.port() == port
+        })?;
+        let route = self.merged.sockets.get(other)?.routes.keys().next()?;
+        let (service, cluster) = (route.service.clone(), route.cluster.clone());
+        Some(ListenerError::Conflict { address: format!("port {port}"), service, cluster })
     }
 
     /// The socket of the gateway before. One for `::` is bound to `0.0.0.0` where there is no IPv6.

@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raptor_mesh::tun::gateway_rules::DUMMY_ADDRESSES;
 use raptor_model::gateway::{BackendAddress, EVERY_PORT};
 use raptor_model::identity::NodeId;
+use raptor_sys::sockets;
 use socket2::Type;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, UdpSocket};
@@ -98,6 +100,8 @@ pub(crate) struct Target {
     failed_at: AtomicTime,
     pub(crate) latency: Latency,
     pub(crate) datagrams: KnownLink,
+    /// Whether a task in the machine's network has bound only loopback. Set when its socket is first seen.
+    is_udp_on_loopback: OnceLock<bool>,
     pub(crate) http: BackendConnections,
 }
 
@@ -115,6 +119,7 @@ impl Target {
             failed_at: AtomicTime::never(),
             latency: Latency::unknown(),
             datagrams: KnownLink::default(),
+            is_udp_on_loopback: OnceLock::new(),
             http: BackendConnections::default(),
         }
     }
@@ -264,9 +269,25 @@ impl Target {
         let Dialer::Task(sockets, address) = &self.dialer else { return None };
         let address = with_port_of(client, *address);
         Some(sockets.open(Type::DGRAM, client, address).and_then(|socket| {
-            socket.connect(&address.into())?;
-            UdpSocket::from_std(socket.into())
+            let socket = std::net::UdpSocket::from(socket);
+            socket.connect(self.udp_destination(socket.local_addr()?.ip(), address))?;
+            UdpSocket::from_std(socket)
         }))
+    }
+
+    /// A server on all addresses of this machine answers one of them from that same address, so a socket
+    /// there would not take its answers for those of loopback.
+    fn udp_destination(&self, source: IpAddr, task: SocketAddr) -> SocketAddr {
+        let is_interface =
+            !source.is_unspecified() && !source.is_loopback() && !DUMMY_ADDRESSES.contains(&source);
+        if !is_interface || !task.ip().is_loopback() {
+            return task;
+        }
+        let known = self.is_udp_on_loopback.get().copied().or_else(|| {
+            let found = sockets::udp_socket_at(task.port())?.is_loopback;
+            Some(*self.is_udp_on_loopback.get_or_init(|| found))
+        });
+        if known == Some(false) { (source, task.port()).into() } else { task }
     }
 
     fn counter(&self, kind: LeaseKind) -> &AtomicU64 {

@@ -80,9 +80,12 @@ pub struct ServiceSpec {
     /// The app's networks that it joins: services with one in common reach each other.
     #[serde(skip_serializing_if = "is_default")]
     pub networks: BTreeSet<String>,
-    /// Names besides the service's own that lead to it.
+    /// Names besides the service's own that lead to it in all its networks.
     #[serde(skip_serializing_if = "is_default")]
     pub aliases: BTreeSet<String>,
+    /// By the key of a network, the names that lead to it only there.
+    #[serde(skip_serializing_if = "is_default")]
+    pub network_aliases: BTreeMap<String, BTreeSet<String>>,
 
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,
@@ -319,14 +322,20 @@ impl ServiceSpec {
             && command.chain(self.environment.values()).any(|text| text.contains(PORT_VARIABLE))
     }
 
-    /// The order of an update: the old task stops first if two cannot run side by side. With data, only the
-    /// file can say that they can.
+    /// Whether a task may listen on a port of the machine. A container in the machine's network can open
+    /// any, also one that the file does not name.
+    pub fn may_open_host_ports(&self) -> bool {
+        self.network_mode == NetworkMode::Host || self.owns_host_port()
+    }
+
+    /// The order of an update: the old task stops first if two cannot run side by side. With data, or in the
+    /// machine's network, only the file can say that they can.
     pub fn update_order(&self) -> UpdateOrder {
         if self.exclusive || self.owns_host_port() {
             return UpdateOrder::StopFirst;
         }
-        let default =
-            if self.has_local_data() { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
+        let may_collide = self.has_local_data() || self.may_open_host_ports();
+        let default = if may_collide { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
         self.update.order.unwrap_or(default)
     }
 
@@ -335,6 +344,12 @@ impl ServiceSpec {
         let default = self.networks.is_empty().then_some(DEFAULT_NETWORK);
         let has_networks = self.network_mode == NetworkMode::App;
         own.chain(default).filter(move |_| has_networks)
+    }
+
+    /// Its names besides its own in the network with this key.
+    pub fn aliases_in(&self, network: &str) -> impl Iterator<Item = &str> {
+        let own = self.network_aliases.get(network).into_iter().flatten();
+        self.aliases.iter().chain(own).map(String::as_str)
     }
 
     /// A task without a health check is ready when one of these ports accepts: the published ones over TCP,

@@ -109,10 +109,26 @@ pub fn descends_from(name: &str) -> bool {
     ancestors().any(|process| process.comm.starts_with(name))
 }
 
+/// Whether there are such sockets, and each is known to be outside the container of the process `init`. The
+/// processes of a container descend from the parent of its first one.
+pub fn are_sockets_outside(init: i32, inodes: &[u64]) -> bool {
+    let Some(Stat { ppid: shim, .. }) = stat(init) else { return false };
+    let is_outside = |inode: &u64| {
+        let mut owners = all().filter(|process| process.has_socket(&[*inode])).peekable();
+        owners.peek().is_some()
+            && owners.all(|owner| lineage(stat(owner.pid)).all(|process| process.pid != shim))
+    };
+    !inodes.is_empty() && inodes.iter().all(is_outside)
+}
+
 fn ancestors() -> impl Iterator<Item = Stat> {
+    lineage(Stat::from_file("/proc/self/stat").ok())
+}
+
+/// The process, its parent, and so on.
+fn lineage(process: Option<Stat>) -> impl Iterator<Item = Stat> {
     const GENERATIONS_MAX: usize = 64;
-    let own = Stat::from_file("/proc/self/stat").ok();
-    std::iter::successors(own, |process| stat(process.ppid)).take(GENERATIONS_MAX)
+    std::iter::successors(process, |process| stat(process.ppid)).take(GENERATIONS_MAX)
 }
 
 /// Time between `SIGTERM` and `SIGKILL`.
@@ -291,5 +307,24 @@ mod tests {
         let shown = last_lines(format!("{long}See 'docker run --help'.\n").as_bytes());
         assert_eq!(shown.lines().count(), TAIL_LINES_MAX);
         assert!(shown.ends_with("line [31m49") && !shown.contains('\x1b'));
+    }
+
+    #[test]
+    fn socket_is_outside_a_container_unless_its_owner_descends_from_the_shim() {
+        use std::io::BufRead as _;
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let inodes = crate::sockets::tcp_listeners_at(listener.local_addr().unwrap().port());
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", "sh -c 'echo $$; read line'; true"]);
+        let pipe = std::process::Stdio::piped;
+        let mut shell = shell.stdin(pipe()).stdout(pipe()).spawn().unwrap();
+        let inner = io::BufReader::new(shell.stdout.take().unwrap()).lines().next().unwrap();
+        let inner = inner.unwrap().parse().unwrap();
+        assert!(are_sockets_outside(inner, &inodes));
+        assert!(!are_sockets_outside(shell.id().try_into().unwrap(), &inodes));
+        assert!(!are_sockets_outside(inner, &[inodes[0], u64::MAX]), "nobody is seen to have it");
+        drop(shell.stdin.take());
+        shell.wait().unwrap();
     }
 }

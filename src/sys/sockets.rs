@@ -53,6 +53,12 @@ pub fn udp_sockets_at(port: u16) -> Vec<u64> {
     inodes_at(port, tables("udp").flat_map(all))
 }
 
+/// A socket that is bound to `port`; one beyond loopback if there is any.
+pub fn udp_socket_at(port: u16) -> Option<Socket> {
+    let bound = tables("udp").flat_map(all).filter(|socket| socket.port == port);
+    bound.min_by_key(|socket| socket.is_loopback)
+}
+
 fn tables(protocol: &str) -> impl Iterator<Item = BufReader<File>> {
     let files = ["", "6"].map(|version| File::open(format!("/proc/net/{protocol}{version}")));
     files.into_iter().flatten().map(BufReader::new)

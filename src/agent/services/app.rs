@@ -14,7 +14,7 @@ use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Fingerprint, JobRun, JobState, Name, NodeId, Problem,
-    ProblemKind, Revision, ServiceSpec, Timestamp,
+    ProblemKind, Revision, ServiceSpec, TaskId, Timestamp,
 };
 use raptor_planner::services::exposure::{self, Site};
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
@@ -185,6 +185,23 @@ impl KnownApp {
         }
     }
 
+    /// Whether a task may have opened ports of its machine itself, and is about to end.
+    fn releases_ports(&self, plan: &ServicePlan, task: &TaskReport) -> bool {
+        let name = task.id.service();
+        let service = |revision| self.specs.get(revision)?.services.get(name);
+        let is_leaving = match task.state {
+            ReportedState::Draining | ReportedState::Stopping => true,
+            ReportedState::Ended | ReportedState::Unknown => false,
+            // Its service was removed or renamed. Jobs and one-off tasks go on nevertheless.
+            _ => {
+                service(&plan.revision).is_none()
+                    && !task.id.is_one_off()
+                    && !self.record.job_runs.contains_key(name)
+            }
+        };
+        is_leaving && service(&task.revision).is_none_or(ServiceSpec::may_open_host_ports)
+    }
+
     /// Without a port or a check in the file, a task is ready as soon as it runs.
     fn deaf_servers(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
         let deaf = tasks_of(app, members).filter(|(_, member, task)| {
@@ -255,7 +272,11 @@ impl KnownApp {
             ServiceKind::Free if target.is_some_and(ServiceTarget::is_bound) => ServiceKind::Pinned,
             kind => kind,
         };
-        let (published, open, unpublished) = places(&self.record, app, service, spec, members);
+        let (published, open, mut unpublished) = places(&self.record, app, service, spec, members);
+        for port in &mut unpublished {
+            port.awaits_old_task = matches!(port.cause, ListenerError::Taken { .. })
+                && tasks_of(app, members).any(|(.., task)| self.releases_ports(plan, &task.report));
+        }
         let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
         let mut notes: Vec<String> =
             waiting.map(|waiting| waiting.reason.clone()).chain(problem).collect();
@@ -383,8 +404,16 @@ fn places(
         let reports = members.iter().filter_map(|(node, member)| {
             Some((*node, member, member.report.listeners.iter().find(|it| it.name == listener)?))
         });
+        // A member reports a port of the last revision until it has heard of this one.
+        let reports = reports.filter_map(|(node, member, report)| {
+            let mut site = Site::of(record, service, node, &member.report.network);
+            let is_own = |id: &TaskId| id.app() == app && id.service() == service;
+            site.runs_service |= member.report.tasks.iter().any(|task| is_own(&task.report.id));
+            site.opening(port).map(|_| (site, member, report))
+        });
         let is_open = reports.clone().any(|(.., report)| report.address.is_some());
-        for (node, member, report) in reports {
+        let has_failed = reports.clone().any(|(.., report)| report.error.is_some());
+        for (site, member, report) in reports {
             let network = &member.report.network;
             // All members try an address, because it may move between them.
             let is_elsewhere = is_open && port.host_ip.is_some_and(|ip| !network.has(ip));
@@ -395,9 +424,10 @@ fn places(
                 }
                 None => {}
             }
-            let Some(address) = report.address else { continue };
-            open.push((Site::of(record, service, node, network), port));
-            let place = place(port, address, network);
+            // The socket of a conflict is open, but leads to the other service.
+            let Some(address) = report.address.filter(|_| report.error.is_none()) else { continue };
+            open.push((site, port));
+            let place = place(port, address, network, has_failed);
             if !places.contains(&place) {
                 places.push(place);
             }
@@ -409,7 +439,7 @@ fn places(
         } else {
             format!("{cause} on {}", Vec::from_iter(names).join(", "))
         };
-        UnpublishedPort { message, cause: cause.clone() }
+        UnpublishedPort { message, cause: cause.clone(), awaits_old_task: false }
     };
     (places, exposure::open_ports(open), problems.into_iter().map(unpublished).collect())
 }

@@ -13,8 +13,8 @@ use std::time::Duration;
 use raptor_api::TaskAction;
 use raptor_model::gateway::ContainerNames;
 use raptor_model::{
-    AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, TaskId, TaskPhase, TaskStatus,
-    Timestamp,
+    AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, ServiceSpec, TaskId, TaskPhase,
+    TaskStatus, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
@@ -35,7 +35,7 @@ use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
 use crate::services::one_off::OneOff;
 use crate::services::publish::{
-    Publisher, add_logins, listeners, may_open_host_ports, merge_listeners, release_task_ports,
+    Publisher, add_logins, listeners, merge_listeners, release_task_ports,
 };
 use crate::services::published_ports::PublishedPorts;
 use crate::services::runner::{RunnerContext, TaskRunner};
@@ -498,7 +498,10 @@ impl TaskManager {
             by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
         }
         let (mut table, network) = (Vec::new(), &self.apps.network.borrow().clone());
-        for (name, known) in &self.known {
+        // If two apps want one port, every gateway must give it to the same one: the first in the table.
+        let mut by_age: Vec<_> = self.known.iter().collect();
+        by_age.sort_by_key(|(_, known)| known.record.created_at);
+        for (name, known) in by_age {
             let Some(app) = known.target_spec() else { continue };
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
             let (record, me, socket) = (&known.record, self.me, &self.socket);
@@ -517,8 +520,9 @@ impl TaskManager {
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
         add_logins(&mut table, &self.context.preparer.vault);
-        let owns_ports =
-            |task: &ManagedTask| task.known.borrow().service().is_some_and(may_open_host_ports);
+        let owns_ports = |task: &ManagedTask| {
+            task.known.borrow().service().is_some_and(ServiceSpec::may_open_host_ports)
+        };
         let port_owners = self.tasks.iter().filter(|(_, task)| owns_ports(task));
         self.context.gateway.publish(Table {
             port_owners: port_owners.map(|(id, _)| id.clone()).collect(),

@@ -126,20 +126,21 @@ pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     listeners
 }
 
-/// A container in the machine's network can open any port, also one that the file does not name.
-pub(super) fn may_open_host_ports(service: &ServiceSpec) -> bool {
-    service.network_mode == NetworkMode::Host || service.owns_host_port()
-}
-
 /// Removes the listeners of the `old` revision on ports that tasks of the `new` one open themselves. Those
 /// could not start otherwise.
 pub(super) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, new: &AppSpec) {
+    let owners = new.services.iter().filter(|(_, next)| next.may_open_host_ports());
     for (service, spec) in &old.services {
-        let Some(next) = new.services.get(service).filter(|it| may_open_host_ports(it)) else {
-            continue;
+        // A service that the old revision lacks may be this one under another name.
+        let is_successor = |name: &String| {
+            name == service
+                || !old.services.contains_key(name) && !new.services.contains_key(service)
         };
         let is_released = |port: &&PublishedPort| {
-            port.published.is_some_and(|it| it == port.target || next.expose.contains(&it))
+            let Some(number) = port.published else { return false };
+            owners.clone().any(|(name, next)| {
+                next.expose.contains(&number) || (number == port.target && is_successor(name))
+            })
         };
         for port in spec.ports.iter().filter(is_released) {
             let name = ListenerKey::Published { app: &old.name, service, port }.to_string();
@@ -447,21 +448,29 @@ fn backend(now: Moment, task: &KnownTask, port: u16, takes_running: bool) -> Opt
     Some(Backend { task: task.id.to_string(), address, state })
 }
 
-/// What a person types to reach a port that a member has opened at `address`.
-pub(super) fn place(port: &PublishedPort, address: SocketAddr, member: &MemberNetwork) -> String {
+/// What a person types to reach a port that a member has opened at `address`. `has_failed` says that another
+/// member could not open it.
+pub(super) fn place(
+    port: &PublishedPort,
+    address: SocketAddr,
+    member: &MemberNetwork,
+    has_failed: bool,
+) -> String {
     // A router may forward the usual ports to others of this machine.
     let usual = port.http.as_ref().and_then(usual_port);
     let number = port.published.or(usual).unwrap_or_else(|| address.port());
-    let is_everywhere = port.limits.members.is_empty() && !port.limits.is_host_mode;
+    let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
+    let is_everywhere =
+        port.limits.members.is_empty() && !port.limits.is_host_mode && !has_failed && !is_ipv6_only;
     let prefers_public = port.limits.scope != Some(Scope::Private);
-    let own = member.addresses.iter().copied();
+    let own = member.addresses.iter().copied().filter(|ip| ip.is_ipv6() || !is_ipv6_only);
     let own = own.filter(|_| address.ip().is_unspecified() && !is_everywhere);
     let own = own.min_by_key(|ip| (ip.is_ipv6(), is_public(*ip) != prefers_public));
     let host = match (&port.http, own.unwrap_or(address.ip())) {
         (Some(http), _) if !http.host.is_empty() => http.host.clone(),
         _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),
         // Whoever shows it knows an address of this machine.
-        (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
+        (_, ip) if ip.is_unspecified() && !is_ipv6_only => ANY_ADDRESS.to_owned(),
         (_, IpAddr::V6(ip)) => format!("[{ip}]"),
         (_, ip) => ip.to_string(),
     };
@@ -601,17 +610,20 @@ mod tests {
 
     #[test]
     fn gateway_releases_a_port_that_the_next_revision_opens_itself() {
-        for (published, network_mode, left) in
-            [(80, NetworkMode::Host, 0), (80, NetworkMode::App, 1), (8080, NetworkMode::Host, 1)]
-        {
+        for (published, name, network_mode, left) in [
+            (80, "web", NetworkMode::Host, 0),
+            (80, "renamed", NetworkMode::Host, 0),
+            (80, "web", NetworkMode::App, 1),
+            (8080, "web", NetworkMode::Host, 1),
+        ] {
             let port = serde_json::json!({"target": 80, "published": published});
             let port: PublishedPort = serde_json::from_value(port).unwrap();
             let (mut listeners, old) = (listeners_of(port.clone()), app(port));
             let mut new = old.clone();
-            new.services
-                .insert("web".to_owned(), ServiceSpec { network_mode, ..ServiceSpec::default() });
+            new.services =
+                [(name.to_owned(), ServiceSpec { network_mode, ..ServiceSpec::default() })].into();
             release_task_ports(&mut listeners, &old, &new);
-            assert_eq!(listeners.len(), left, "{published} {network_mode:?}");
+            assert_eq!(listeners.len(), left, "{published} {name} {network_mode:?}");
         }
     }
 
@@ -629,10 +641,30 @@ mod tests {
     }
 
     #[test]
+    fn link_names_a_member_unless_every_address_of_every_member_works() {
+        let addresses = ["10.0.0.2", "fd00::2"].map(|ip| ip.parse().unwrap()).into();
+        let member = MemberNetwork { addresses, ..MemberNetwork::default() };
+        for (host_ip, has_failed, expected) in [
+            (None, false, "0.0.0.0:25/tcp"),
+            (None, true, "10.0.0.2:25/tcp"),
+            (Some(Ipv6Addr::UNSPECIFIED.into()), false, "[fd00::2]:25/tcp"),
+        ] {
+            let port = PublishedPort { host_ip, target: 25, ..PublishedPort::default() };
+            let address = (Ipv6Addr::UNSPECIFIED, 25).into();
+            assert_eq!(place(&port, address, &member, has_failed), expected);
+        }
+    }
+
+    #[test]
     fn link_has_the_path_and_a_port_of_ports_is_any_free_one() {
         let link = |port: PublishedPort| {
             let wanted = listeners_of(port.clone())[0].port;
-            place(&port, ([127, 0, 0, 1], wanted.unwrap_or(4711)).into(), &MemberNetwork::default())
+            place(
+                &port,
+                ([127, 0, 0, 1], wanted.unwrap_or(4711)).into(),
+                &MemberNetwork::default(),
+                false,
+            )
         };
         assert_eq!(
             link(route(serde_json::json!({"host": "a", "path": "/public"}))),

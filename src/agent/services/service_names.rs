@@ -247,28 +247,27 @@ impl ServiceNames {
         let networks: Vec<_> =
             own.network_keys().filter_map(|key| self.network(app, key)).filter(is_open).collect();
         let others = others.iter().copied().filter(|other| other.name != app.name);
+        // Docker answers for these, so another app must not get them.
+        let own_names: BTreeSet<String> =
+            own.network_keys().flat_map(|key| names_in(app, service, own, key)).collect();
         for owner in std::iter::once(app).chain(others) {
-            // They come last, so that none hides the name of a service of the same app.
-            let mut aliases = Vec::new();
-            for (name, other) in &owner.services {
-                if owner.name == app.name && name == service {
-                    continue;
-                }
+            let is_own_app = owner.name == app.name;
+            let mut found = Vec::new();
+            for (name, other) in owner.services.iter().filter(|it| !is_own_app || it.0 != service) {
                 for key in other.network_keys() {
                     let common = self.network(owner, key).filter(|it| networks.contains(it));
-                    let Some(address) = common.and_then(|it| self.address(owner, name, it)) else {
-                        continue;
-                    };
-                    hosts.entry(name.clone()).or_insert(address);
-                    let named = owner.networks.get(key).and_then(|network| network.name.clone());
-                    let network = named.unwrap_or_else(|| format!("{}_{key}", owner.name));
-                    aliases.push((format!("{name}.{network}"), address));
-                    let more = other.aliases.iter().map(String::as_str).chain(hostname(other));
-                    aliases.extend(more.map(|alias| (alias.to_owned(), address)));
+                    if let Some(address) = common.and_then(|it| self.address(owner, name, it)) {
+                        let names = names_in(owner, name, other, key).into_iter();
+                        found.extend(names.map(|it| (it != *name, it, address)));
+                    }
                 }
             }
-            for (alias, address) in aliases {
-                hosts.entry(alias).or_insert(address);
+            // No alias hides the name of a service of the same app.
+            found.sort_by_key(|(is_alias, ..)| *is_alias);
+            for (_, name, address) in found {
+                if is_own_app || !own_names.contains(&name) {
+                    hosts.entry(name).or_insert(address);
+                }
             }
         }
         // A task that listens on its own name needs an address of its own.
@@ -338,6 +337,14 @@ fn network_id(app: &AppSpec, key: &str) -> String {
     name.map_or_else(|| key.to_owned(), |name| format!("/{name}"))
 }
 
+/// The names of a service in the network `key`. Docker's name server takes each also with `.NETWORK`.
+fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<String> {
+    let given = app.networks.get(key).and_then(|network| network.name.clone());
+    let network = given.unwrap_or_else(|| format!("{}_{key}", app.name));
+    let names = [name].into_iter().chain(service.aliases_in(key)).chain(hostname(service));
+    names.flat_map(|name| [name.to_owned(), format!("{name}.{network}")]).collect()
+}
+
 /// Docker's name server knows a container by its `hostname`, too.
 fn hostname(service: &ServiceSpec) -> Option<&str> {
     let name = service.engine_options.iter().find_map(|it| it.strip_prefix("--hostname="))?;
@@ -363,14 +370,14 @@ mod tests {
     use super::*;
     use crate::services::testing::{FakeRuntime, cluster};
 
-    fn names_in(folder: &Path) -> ServiceNames {
+    fn in_folder(folder: &Path) -> ServiceNames {
         ServiceNames::new(folder, Arc::new(FakeRuntime::default()), cluster())
     }
 
     #[test]
     fn services_keep_their_numbers_and_members_of_a_computer_agree() {
         let folder = tempfile::tempdir().unwrap();
-        let [mut one, mut other] = [0, 1].map(|_| names_in(folder.path()));
+        let [mut one, mut other] = [0, 1].map(|_| in_folder(folder.path()));
         assert_eq!(one.number("br-0", "shop/db"), Some(2));
         assert_eq!(other.number("br-0", "shop/api"), Some(3));
         assert_eq!(one.number("br-0", "shop/api"), Some(3));
@@ -392,7 +399,7 @@ mod tests {
         let shop = app("shop", [service("web", &[]), service("postgres", &["db"])].into());
         let blog = app("blog", [service("db", &[]), service("cache", &[])].into());
         let folder = tempfile::tempdir().unwrap();
-        let mut names = names_in(folder.path());
+        let mut names = in_folder(folder.path());
         let (bridge, subnet) = ("br-0".to_owned(), [172, 18, 0, 0].into());
         let network = ContainerNetwork { bridge, subnet, prefix_length: 16 };
         for owner in [&shop, &blog] {
@@ -403,7 +410,10 @@ mod tests {
         }
         let hosts = names.hosts(&shop, "web", &[&blog], &Published::default());
         assert_eq!(hosts["db"], hosts["postgres"]);
-        assert_ne!(hosts["db"], hosts["db.shared"]);
+        assert_eq!(hosts["db.shared"], hosts["postgres"]);
+        assert!(hosts.contains_key("cache"));
+        let hosts = names.hosts(&shop, "postgres", &[&blog], &Published::default());
+        assert!(!hosts.contains_key("db") && !hosts.contains_key("db.shared"), "{hosts:?}");
     }
 
     #[test]
@@ -421,7 +431,7 @@ mod tests {
         ];
         let services = services.map(|(name, service)| (name.to_owned(), service)).into();
         let app = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
-        let mut names = names_in(tempfile::tempdir().unwrap().path());
+        let mut names = in_folder(tempfile::tempdir().unwrap().path());
         for (key, subnet) in [("front", [172, 18, 0, 0]), ("back", [172, 19, 0, 0])] {
             let bridge = format!("br-{key}");
             let network = ContainerNetwork { bridge, subnet: subnet.into(), prefix_length: 16 };
@@ -462,19 +472,16 @@ mod tests {
         let reports = outcome("front", "172.18.128.2:80");
         let found = |name, reports| {
             let hosts = names.hosts(&app, name, &[], reports);
-            hosts.into_keys().collect::<Vec<String>>()
+            hosts.into_keys().collect::<Vec<String>>().join(" ")
         };
-        assert_eq!(found("web", &reports), ["api", "api.shop_front"]);
+        assert_eq!(found("web", &reports), "api api.shop_front other.shop_front");
         assert_eq!(
             found("api", &reports),
-            ["db", "db.shop_back", "other", "pg", "web", "web.shop_front"]
+            "db db.shop_back other other.shop_back other.shop_front pg pg.shop_back web web.shop_front"
         );
-        assert_eq!(found("db", &reports), ["api", "api.shop_back", "other"]);
+        assert_eq!(found("db", &reports), "api api.shop_back other other.shop_back");
         let reports = outcome("back", "");
-        assert_eq!(
-            found("api", &reports),
-            ["other", "web", "web.shop_front"],
-            "Docker's names remain"
-        );
+        let left = "other other.shop_front web web.shop_front";
+        assert_eq!(found("api", &reports), left, "Docker's names remain");
     }
 }

@@ -204,6 +204,27 @@ async fn client_that_a_trusted_proxy_names_reaches_the_task_by_the_proxy_protoco
 }
 
 #[tokio::test]
+async fn port_moves_to_another_address_at_once_and_names_the_service_in_its_way() {
+    let gateway = Fixture::start().await;
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let (backend, task) = udp_task("1").await;
+        let address = gateway.publish(protocol, std::slice::from_ref(&backend)).await;
+        let mut part = part(protocol, Some(address.port()), &[backend]);
+        assert_eq!(gateway.put("member", part.clone()).await[0].error, None);
+        if protocol == Protocol::Udp {
+            udp_task("client").await.1.send_to(b"an open flow", address).await.unwrap();
+            receive(&task).await;
+        }
+        let mut other = part.clone();
+        part.listeners[0].address = Ipv6Addr::UNSPECIFIED.into();
+        assert_eq!(gateway.put("member", part).await[0].error, None, "{protocol:?}");
+        "other".clone_into(&mut other.listeners[0].routes[0].service);
+        let reports = gateway.put("other", other).await;
+        assert!(matches!(reports[0].error, Some(ListenerError::Conflict { .. })), "{reports:?}");
+    }
+}
+
+#[tokio::test]
 async fn port_for_ipv6_only_leaves_that_of_ipv4_to_another_program() {
     let (gateway, task) = (Fixture::start().await, reversing_task().await);
     let other = TcpListener::bind("127.0.0.1:0").await.unwrap();

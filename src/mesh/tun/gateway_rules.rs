@@ -196,7 +196,7 @@ fn answer_routes(is_removal: bool) -> [NetlinkRequest; 3] {
     ]
 }
 
-/// `ip route add local ADDRESS dev lo table TABLE`; without an address, for all of IPv4.
+/// `ip route add local ADDRESS dev lo src LOOPBACK table TABLE`; without an address, for all of IPv4.
 fn local_route(is_removal: bool, address: Option<IpAddr>, table: u32) -> NetlinkRequest {
     let (family, length, octets) = match address {
         None => (2, 0, vec![0; 4]),
@@ -204,10 +204,16 @@ fn local_route(is_removal: bool, address: Option<IpAddr>, table: u32) -> Netlink
         Some(IpAddr::V6(address)) => (10, 128, address.octets().to_vec()),
     };
     // `struct rtmsg`: `RTPROT_STATIC`, `RT_SCOPE_HOST`, `RTN_LOCAL`. Then destination, interface and table.
-    change(NEW_ROUTE, is_removal, &[family, length, 0, 0, 0, 4, 254, 2, 0, 0, 0, 0])
+    let route = change(NEW_ROUTE, is_removal, &[family, length, 0, 0, 0, 4, 254, 2, 0, 0, 0, 0])
         .with(1, &octets)
         .with(4, &LOOPBACK_INDEX.to_ne_bytes())
-        .with(15, &table.to_ne_bytes())
+        .with(15, &table.to_ne_bytes());
+    // `RTA_PREFSRC`. A UDP server on all addresses must answer from loopback, where the gateway has asked.
+    match address {
+        None => route,
+        Some(IpAddr::V4(_)) => route.with(7, &Ipv4Addr::LOCALHOST.octets()),
+        Some(IpAddr::V6(_)) => route.with(7, &Ipv6Addr::LOCALHOST.octets()),
+    }
 }
 
 fn change(kind: u16, is_removal: bool, header: &[u8]) -> NetlinkRequest {

@@ -151,7 +151,7 @@ fn why_stop_first(service: &ServiceSpec) -> &'static str {
         "`update_config` says so"
     } else if service.exclusive {
         "it is exclusive"
-    } else if service.has_local_data() || !service.owns_host_port() {
+    } else if service.has_local_data() || !service.may_open_host_ports() {
         "both would write its data"
     } else if service.runtime == Runtime::Process {
         "both would need its port; with `$PORT` in its command, each gets its own"

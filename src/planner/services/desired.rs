@@ -117,6 +117,7 @@ fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     job.schedule = None;
     job.expose.clear();
     job.aliases.clear();
+    job.network_aliases.clear();
     job.post_start.clear();
     job.pre_stop.clear();
     job.replicas = Replicas::Count(1);

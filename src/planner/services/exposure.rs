@@ -1,7 +1,7 @@
 //! Where a published port is open, and what a deploy must ask before it opens one to the internet.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use raptor_model::exposure::{MemberNetwork, OpenPorts, PortConsent, Scope, is_public};
 use raptor_model::service::PublishedPort;
@@ -117,6 +117,53 @@ pub fn open_ports<'a>(
         group.public_addresses.extend(public);
     }
     groups.into_values().collect()
+}
+
+/// A port that `spec` adds to those of the `old` revision, and that another of the `apps` has already: its
+/// service, the port as in `8080/tcp`, and the other's `APP/SERVICE`. Routes of HTTP may share a port.
+pub fn taken_port<'a>(
+    old: Option<&AppSpec>,
+    spec: &'a AppSpec,
+    apps: &[&AppSpec],
+) -> Option<(&'a str, String, String)> {
+    let others = apps.iter().filter(|other| other.name != spec.name);
+    ports(spec).find_map(|(service, port)| {
+        let is_rival = |(_, other): &(&str, &PublishedPort)| needs_same_socket(port, other);
+        let (app, (other, held)) =
+            others.clone().find_map(|app| Some((app, ports(app).find(is_rival)?)))?;
+        // Two deploys at once have both got it. The owner must still be able to update each app.
+        let is_old = old.into_iter().flat_map(ports).any(|(_, it)| needs_same_socket(it, held));
+        let number = format!("{}/{}", port.published?, port.protocol);
+        (!is_old).then(|| (service, number, format!("{}/{other}", app.name)))
+    })
+}
+
+fn ports(app: &AppSpec) -> impl Iterator<Item = (&str, &PublishedPort)> {
+    let services = app.services.iter();
+    services.flat_map(|(name, service)| service.ports.iter().map(|port| (name.as_str(), port)))
+}
+
+/// False where that depends on the placement of tasks.
+fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
+    let address = |port: &PublishedPort| {
+        let is_loopback = port.limits.scope == Some(Scope::Loopback);
+        port.host_ip.or(is_loopback.then_some(Ipv4Addr::LOCALHOST.into()))
+    };
+    let shares_address = match (address(one), address(other)) {
+        (Some(one), Some(other)) if one != other => {
+            one.is_ipv4() == other.is_ipv4() && (one.is_unspecified() || other.is_unspecified())
+        }
+        _ => true,
+    };
+    let limits = [&one.limits, &other.limits];
+    let shares_member = limits.iter().any(|it| it.members.is_empty() && !it.is_host_mode)
+        || limits.iter().all(|it| !it.is_host_mode)
+            && one.limits.members.iter().any(|member| other.limits.members.contains(member));
+    one.published.is_some_and(|number| number != 0)
+        && (one.published, one.protocol) == (other.published, other.protocol)
+        && (one.http.is_none() || other.http.is_none())
+        && shares_address
+        && shares_member
 }
 
 /// What a deploy does to the ports of an app.

@@ -33,6 +33,8 @@ pub(super) struct ContainerArguments {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AppNetwork {
+    /// Its name in the file.
+    pub(super) key: String,
     pub(super) name: String,
     pub(super) is_internal: bool,
     pub(super) labels: BTreeMap<String, String>,
@@ -50,6 +52,7 @@ pub(super) fn app_network(
     key: &str,
 ) -> AppNetwork {
     AppNetwork {
+        key: key.to_owned(),
         name: network_name(cluster, app, networks, key),
         is_internal: networks.get(key).is_some_and(|network| network.internal),
         labels: networks.get(key).map(|network| network.labels.clone()).unwrap_or_default(),
@@ -75,12 +78,13 @@ pub(super) fn external_volumes(spec: &TaskSpec) -> Vec<(String, String)> {
     spec.service.mounts.iter().filter_map(name).collect()
 }
 
-pub(super) fn aliases(spec: &TaskSpec) -> Vec<&str> {
+/// The task's names in the network with this key.
+pub(super) fn aliases<'a>(spec: &'a TaskSpec, network: &str) -> Vec<&'a str> {
     if spec.id.is_one_off() {
         return Vec::new();
     }
     let service = [spec.id.service()].into_iter();
-    service.chain(spec.service.aliases.iter().map(String::as_str)).collect()
+    service.chain(spec.service.aliases_in(network)).collect()
 }
 
 /// The arguments for the task. `readiness` is stored in a label.
@@ -175,9 +179,9 @@ fn network_arguments(spec: &TaskSpec) -> Vec<String> {
         NetworkMode::App if spec.service.network_of.is_some() => Vec::new(),
         NetworkMode::App => {
             let first = networks(spec).into_iter().next();
-            let first = first.map(|network| format!("--network={}", network.name));
-            let aliases = aliases(spec).into_iter().map(|name| format!("--network-alias={name}"));
-            first.into_iter().chain(aliases).collect()
+            let Some(AppNetwork { name, key, .. }) = first else { return Vec::new() };
+            let aliases = aliases(spec, &key).into_iter().map(|it| format!("--network-alias={it}"));
+            [format!("--network={name}")].into_iter().chain(aliases).collect()
         }
     }
 }

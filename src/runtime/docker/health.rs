@@ -13,6 +13,7 @@ use hyper::Method;
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::docker::{DockerError, Engine};
+use raptor_sys::process::are_sockets_outside;
 use raptor_sys::sockets::{self, Socket};
 use raptor_sys::sync::lock;
 use serde::Deserialize;
@@ -98,7 +99,8 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     let test = || async {
         match &check.test {
             HealthTest::Default | HealthTest::Disabled => {
-                join_all(addresses.iter().copied().map(accepts)).await.contains(&true)
+                let each = addresses.iter().map(|address| accepts_itself(container, *address));
+                join_all(each).await.contains(&true)
             }
             HealthTest::Command(argv) => {
                 succeeds(engine, &container.id, argv).await.unwrap_or(false)
@@ -121,6 +123,16 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
         let is_listening = || listens(container.network_process(), addresses.clone());
         monitor_ports(test, is_listening, notify).await;
     }
+}
+
+/// In the machine's network, another program may have the port and keep the container from getting it.
+async fn accepts_itself(container: &Container, address: SocketAddr) -> bool {
+    if !accepts(address).await {
+        return false;
+    }
+    let Some(pid) = container.host_network_process() else { return true };
+    let is_other = move || are_sockets_outside(pid, &sockets::tcp_listeners_at(address.port()));
+    !spawn_blocking(is_other).await.unwrap_or(false)
 }
 
 /// Whether a socket listens at one of `addresses`, in the network of `pid` or else in the machine's.

@@ -224,7 +224,7 @@ impl DockerRuntime {
         let (engine, name) = (self.engine().await?, self.container(&spec.id));
         for network in arguments::networks(spec).iter().skip(1) {
             let path = format!("/networks/{}/connect", network.name);
-            let endpoint = json!({"Aliases": arguments::aliases(spec)});
+            let endpoint = json!({"Aliases": arguments::aliases(spec, &network.key)});
             let body = json!({"Container": name, "EndpointConfig": endpoint});
             let answer = engine.call(Method::POST, &path, Some(&body)).await?;
             // An agent that died may have connected it already.

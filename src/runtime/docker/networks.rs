@@ -108,7 +108,7 @@ impl DockerRuntime {
     ) -> Result<(), DockerError> {
         let engine = self.engine().await?;
         let _created = self.shared.networks.lock().await;
-        for AppNetwork { name, is_internal, labels } in networks {
+        for AppNetwork { name, is_internal, labels, .. } in networks {
             let path = format!("/networks/{}", encode(name));
             if engine.get::<IgnoredAny>(&path).await?.is_some() {
                 continue;

@@ -192,6 +192,12 @@ impl Container {
         Some(self.state.pid).filter(|pid| *pid != 0 && self.host_config.network_mode != "host")
     }
 
+    /// Its first process, if it runs in the machine's network.
+    pub(super) fn host_network_process(&self) -> Option<i32> {
+        let pid = i32::try_from(self.state.pid).ok();
+        pid.filter(|pid| *pid != 0 && self.host_config.network_mode == "host")
+    }
+
     /// Notes that its end may not be its own. Servers end with status 0 when their machine shuts down, and
     /// the engine takes that for finished work.
     pub(super) fn note_engine_start(&mut self, started_at: Timestamp) {

@@ -315,18 +315,24 @@ fn killed_gateway_is_started_again() {
 #[ignore = "end to end: run by ./runtests.sh"]
 fn port_passes_from_the_gateway_to_the_task_and_back() {
     let shop = Shop::new(1);
-    for (word, is_own) in [("one", false), ("two", true), ("three", false)] {
+    let (path, port) = (shop.sandbox.path().join("shop/compose.yaml"), shop.port.to_string());
+    for (word, name, is_own) in [
+        ("one", "web", false),
+        ("two", "web", true),
+        ("three", "web", false),
+        ("four", "renamed", true),
+        ("five", "web", false),
+    ] {
         shop.write_web(word, 1, "");
+        let mut file = std::fs::read_to_string(&path).unwrap().replace("web:", &format!("{name}:"));
         if is_own {
-            let port = shop.port.to_string();
-            let file = std::fs::read_to_string(shop.sandbox.path().join("shop/compose.yaml"));
-            shop.write(
-                "compose.yaml",
-                &file.unwrap().replace("$$PORT", &port).replace(":8000", &format!(":{port}")),
-            );
+            file = file.replace("$$PORT", &port).replace(":8000", &format!(":{port}"));
         }
+        shop.write("compose.yaml", &file);
         shop.deploy(&[]).success();
         let answer = get(shop.port).unwrap();
         assert!(answer.contains(word), "{answer}");
     }
+    let refusal = format!("web: port {port}/tcp already leads to shop/web");
+    shop.deploy(&["--app", "blog"]).run().status(1).stderr_contains(&refusal);
 }

@@ -279,7 +279,7 @@ impl Rollback {
     ) -> Result<RolledBack, CliError> {
         let event = self.event("rolled");
         let Self { app, revision, attempt, .. } = self;
-        let (outcome, _) = follow(client, &app, &attempt, progress, interrupt).await?;
+        let (outcome, _) = follow(client, &app, &attempt, true, progress, interrupt).await?;
         if !outcome.result.is_given_up() {
             journal::record(client, vec![event.with_error(outcome.error.as_deref())]).await;
         }

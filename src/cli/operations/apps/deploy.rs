@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
-use raptor_api::deploy::{self, DeployOutcome, DeployResult, records};
+use raptor_api::deploy::{self, DeployOutcome, DeployResult};
 use raptor_api::jobs::{Selection, due_jobs, trigger};
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
@@ -143,6 +143,7 @@ impl Deployment {
             let known = reading.app.services.keys().map(String::as_str);
             CliError::unknown("service", name, known, "the file lists them")
         })?;
+        exposure::refuse_taken_port(&apps, old, &spec)?;
         let machines = machines(&document);
         let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
@@ -296,8 +297,9 @@ impl Deployment {
                 false,
             ));
         }
+        let has_earlier = self.record.as_ref().is_some_and(|it| it.last_good.is_some());
         let (mut outcome, effects) =
-            follow(client, app, &self.attempt, progress, interrupt).await?;
+            follow(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
         // Jobs that were named in an unchanged app are part of no attempt.
         if outcome.result == DeployResult::Deployed
             && self.record.as_ref().is_some_and(|it| it.last_good.as_ref() == Some(revision))
@@ -465,11 +467,13 @@ pub async fn wait_until<T>(
     }
 }
 
-/// Waits until `attempt` is ready, has failed or is superseded.
+/// Waits until `attempt` is ready, has failed or is superseded. `has_earlier` says whether another revision
+/// has run before: after Ctrl-C the connection may be gone.
 pub async fn follow(
     client: &ApiClient,
     app: &str,
     attempt: &Attempt,
+    has_earlier: bool,
     progress: &dyn Progress,
     interrupt: &Interrupt,
 ) -> Result<(DeployOutcome, Effects), CliError> {
@@ -491,8 +495,6 @@ pub async fn follow(
     if let Waited::Done(outcome) = waiting.await? {
         return Ok((outcome, effects));
     }
-    let document = client.document().await.unwrap_or_default();
-    let has_earlier = records(&document).get(app).is_some_and(|record| record.last_good.is_some());
     let undo = if has_earlier { "rollback" } else { "rm" };
     Err(CliError::interrupted().with_hint(format!(
         "the members go on with the deploy: `raptor services` shows it, `raptor service {undo} {app}` \

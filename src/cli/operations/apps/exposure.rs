@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 
+use raptor_api::deploy::running_spec;
 use raptor_model::exposure::MemberNetwork;
-use raptor_model::{AppRecord, AppSpec, NodeId};
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
-use raptor_planner::services::exposure::{ExposurePlan, plan_exposure};
+use raptor_planner::services::exposure::{ExposurePlan, plan_exposure, taken_port};
 
+use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 
 pub(super) type Networks = BTreeMap<NodeId, MemberNetwork>;
@@ -28,6 +30,18 @@ pub(super) fn plan(
     }
     let old = record.and_then(|record| record.spec(record.last_good.as_ref()?));
     plan_exposure(&placed, old, spec, networks, globals.yes || std::io::stdin().is_terminal())
+}
+
+/// As Docker refuses a container whose port is taken.
+pub(super) fn refuse_taken_port(
+    apps: &AppRecords,
+    old: Option<&AppSpec>,
+    spec: &AppSpec,
+) -> Result<(), CliError> {
+    let running: Vec<&AppSpec> = apps.values().filter_map(running_spec).collect();
+    let Some((service, port, other)) = taken_port(old, spec, &running) else { return Ok(()) };
+    let hint = "publish another port, or take this one from the other app first";
+    Err(CliError::user(format!("{service}: port {port} already leads to {other}")).with_hint(hint))
 }
 
 pub(super) fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<String> {

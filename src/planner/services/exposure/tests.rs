@@ -151,3 +151,38 @@ fn limits_in_the_file_leave_nothing_to_ask() {
     world.join("vps", "2001:db8::5");
     assert_eq!(world.deploy(true), NONE);
 }
+
+#[test]
+fn port_of_another_app_is_taken_where_both_need_one_socket() {
+    let app = |name: &str, port: &Value| {
+        let mut port = port.clone();
+        port.as_object_mut().unwrap().entry("published").or_insert(json!(80));
+        AppSpec { name: name.to_owned(), ..World::new(port).spec }
+    };
+    let (at, on) = (|ip| json!({"host_ip": ip}), |it| json!({"limits": {"members": [it]}}));
+    let (plain, http) = (json!({}), json!({"http": {"host": "a"}}));
+    let with_task = json!({"limits": {"is_host_mode": true}});
+    for (one, other, is_taken) in [
+        (&plain, &plain, true),
+        (&plain, &json!({"published": 81}), false),
+        (&plain, &json!({"protocol": "udp"}), false),
+        (&plain, &at("127.0.0.1"), true),
+        (&at("0.0.0.0"), &at("10.0.0.1"), true),
+        (&at("0.0.0.0"), &at("::"), false),
+        (&at("10.0.0.2"), &at("10.0.0.1"), false),
+        (&plain, &on("a"), true),
+        (&on("a"), &on("a"), true),
+        (&on("a"), &on("b"), false),
+        (&plain, &with_task, true),
+        (&with_task, &with_task, false),
+        (&plain, &http, true),
+        (&http, &http, false),
+    ] {
+        for (one, other) in [(one, other), (other, one)] {
+            let (new, first) = (app("new", one), app("first", other));
+            let found = taken_port(None, &new, &[&first, &new]);
+            assert_eq!(found.is_some(), is_taken, "{one} {other}");
+            assert_eq!(taken_port(Some(&new), &new, &[&first]), None);
+        }
+    }
+}

@@ -27,7 +27,7 @@ const APP: &str = "
       - 8080:8000/udp
       - {published: 8081, target: 40000, mode: host}
       - {published: 8082, target: 8000, x-machines: [one]}
-    networks: [back, default]
+    networks: {back: {aliases: [behind]}, default: {}}
     x-machines: [two]
   near: {<<: *base, environment: {WORD: near}, networks: [default, front], x-machines: [one]}
   apart: {<<: *base, networks: [back], x-machines: [one]}
@@ -37,6 +37,7 @@ networks: {back: {internal: true}, front: {name: front}}
 /// Comes when `near` runs already.
 const LATER_APP: &str = "
   wiki: {<<: *base, environment: {WORD: wiki}, networks: [front], x-machines: [two]}
+  direct: {<<: *base, network_mode: host, ports: ['8126:8125/udp'], x-machines: [one]}
 networks: {front: {external: true}}
 ";
 
@@ -161,6 +162,9 @@ fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
             ("net/near", "wiki", "8000", "wiki 8000"),
             ("net/near", "wiki.front", "8000", "wiki 8000"),
             ("net/near", "distant", "8000", "far 8000"),
+            ("net/apart", "behind.net_back", "8000", "far 8000"),
+            ("net/near", "behind", "8000", "no answer"),
+            ("later/wiki", &one.address(&site.network), "8126/udp", "port 8125"),
         ],
     );
     let found = perl(site, "net/near", &["-e", RESOLVE, "far", "docker", "WIKI", "far"]);
