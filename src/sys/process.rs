@@ -112,11 +112,12 @@ pub fn descends_from(name: &str) -> bool {
 /// Whether there are such sockets, and each is known to be outside the container of the process `init`. The
 /// processes of a container descend from the parent of its first one.
 pub fn are_sockets_outside(init: i32, inodes: &[u64]) -> bool {
-    let Some(Stat { ppid: shim, .. }) = stat(init) else { return false };
+    // A container that has just ended has no sockets.
+    let shim = stat(init).map(|init| init.ppid);
     let is_outside = |inode: &u64| {
         let mut owners = all().filter(|process| process.has_socket(&[*inode])).peekable();
         owners.peek().is_some()
-            && owners.all(|owner| lineage(stat(owner.pid)).all(|process| process.pid != shim))
+            && owners.all(|owner| lineage(stat(owner.pid)).all(|process| Some(process.pid) != shim))
     };
     !inodes.is_empty() && inodes.iter().all(is_outside)
 }
@@ -326,5 +327,6 @@ mod tests {
         assert!(!are_sockets_outside(inner, &[inodes[0], u64::MAX]), "nobody is seen to have it");
         drop(shell.stdin.take());
         shell.wait().unwrap();
+        assert!(are_sockets_outside(inner, &inodes), "it has ended");
     }
 }

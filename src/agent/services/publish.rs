@@ -469,8 +469,9 @@ pub(super) fn place(
     let host = match (&port.http, own.unwrap_or(address.ip())) {
         (Some(http), _) if !http.host.is_empty() => http.host.clone(),
         _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),
+        (_, ip) if ip.is_unspecified() && is_ipv6_only => format!("{}.{DOMAIN}", member.name),
         // Whoever shows it knows an address of this machine.
-        (_, ip) if ip.is_unspecified() && !is_ipv6_only => ANY_ADDRESS.to_owned(),
+        (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
         (_, IpAddr::V6(ip)) => format!("[{ip}]"),
         (_, ip) => ip.to_string(),
     };

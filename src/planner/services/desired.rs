@@ -292,7 +292,8 @@ fn binds(
     service: &ServiceSpec,
 ) -> BTreeSet<HostResource> {
     let mut binds = holds(spec, name, service);
-    binds.retain(|resource| !matches!(resource, HostResource::Port(_)));
+    binds
+        .retain(|resource| !matches!(resource, HostResource::Port(_) | HostResource::UnknownPorts));
     for mount in service.mounts.iter().filter(|mount| !mount.is_local_data()) {
         match mounted_data(spec, mount) {
             Some(HostResource::Folder(path)) => {
@@ -331,7 +332,9 @@ fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostReso
     let ports = service.ports.iter().map(|port| port.target).chain(service.expose.iter().copied());
     let ports = ports.filter(|_| service.owns_host_port()).map(HostResource::Port);
     let exclusive = service.exclusive.then(|| HostResource::Exclusive(name.to_owned()));
-    data.chain(ports).chain(exclusive).collect()
+    let has_unknown_ports = service.may_open_host_ports() && !service.owns_host_port();
+    let unknown = has_unknown_ports.then_some(HostResource::UnknownPorts);
+    data.chain(ports).chain(unknown).chain(exclusive).collect()
 }
 
 pub fn volume_name(spec: &AppSpec, key: &str) -> String {

@@ -155,9 +155,19 @@ fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
         }
         _ => true,
     };
-    let limits = [&one.limits, &other.limits];
-    let shares_member = limits.iter().any(|it| it.members.is_empty() && !it.is_host_mode)
-        || limits.iter().all(|it| !it.is_host_mode)
+    let is_everywhere =
+        |port: &PublishedPort| port.limits.members.is_empty() && !port.limits.is_host_mode;
+    // Only one member has such an address.
+    let is_own_address = |port: &PublishedPort| {
+        port.host_ip.is_some_and(|ip| !ip.is_unspecified() && !ip.is_loopback())
+    };
+    let covers = |one: &PublishedPort, other: &PublishedPort| {
+        is_everywhere(one) && (!is_own_address(one) || is_everywhere(other))
+    };
+    let shares_member = covers(one, other)
+        || covers(other, one)
+        || !one.limits.is_host_mode
+            && !other.limits.is_host_mode
             && one.limits.members.iter().any(|member| other.limits.members.contains(member));
     one.published.is_some_and(|number| number != 0)
         && (one.published, one.protocol) == (other.published, other.protocol)

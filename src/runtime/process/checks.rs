@@ -160,7 +160,9 @@ pub(super) async fn find(group: i32, target: u16, given: u16) -> Option<SocketAd
             let address = SocketAddr::new(ip, port);
             // Something else may listen at a well-known port: only the sockets tell whose it is.
             if accepts(address).await && listens(group, port) {
-                return Some(address);
+                // The port may have opened between the two tries. More clients can reach it over IPv4.
+                let ipv4 = SocketAddr::new(LOOPBACK[0], port);
+                return Some(if address != ipv4 && accepts(ipv4).await { ipv4 } else { address });
             }
         }
     }

@@ -327,12 +327,20 @@ fn port_passes_from_the_gateway_to_the_task_and_back() {
         let mut file = std::fs::read_to_string(&path).unwrap().replace("web:", &format!("{name}:"));
         if is_own {
             file = file.replace("$$PORT", &port).replace(":8000", &format!(":{port}"));
+            file += "    pre_stop: [{command: sleep 1}]\n";
         }
         shop.write("compose.yaml", &file);
         shop.deploy(&[]).success();
         let answer = get(shop.port).unwrap();
         assert!(answer.contains(word), "{answer}");
     }
-    let refusal = format!("web: port {port}/tcp already leads to shop/web");
-    shop.deploy(&["--app", "blog"]).run().status(1).stderr_contains(&refusal);
+    let refusal = |owner| format!("web: port {port}/tcp already leads to {owner}/web");
+    shop.deploy(&["--app", "blog"]).run().status(1).stderr_contains(&refusal("shop"));
+    let file = std::fs::read_to_string(&path).unwrap();
+    shop.write("compose.yaml", &file.replace(&format!("'{port}:8000'"), "'8000'"));
+    shop.deploy(&[]).success();
+    shop.write("compose.yaml", &file);
+    shop.deploy(&["--app", "blog"]).success();
+    let rollback = shop.sandbox.raptor(["service", "rollback", "shop"]);
+    rollback.run().status(1).stderr_contains(&refusal("blog"));
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, follow, jobs, wait_until};
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, exposure, follow, jobs, wait_until};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 
 const REPLICAS_MAX: u32 = 1_000;
@@ -221,8 +221,8 @@ impl Rollback {
         app: String,
         prefix: Option<String>,
     ) -> Result<Self, CliError> {
-        let record = deploy::records(&client.document().await?).remove(&app);
-        let record = record.ok_or_else(|| CliError::user(format!("{app} was removed")))?;
+        let apps = deploy::records(&client.document().await?);
+        let record = apps.get(&app).ok_or_else(|| CliError::user(format!("{app} was removed")))?;
         let revision = match prefix {
             Some(prefix) => {
                 let mut found = record.revisions.keys().filter(|known| known.starts_with(&prefix));
@@ -233,13 +233,16 @@ impl Rollback {
                 };
                 only.clone()
             }
-            None => revision_before(&record).cloned().ok_or_else(|| {
+            None => revision_before(record).cloned().ok_or_else(|| {
                 let history = format!("`raptor service history {app}` lists its revisions");
                 CliError::user(format!("{app} has had only one revision that was ready"))
                     .with_hint(format!("{history}; `raptor service rm {app}` removes the app"))
             })?,
         };
-        let attempt = deploy::attempt_name(Some(&record), &revision);
+        if let Some(spec) = record.spec(&revision) {
+            exposure::refuse_taken_port(&apps, deploy::running_spec(record), spec)?;
+        }
+        let attempt = deploy::attempt_name(Some(record), &revision);
         let by = Deploy { by: operator(), at: wall_clock(), replaces: record.last_good.clone() };
         let mut changes: Vec<DocumentChange> = deploy::desire(&app, &attempt, &by).into();
         if !record.job_triggers.is_empty() {
@@ -280,6 +283,7 @@ impl Rollback {
         let event = self.event("rolled");
         let Self { app, revision, attempt, .. } = self;
         let (outcome, _) = follow(client, &app, &attempt, true, progress, interrupt).await?;
+        let outcome = outcome.checking_ports();
         if !outcome.result.is_given_up() {
             journal::record(client, vec![event.with_error(outcome.error.as_deref())]).await;
         }

@@ -173,6 +173,7 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
         (&plain, &on("a"), true),
         (&on("a"), &on("a"), true),
         (&on("a"), &on("b"), false),
+        (&on("a"), &at("10.0.0.1"), false),
         (&plain, &with_task, true),
         (&with_task, &with_task, false),
         (&plain, &http, true),

@@ -125,15 +125,19 @@ fn task_with_data_ends_before_its_successor_starts() {
 }
 
 #[test]
-fn volume_moves_to_a_renamed_service_only_after_the_old_task_has_ended() {
-    let holds = BTreeSet::from([HostResource::Volume("db".to_owned())]);
-    let new = ServiceTarget { is_stop_first: true, holds: holds.clone(), ..target(1, "2") };
-    let mut old = TaskView { service: "db".to_owned(), holds, ..ready(1, "1") };
-    let mut view = update(target(0, "1"), new, vec![old.clone()]);
-    assert_eq!(plan(&view).steps, [drain("web.1.1")]);
-    old.traffic = Traffic::Drained;
-    view.tasks = vec![old];
-    assert_eq!(plan(&view).steps, [stop("web.1.1")]);
+fn volume_or_port_moves_to_a_renamed_service_only_after_the_old_task_has_ended() {
+    let volume = || HostResource::Volume("db".to_owned());
+    for (held, wanted) in
+        [(volume(), volume()), (HostResource::UnknownPorts, HostResource::Port(80))]
+    {
+        let new = ServiceTarget { is_stop_first: true, holds: [wanted].into(), ..target(1, "2") };
+        let mut old = TaskView { service: "db".to_owned(), holds: [held].into(), ..ready(1, "1") };
+        let mut view = update(target(0, "1"), new, vec![old.clone()]);
+        assert_eq!(plan(&view).steps, [drain("web.1.1")]);
+        old.traffic = Traffic::Drained;
+        view.tasks = vec![old];
+        assert_eq!(plan(&view).steps, [stop("web.1.1")]);
+    }
 }
 
 #[test]

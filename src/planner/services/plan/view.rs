@@ -198,6 +198,8 @@ pub enum HostResource {
     Exclusive(String),
     /// A port on which the task itself listens.
     Port(u16),
+    /// Ports that a container in the machine's network may open, and that the file does not name.
+    UnknownPorts,
 }
 
 impl HostResource {
@@ -206,13 +208,15 @@ impl HostResource {
         match self {
             Self::Volume(name) | Self::Folder(name) | Self::Exclusive(name) => name.clone(),
             Self::Port(port) => port.to_string(),
+            Self::UnknownPorts => String::new(),
         }
     }
 
-    /// True if both are the same, or one folder is inside the other.
+    /// True if both are or may be the same, or one folder is inside the other.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Folder(one), Self::Folder(other)) => paths_overlap(one, other),
+            (Self::UnknownPorts, Self::Port(_)) | (Self::Port(_), Self::UnknownPorts) => true,
             _ => self == other,
         }
     }
