@@ -186,20 +186,11 @@ impl KnownApp {
     }
 
     /// Whether a task may have opened ports of its machine itself, and is about to end.
-    fn releases_ports(&self, plan: &ServicePlan, task: &TaskReport) -> bool {
-        let name = task.id.service();
-        let service = |revision| self.specs.get(revision)?.services.get(name);
-        let is_leaving = match task.state {
-            ReportedState::Draining | ReportedState::Stopping => true,
-            ReportedState::Ended | ReportedState::Unknown => false,
-            // Its service was removed or renamed. Jobs and one-off tasks go on nevertheless.
-            _ => {
-                service(&plan.revision).is_none()
-                    && !task.id.is_one_off()
-                    && !self.record.job_runs.contains_key(name)
-            }
-        };
-        is_leaving && service(&task.revision).is_none_or(ServiceSpec::may_open_host_ports)
+    fn releases_ports(&self, task: &TaskReport) -> bool {
+        let spec = self.specs.get(&task.revision);
+        let service = spec.and_then(|spec| spec.services.get(task.id.service()));
+        matches!(task.state, ReportedState::Draining | ReportedState::Stopping)
+            && service.is_none_or(ServiceSpec::may_open_host_ports)
     }
 
     /// Without a port or a check in the file, a task is ready as soon as it runs.
@@ -275,7 +266,7 @@ impl KnownApp {
         let (published, open, mut unpublished) = places(&self.record, app, service, spec, members);
         for port in &mut unpublished {
             port.awaits_old_task = matches!(port.cause, ListenerError::Taken { .. })
-                && tasks_of(app, members).any(|(.., task)| self.releases_ports(plan, &task.report));
+                && tasks_of(app, members).any(|(.., task)| self.releases_ports(&task.report));
         }
         let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
         let mut notes: Vec<String> =
