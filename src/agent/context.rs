@@ -28,6 +28,7 @@ use crate::controller::{ControllerHandle, FleetObservation};
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
+use crate::http::peers::Caller;
 use crate::http::server::InProcess;
 use crate::images::Images;
 use crate::journal::JournalHandle;
@@ -71,6 +72,7 @@ pub struct AgentContext {
     services: PathBuf,
     ring: Arc<RingState>,
     pub(crate) presence: Arc<Mutex<Leases>>,
+    caller: Caller,
 }
 
 impl AgentContext {
@@ -98,7 +100,16 @@ impl AgentContext {
             services: home.services_folder(),
             ring,
             presence: Arc::default(),
+            caller: Caller::Owner,
         }
+    }
+
+    pub(crate) fn called_by(&self, caller: Caller) -> Self {
+        Self { caller, ..self.clone() }
+    }
+
+    pub(crate) fn caller(&self) -> Caller {
+        self.caller
     }
 
     pub fn artefacts(&self) -> &ArtefactStore {
@@ -178,7 +189,7 @@ impl AgentContext {
     /// A client for the agent of `node`: over the mesh, or within this process.
     pub fn api_of(&self, node: NodeId) -> ApiClient {
         if node == self.me {
-            ApiClient::over(Arc::new(InProcess(self.clone())))
+            ApiClient::over(Arc::new(InProcess(self.called_by(Caller::Owner))))
         } else {
             self.client.api(node)
         }

@@ -308,6 +308,14 @@ impl Images {
         Ok(ImageContent::new(&request.image, config, image.layers(), &layers))
     }
 
+    /// Whether [`Self::export`] has made this file of `image`.
+    pub(crate) async fn is_file_of(&self, image: &str, sha256: &str) -> bool {
+        let Ok(Some(image)) = self.shared.docker.find(image).await else { return false };
+        lock(&self.shared.exports).get(&image.id).is_some_and(|export| {
+            export.layers.values().chain([&export.config]).any(|blob| blob.sha256 == sha256)
+        })
+    }
+
     fn known_export(&self, image: &Image, layers: &[String]) -> Option<Export> {
         let exports = lock(&self.shared.exports);
         let export = exports.get(&image.id)?.clone();
@@ -378,7 +386,9 @@ impl Images {
         let needed = app_images(&apps, false);
         let images: Vec<String> = needed.keys().cloned().collect();
         let members = self.shared.handle.ask(Command::Members).await?;
-        let (own, others) = tokio::join!(self.find(&images), self.reports(&images));
+        let is_asked = |it: &&Member| it.status == Status::Alive && it.id != self.shared.me;
+        let asked = members.iter().filter(is_asked).cloned().collect();
+        let (own, others) = tokio::join!(self.find(&images), self.reports_of(asked, &images));
         let me = members.into_iter().find(|member| member.id == self.shared.me);
         let all: Vec<_> = me.map(|me| (me, own)).into_iter().chain(others).collect();
         let row = |(image, apps): (String, Vec<String>)| {
@@ -599,10 +609,11 @@ const ATTEMPTS: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl Images {
-    /// The other members that answer, starting after this one, so that the load is spread.
+    /// The other full members that answer, starting after this one, so that the load is spread. A worker
+    /// could give any program for an image's name.
     async fn others(&self) -> Vec<Member> {
         let members = self.shared.handle.ask(Command::Members).await.unwrap_or_default();
-        let living = members.into_iter().filter(|member| member.status == Status::Alive);
+        let living = members.into_iter().filter(|it| it.status == Status::Alive && !it.role.is_worker());
         let (mut before, mut behind): (Vec<Member>, Vec<Member>) = living
             .filter(|member| member.id != self.shared.me)
             .partition(|member| member.id < self.shared.me);
@@ -613,8 +624,16 @@ impl Images {
 
     /// What each of the other members says about `images`.
     async fn reports(&self, images: &[String]) -> Vec<(Member, Vec<ImageReport>)> {
+        self.reports_of(self.others().await, images).await
+    }
+
+    async fn reports_of(
+        &self,
+        members: Vec<Member>,
+        images: &[String],
+    ) -> Vec<(Member, Vec<ImageReport>)> {
         let question = &FindImages { images: images.to_vec() };
-        let asked = self.others().await.into_iter().map(|member| async move {
+        let asked = members.into_iter().map(|member| async move {
             let client = self.shared.client.api(member.id);
             let answer = client.call(question);
             let reports = timeout(FIND_TIMEOUT, answer).await.ok().and_then(Result::ok);

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use raptor_machines::config::ArtefactStore;
 use raptor_model::manifest::MANIFEST_BYTES_MAX;
-use raptor_model::{AppRecord, AppRecords, Timestamp};
+use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
+use raptor_planner::workers::Grants;
 use raptor_sys::clock::wall_clock;
 use serde::Deserialize;
 use tokio::sync::watch;
@@ -31,6 +32,9 @@ pub struct ProjectFetcher {
     handle: AgentHandle,
     client: PeerClient,
     records: watch::Receiver<Option<Arc<AppRecords>>>,
+    me: NodeId,
+    /// The event loop sets them before `records`.
+    grants: watch::Receiver<Arc<Grants>>,
     /// The packs of the manifests that are needed and here.
     lists: BTreeMap<String, PackList>,
     /// What revisions have needed. It is no upload, and goes as soon as none needs it.
@@ -39,8 +43,15 @@ pub struct ProjectFetcher {
 
 /// The part of a manifest that says what to fetch.
 #[derive(Deserialize)]
-struct PackList {
-    packs: BTreeMap<String, u64>,
+pub(crate) struct PackList {
+    pub(crate) packs: BTreeMap<String, u64>,
+}
+
+impl PackList {
+    pub(crate) async fn read(store: &ArtefactStore, manifest: &str) -> Option<Self> {
+        let file = BufReader::new(File::open(store.find(manifest)?).ok()?);
+        tokio::task::spawn_blocking(move || serde_json::from_reader(file).ok()).await.ok()?
+    }
 }
 
 impl ProjectFetcher {
@@ -49,14 +60,19 @@ impl ProjectFetcher {
         handle: AgentHandle,
         client: PeerClient,
         records: watch::Receiver<Option<Arc<AppRecords>>>,
+        (me, grants): (NodeId, watch::Receiver<Arc<Grants>>),
     ) -> Self {
-        Self { store, handle, client, records, lists: BTreeMap::new(), named: BTreeSet::new() }
+        let (lists, named) = Default::default();
+        Self { store, handle, client, records, me, grants, lists, named }
     }
 
     pub async fn run(mut self) {
-        let mut records = self.records.clone();
+        let (mut records, mut grants, me) = (self.records.clone(), self.grants.clone(), self.me);
+        let granted = |grants: &Arc<Grants>| grants.get(&me).map(|grant| grant.manifests.clone());
         loop {
-            let wanted = records.borrow_and_update().as_deref().map(manifests);
+            let all = records.borrow_and_update().as_deref().map(manifests);
+            let own = granted(&grants.borrow_and_update());
+            let wanted = all.clone().map(|all| own.clone().unwrap_or(all));
             let work = async {
                 // Without the document, all files would seem unused.
                 let Some(wanted) = &wanted else { return pending::<()>().await };
@@ -64,7 +80,10 @@ impl ProjectFetcher {
                 tokio::time::sleep(wait).await;
             };
             let change = async {
-                records.wait_for(|apps| apps.as_deref().map(manifests) != wanted).await.is_ok()
+                tokio::select! {
+                    new = records.wait_for(|apps| apps.as_deref().map(manifests) != all) => new.is_ok(),
+                    new = grants.wait_for(|grants| granted(grants) != own) => new.is_ok(),
+                }
             };
             // A download that is interrupted goes on in the next round.
             tokio::select! {
@@ -80,7 +99,7 @@ impl ProjectFetcher {
         for digest in wanted {
             if self.fetch(digest, 0..=MANIFEST_BYTES_MAX).await
                 && !self.lists.contains_key(digest)
-                && let Some(list) = self.read_list(digest).await
+                && let Some(list) = PackList::read(&self.store, digest).await
             {
                 self.lists.insert(digest.clone(), list);
             }
@@ -96,12 +115,6 @@ impl ProjectFetcher {
             }
         }
         is_complete
-    }
-
-    async fn read_list(&self, digest: &str) -> Option<PackList> {
-        let file = BufReader::new(File::open(self.store.find(digest)?).ok()?);
-        let read = move || serde_json::from_reader::<_, PackList>(file).ok();
-        tokio::task::spawn_blocking(read).await.ok()?
     }
 
     /// A manifest that is still on its way may need the packs of one that is gone.

@@ -240,7 +240,7 @@ async fn tick_hooks(agent: &AgentContext) -> anyhow::Result<Hooks> {
     }
     let (home, document) = (sibling_home(&state.home), Arc::clone(&layer));
     let loading = tokio::task::spawn_blocking(move || load::load(&home, None, Some(&document)));
-    let hooks = loading.await??.config.hooks;
+    let hooks = loading.await??.config.accepted_hooks();
     *lock(&state.hooks) = Some(TickHooks { hooks: hooks.clone(), layer, loaded_at: now });
     Ok(hooks)
 }

@@ -15,6 +15,7 @@ use raptor_api::DocumentChange;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
+use raptor_model::secret::OWN_KEYS;
 use raptor_model::{
     FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
 };
@@ -77,6 +78,15 @@ impl Vault {
             }
         }
         Err(refused)
+    }
+
+    /// True if the secret is for all members, and its key for this one is still on its way.
+    pub fn is_awaited(&self, name: &str) -> bool {
+        let is_for_all = |(known, record): (&Name, &SecretRecord)| {
+            known.as_str() == name && record.select.is_empty() && !OWN_KEYS.contains(&name)
+        };
+        let is_for_all = self.records.borrow().iter().any(is_for_all);
+        is_for_all && self.open(name) == Err(VaultError::NotForUs)
     }
 
     /// The id of a secret's current value; none if there is no such secret.
@@ -240,7 +250,8 @@ pub async fn keep_authorized(user: &str, line: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::{SecretRecord, Timestamp};
+    use raptor_model::secret::OWN_KEYS;
+use raptor_model::{SecretRecord, Timestamp};
     use raptor_planner::machines::EVICTED;
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};

@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::{AcceptConfig, ArtefactStore, Home};
 use raptor_machines::initialise::{self, HomeError, open_document};
 use raptor_machines::machine_facts;
 use raptor_machines::machine_file::MachineFile;
@@ -61,6 +61,7 @@ pub struct AgentSettings {
     /// network.
     pub network: Option<String>,
     pub maps_port: bool,
+    pub accept: AcceptConfig,
     /// The link policy; `mesh` contains it as well.
     pub pin: LinkPolicy,
 }
@@ -139,7 +140,8 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone());
-    let (controller, queue) = controller(&home, &key, cluster, &handle, &client);
+    let (mut controller, queue) = controller(&home, &key, cluster, &handle, &client);
+    controller.apps.accept = settings.accept;
     let (context, peers, fetchers) = serve(&home, &key, &handle, client, &controller, &peer_table);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
@@ -237,21 +239,14 @@ fn serve(
 ) -> (AgentContext, PeerServer, (ArtefactFetcher, ProjectFetcher)) {
     let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
     let wanted = controller.artefacts.subscribe();
-    let fetcher = ArtefactFetcher::new(artefacts.clone(), handle.clone(), client.clone(), wanted);
+    let fetcher = ArtefactFetcher::new(artefacts, handle.clone(), client.clone(), wanted);
     let vault = Arc::clone(&controller.vault);
     let images = Images::new(home, me, handle.clone(), client.clone(), vault);
     let (packs, records) = (ArtefactStore::of_projects(home), controller.apps.records.subscribe());
-    let projects = ProjectFetcher::new(packs.clone(), handle.clone(), client.clone(), records);
-    let stores = [artefacts, images.store().clone(), packs];
-    let peers = PeerServer::new(
-        me,
-        handle.clone(),
-        Arc::clone(peer_table),
-        stores,
-        home,
-        controller.journal.clone(),
-    );
+    let own = (me, controller.apps.grants.subscribe());
+    let projects = ProjectFetcher::new(packs, handle.clone(), client.clone(), records, own);
     let context = AgentContext::new(key, handle.clone(), client, controller.clone(), images, home);
+    let peers = PeerServer::new(context.clone(), Arc::clone(peer_table), home);
     (context, peers, (fetcher, projects))
 }
 

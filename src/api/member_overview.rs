@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raptor_model::{
     Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem,
-    ProblemKind, Selectable, Status, Timestamp,
+    ProblemKind, Role, Selectable, Status, Timestamp,
 };
 use raptor_store::document::{MemberRecord, TicketRecord};
 
@@ -20,6 +20,7 @@ pub struct AdmittedMember {
     pub endpoints: Vec<SocketAddr>,
     /// When it joined.
     pub added_at: Timestamp,
+    pub role: Role,
 }
 
 /// What is observed of a member.
@@ -54,6 +55,7 @@ pub fn member(
         name: admitted.name.clone(),
         address: id.address(),
         ipv4: None,
+        role: admitted.role,
         // It said goodbye, so it has not failed.
         status: match status {
             Status::Failed if restarting_for.is_some() => Status::Left,

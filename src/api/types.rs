@@ -22,6 +22,8 @@ pub struct AgentStatus {
     pub node: NodeId,
     /// Its name.
     pub name: Name,
+    #[serde(default)]
+    pub role: Role,
     /// The cluster's name.
     pub cluster: Name,
     /// The cluster's id.
@@ -216,6 +218,9 @@ pub struct TicketRequest {
     pub ttl_ms: u64,
     /// How many machines can join with it.
     pub uses: u32,
+    /// The role that they get.
+    #[serde(default)]
+    pub role: Role,
 }
 
 /// A new ticket. `ticket` is secret and is only returned once.
@@ -242,6 +247,9 @@ pub struct TicketRow {
     pub expires_at: Timestamp,
     /// How many more machines can join with it.
     pub uses_left: u32,
+    /// The role of the machines that join with it.
+    #[serde(default)]
+    pub role: Role,
     /// Unknown fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,

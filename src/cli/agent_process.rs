@@ -234,6 +234,7 @@ fn suites() -> Suites {
 fn settings(config: &Config, pin: LinkPolicy) -> AgentSettings {
     let millis = Duration::from_millis;
     AgentSettings {
+        accept: config.accept,
         mesh: MeshSettings {
             rings: config.mesh.rings,
             ping_interval: millis(config.mesh.ping_interval_ms),

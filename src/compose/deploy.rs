@@ -1,10 +1,10 @@
 //! `deploy`, `restart` and `scale`: how many tasks, where, and what happens when they end or change.
 
-use raptor_model::ServiceSpec;
 use raptor_model::service::{
     Constraint, ConstraintSubject, FailureAction, Placement, Replicas, RestartCondition,
     RestartPolicy, Runtime, UpdateOrder, UpdatePolicy,
 };
+use raptor_model::{Role, Selector, ServiceSpec};
 
 use crate::engine_options::gpus;
 use crate::fields::Notes;
@@ -21,6 +21,8 @@ const KEYS: &[&str] = &[
     "rollback_config",
     "update_config",
 ];
+
+const ROLES: &str = "Write `worker`, or `manager` for a full member";
 
 pub(super) fn read(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
     if let Some(node) = service.get("restart").filter(|node| !node.is_null()) {
@@ -130,6 +132,21 @@ fn machines(service: &Map, spec: &mut ServiceSpec, notes: &mut Notes) {
     }
 }
 
+/// `workers` or `ingress_workers` in `x-raptor`: `true` for all, or a selector such as `zone=edge`.
+pub(super) fn workers(node: &Node, notes: &mut Notes) -> Option<Selector> {
+    match notes.text(node)?.as_str() {
+        "true" => Some(Selector::default()),
+        "false" => None,
+        text => match text.parse::<Selector>() {
+            Ok(selector) => Some(selector),
+            Err(error) => {
+                notes.refuse(node.place, error.to_string(), "Write `true` for all workers");
+                None
+            }
+        },
+    }
+}
+
 fn placement(node: &Node, placement: &mut Placement, notes: &mut Notes) {
     let known = ["constraints", "max_replicas_per_node", "preferences"];
     let Some(map) = notes.section(node, &known) else { return };
@@ -179,8 +196,17 @@ fn constraint(node: &Node, notes: &mut Notes) -> Option<Constraint> {
             ConstraintSubject::Architecture
         }
         "node.role" => {
-            notes.warn(node.place, "`node.role` is ignored: all members have the same role", "");
-            return None;
+            let role = match value.as_str() {
+                "manager" | "full" => Role::Full,
+                "worker" => Role::Worker,
+                _ => {
+                    notes.refuse(node.place, format!("unknown role {value:?}"), ROLES);
+                    return None;
+                }
+            };
+            let role = if role.is_worker() == negated { Role::Full } else { Role::Worker };
+            let (subject, value) = (ConstraintSubject::Role, role.to_string());
+            return Some(Constraint { subject, negated: false, value });
         }
         _ => {
             let Some(label) = subject.strip_prefix("node.labels.") else {

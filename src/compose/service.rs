@@ -507,13 +507,16 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             notes.warn(node.place, format!("`{key}` is ignored"), advice);
         }
     }
-    let known = ["balance", "exclusive", "hash_key", "health", "schedule", "timezone"];
+    let known = ["balance", "exclusive", "hash_key", "health", "ingress_workers", "schedule", "timezone", "workers"];
     let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
         return;
     };
     spec.exclusive = map.get("exclusive").and_then(|node| notes.flag(node)).unwrap_or(false);
     spec.hash_key = hash_key(map, spec, notes);
     spec.schedule = schedule(map, notes);
+    let mut workers = |key| map.get(key).and_then(|node| crate::deploy::workers(node, notes));
+    spec.placement.workers = workers("workers");
+    spec.placement.ingress_workers = workers("ingress_workers");
     if let Some(node) = map.get("health") {
         match node.text().and_then(|text| text.strip_prefix("http:")) {
             Some(path) if path.starts_with('/') => {

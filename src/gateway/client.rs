@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raptor_model::NodeId;
 use raptor_model::gateway::{
     GATEWAY_MESSAGE_MAX, GATEWAY_VERSION, GatewayAnswer, GatewayMessage, GatewayPart,
     GatewayRequest, GatewayStatus, GatewayTls, ListenerReport,
@@ -157,10 +158,11 @@ impl GatewayClient {
         }
     }
 
-    /// A connection on which another member's gateway talks to this one, about the tasks of `owner`.
-    pub async fn connect_peer(&self, owner: String) -> io::Result<UnixStream> {
+    /// A connection on which another member's gateway talks to this one, about the tasks of `owner`. `worker` is
+    /// that member, if it is one.
+    pub async fn connect_peer(&self, owner: String, worker: Option<NodeId>) -> io::Result<UnixStream> {
         let mut connection = GatewayConnection::open(&self.socket).await?;
-        connection.send(&GatewayRequest::Peer { owner }).await?;
+        connection.send(&GatewayRequest::Peer { owner, worker }).await?;
         Ok(connection.stream.into_inner())
     }
 

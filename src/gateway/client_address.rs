@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use raptor_mesh::interfaces;
 use raptor_mesh::tun::gateway_rules::{self, DUMMY_ADDRESSES};
+use raptor_model::exposure::is_public;
 use raptor_sys::os::allow_foreign_address;
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,40 @@ impl Client {
     /// A container that has asked for a service by its name.
     pub(crate) fn container(source: SocketAddr, destination: SocketAddr) -> Self {
         Self { locality: Locality::Cluster, source, destination }
+    }
+}
+
+/// The member whose gateway passes a client on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    FullMember,
+    Worker {
+        /// Whether it may run tasks in a network of the service.
+        has_neighbours: bool,
+    },
+}
+
+impl Caller {
+    /// A worker is not believed that a client is one that a task may trust: from a private network, or from
+    /// the cluster unless its own tasks could be.
+    pub(crate) fn believed(self, client: Client) -> Client {
+        match self {
+            Self::FullMember => client,
+            Self::Worker { has_neighbours: true } if client.locality != Locality::Outside => client,
+            Self::Worker { .. } => {
+                Client { locality: Locality::Outside, source: as_public(client.source), ..client }
+            }
+        }
+    }
+}
+
+/// The address itself if it is one of the internet, else one that stands for it.
+pub(crate) fn as_public(client: SocketAddr) -> SocketAddr {
+    let ip = client.ip().to_canonical();
+    if is_public(ip) && interfaces::is_dialable(&SocketAddr::new(ip, 1)) {
+        client
+    } else {
+        pseudo_ipv4(client)
     }
 }
 

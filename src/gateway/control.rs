@@ -81,9 +81,9 @@ async fn answer_all(gateway: &Gateway, stream: UnixStream) -> io::Result<()> {
         if gateway.has_left() && !is_successor {
             return write_message(&mut stream, GatewayAnswer::Moved).await;
         }
-        if let GatewayRequest::Peer { owner } = &request {
+        if let GatewayRequest::Peer { owner, worker } = &request {
             let Some(server) = gateway.peer_server(owner) else { return Ok(()) };
-            return server.serve_stream(stream).await;
+            return server.serve_stream(stream, *worker).await;
         }
         if request == GatewayRequest::TakeOver {
             hand_over(gateway, &mut stream).await?;

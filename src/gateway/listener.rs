@@ -206,14 +206,14 @@ async fn serve_http(
 ) {
     let address = client.source.ip();
     let is_trusted = routes.is_trusted(address);
-    let (is_direct, reserved) = (false, Mutex::default());
+    let (caller, reserved) = (None, Mutex::default());
     if routes.protocol() != Protocol::Https {
-        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct };
+        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, caller };
         let connection = HttpConnection { routes, visitor, peer, guard, reserved };
         return http::serve(Stream::Tcp(stream), connection).await;
     }
     let Some(acceptor) = guard.connections().tls.clone() else { return };
-    let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, is_direct };
+    let visitor = Visitor { address, scheme: Scheme::HTTPS, is_trusted, caller };
     if let Some(stream) = tls::accept(&acceptor, stream).await {
         http::serve_tls(stream, HttpConnection { routes, visitor, peer, guard, reserved }).await;
     }

@@ -371,7 +371,7 @@ impl State {
                 continue;
             };
             let ports: BTreeMap<_, _> = part.listeners.iter().filter_map(port).collect();
-            server.set_ports(ports);
+            server.set_ports(ports, part.workers.clone());
             server.listen(if may_listen { &part.machine.mesh_addresses } else { &[] });
             servers.insert(owner.clone(), server);
         }

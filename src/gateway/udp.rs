@@ -24,7 +24,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::client_address::Client;
+use crate::client_address::{Caller, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::route::Routes;
 use crate::stream::Stream;
@@ -441,13 +441,13 @@ impl Drop for MemberFlow {
 }
 
 /// The sources behind the gateway of another member.
-struct FarClients(mpsc::Sender<Vec<u8>>, Arc<Connections>);
+struct FarClients(mpsc::Sender<Vec<u8>>, Arc<Connections>, Caller);
 
 impl Origin for FarClients {
     type Source = (u32, Client);
 
     fn client(&self, (_, client): Self::Source) -> Client {
-        self.1.task_sockets.claimed(client)
+        self.1.task_sockets.claimed(self.2.believed(client))
     }
 
     fn answer(&self, (number, _): Self::Source, contents: &[u8]) {
@@ -466,13 +466,14 @@ impl Origin for FarClients {
 /// ready, so that the other gateway looks elsewhere.
 pub(crate) async fn serve_member(
     stream: Stream,
+    caller: Caller,
     routes: Arc<Routes>,
     connections: Arc<Connections>,
 ) -> io::Result<()> {
     let is_ready = || routes.only().is_some_and(|route| route.upstream.has_ready());
     let (queue, queued) = mpsc::channel(STREAM_QUEUE);
     let (arrive, mut arrived) = mpsc::channel::<Bytes>(STREAM_QUEUE);
-    let clients = FarClients(queue, Arc::clone(&connections));
+    let clients = FarClients(queue, Arc::clone(&connections), caller);
     let flows = Flows::new(clients, Arc::clone(&routes), connections);
     let passing = async {
         while let Some(message) = arrived.recv().await {

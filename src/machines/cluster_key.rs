@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::recovery_key;
 
-pub const CLUSTER_KEY: &str = "cluster-ssh";
+pub use raptor_model::secret::CLUSTER_KEY;
 
 /// The description in `raptor secret ls`.
 const NOTE: &str = "logs in to all machines that raptor created; managed by the members";

@@ -292,13 +292,13 @@ impl Mesh {
         self.clock = HandshakeClock { last, ..HandshakeClock::new(wall, now) };
     }
 
-    /// The current clock times of the neighbours that have reported one.
-    pub fn neighbours_clocks(&self, now: Moment) -> Vec<Timestamp> {
+    /// The current clock times of those neighbours that have reported one, and that `counts` accepts.
+    pub fn neighbours_clocks(&self, now: Moment, counts: impl Fn(Ipv6Addr) -> bool) -> Vec<Timestamp> {
         let clock = |peer| {
             let (millis, at) = self.links.get(peer)?.clock?;
             Some(Timestamp::from_millis(millis).after(now.since(at)))
         };
-        self.links.live().iter().filter_map(clock).collect()
+        self.links.live().iter().filter(|peer| counts(**peer)).filter_map(clock).collect()
     }
 
     /// Handles an initiation from `source` whose `timestamp` is older than the newest one of `peer`: a copy,

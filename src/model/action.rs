@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::identity::NodeId;
 use crate::label::Labels;
 use crate::machine::RequestId;
+use crate::member::Role;
 use crate::name::Name;
 use crate::ssh::{JumpHosts, SshDestination};
 
@@ -42,6 +43,8 @@ pub enum PlanAction {
         server_type: String,
         #[serde(default)]
         labels: Labels,
+        #[serde(default)]
+        role: Role,
         provision: bool,
         join: bool,
     },
@@ -84,7 +87,8 @@ impl fmt::Display for PlanAction {
                     None => Ok(()),
                 }
             }
-            Self::Slave { name, destination, via, server_type, provision, join, .. } => {
+            Self::Slave { name, destination, via, server_type, role, provision, join, .. } => {
+                let joins = if role.is_worker() { "join as a worker" } else { "join" };
                 let mut machine = match (name, destination) {
                     (Some(name), Some(destination)) => format!("{destination} as {name}"),
                     (Some(name), None) => name.to_string(),
@@ -96,10 +100,10 @@ impl fmt::Display for PlanAction {
                 }
                 match (provision, join) {
                     (true, true) => {
-                        write!(formatter, "slave {machine}: provision {server_type}, join")
+                        write!(formatter, "slave {machine}: provision {server_type}, {joins}")
                     }
                     (true, false) => write!(formatter, "slave {machine}: provision {server_type}"),
-                    (false, true) => write!(formatter, "slave {machine}: join"),
+                    (false, true) => write!(formatter, "slave {machine}: {joins}"),
                     (false, false) => write!(formatter, "slave {machine}: check the login"),
                 }
             }

@@ -29,6 +29,9 @@ pub struct AppRecord {
     /// For services with `balance: hash`: the slot and the member of each task.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
+    /// By worker and service, the slots that the coordinator has given to it. Only tasks in these count.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
     /// By service and member, the ports that may be open to the internet.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 use crate::identity::NodeId;
+use crate::secret::ROOT_SECRET;
 use crate::time::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -48,8 +49,9 @@ const PLAIN_LENGTH_MAX: usize = 50;
 /// Hosts that would get the same name, or too long a name, have a hash at its end.
 pub fn secret_name(host: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'.';
-    if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) {
-        return format!("tls-{}", host.replace('.', "-"));
+    let plain = format!("tls-{}", host.replace('.', "-"));
+    if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) && plain != ROOT_SECRET {
+        return plain;
     }
     let characters = host.chars().filter(|character| *character != '*');
     let characters =
@@ -69,6 +71,7 @@ mod tests {
     #[test]
     fn each_host_has_a_secret_of_its_own_with_a_valid_name() {
         assert_eq!(secret_name("shop.example.org"), "tls-shop-example-org");
+        assert_ne!(secret_name("authority"), ROOT_SECRET);
         let long = format!("{}.{}.example.org", "a".repeat(63), "b".repeat(63));
         let hosts = ["a-b.org", "a.b.org", "*.b.org", "b.org", "-.org", "*.*", &long];
         let names: BTreeSet<String> = hosts.iter().map(|host| secret_name(host)).collect();

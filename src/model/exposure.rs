@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{MachineAccess, MachineRecords};
-use crate::member::Member;
+use crate::member::{Member, MemberAttributes};
+use crate::service::{PublishedPort, ServiceSpec};
 
 /// Each includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -58,6 +59,9 @@ pub struct MemberNetwork {
     /// Its own, and those of a NAT in front of it.
     pub addresses: BTreeSet<IpAddr>,
     pub mesh: BTreeSet<IpAddr>,
+    /// Set if it is a worker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker: Option<MemberAttributes>,
 }
 
 impl MemberNetwork {
@@ -74,7 +78,13 @@ impl MemberNetwork {
             is_local: member.compute_type == "local",
             addresses: endpoints.chain(ssh).collect(),
             mesh: [member.address.into()].into_iter().chain(member.ipv4.map(IpAddr::V4)).collect(),
+            worker: member.role.is_worker().then(|| member.into()),
         }
+    }
+
+    /// False for a worker to which the file does not give this port.
+    pub fn may_publish(&self, service: &ServiceSpec, port: &PublishedPort) -> bool {
+        self.worker.as_ref().is_none_or(|worker| service.is_published_by(port, worker))
     }
 
     pub fn has(&self, address: IpAddr) -> bool {

@@ -52,6 +52,33 @@ pub struct GatewayPart {
     pub machine: GatewayMachine,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerNames>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub workers: BTreeMap<NodeId, WorkerAccess>,
+}
+
+/// What the gateway of a worker may ask this one for.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkerAccess {
+    /// Its mesh addresses, from which nobody else can send.
+    pub addresses: BTreeSet<IpAddr>,
+    /// `APP/SERVICE` of all that share a network with its tasks. It reaches every port of these.
+    pub services: BTreeSet<String>,
+    /// The [`service_port`] behind each port that it publishes.
+    pub ports: BTreeSet<String>,
+}
+
+impl WorkerAccess {
+    /// `port` is a [`service_port`], perhaps with `/` and more after it.
+    pub fn is_neighbour(&self, port: &str) -> bool {
+        port.split_once(':').is_some_and(|(service, _)| self.services.contains(service))
+    }
+
+    pub fn reaches(&self, port: &str) -> bool {
+        self.is_neighbour(port)
+            || self.ports.contains(port)
+            || port.rsplit_once('/').is_some_and(|(whole, _)| self.ports.contains(whole))
+    }
 }
 
 /// The services that a running container finds when it asks Docker's name server.
@@ -265,6 +292,9 @@ pub enum GatewayRequest {
     Peer {
         /// The id of the member whose tasks it wants.
         owner: String,
+        /// Set if that member is a worker.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        worker: Option<NodeId>,
     },
     /// Asks for the list of listening sockets. Only a newer gateway does so, and the next two as well.
     TakeOver,

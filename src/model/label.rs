@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::member::Role;
+
 pub type Labels = BTreeMap<String, String>;
 
 /// Longest key or value: the limit of the strictest cloud.
@@ -70,6 +72,9 @@ struct SelectorTerm {
 pub trait Selectable {
     /// The value of `key`: a label, or one of the words that [`Selector`] lists.
     fn attribute(&self, key: &str) -> Option<String>;
+
+    /// It is no attribute, because people have labels named `role`.
+    fn role(&self) -> Role;
 }
 
 /// Shortest prefix of an id that identifies a machine.
@@ -190,6 +195,10 @@ mod tests {
     struct Subject(Labels);
 
     impl Selectable for Subject {
+        fn role(&self) -> Role {
+            Role::Full
+        }
+
         fn attribute(&self, key: &str) -> Option<String> {
             self.0.get(key).cloned()
         }

@@ -59,7 +59,7 @@ pub use machine::{
     CreationLease, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, MachineSpec,
     Need, Needs, RemovalMark, RequestId, Tombstone, Tombstones,
 };
-pub use member::{Member, Role, Status, is_mass_failure};
+pub use member::{Member, MemberAttributes, Role, Status, is_mass_failure};
 pub use name::Name;
 pub use platform::Platform;
 pub use problem::{Problem, ProblemKind, Severity};

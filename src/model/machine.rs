@@ -14,7 +14,9 @@ use serde_json::{Map, Value};
 use crate::cluster::ClusterId;
 use crate::identity::NodeId;
 use crate::label::Labels;
+use crate::member::Role;
 use crate::name::Name;
+use crate::service::is_default;
 use crate::ssh::{JumpHosts, SshDestination};
 use crate::time::Timestamp;
 
@@ -143,6 +145,8 @@ pub struct MachineRecord {
     pub server_type: String,
     #[serde(default)]
     pub labels: Labels,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub role: Role,
     pub created_at: Timestamp,
     /// Its id at the compute type, once it exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]

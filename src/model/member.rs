@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,7 @@ impl fmt::Display for Status {
 
 /// What a member may do. Only `Full` members write the document and run commands on others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Has the whole document and may create and destroy machines.
@@ -51,6 +53,60 @@ pub enum Role {
     Full,
     /// Runs tasks and forwards packets.
     Worker,
+}
+
+impl Role {
+    pub fn is_worker(self) -> bool {
+        self == Self::Worker
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(if self.is_worker() { "worker" } else { "full" })
+    }
+}
+
+impl FromStr for Role {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "full" => Ok(Self::Full),
+            "worker" => Ok(Self::Worker),
+            _ => Err("expected `full` or `worker`"),
+        }
+    }
+}
+
+/// A member as the placement of a service sees it. Full members have recorded all of this for a worker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberAttributes {
+    pub id: NodeId,
+    pub name: Name,
+    pub role: Role,
+    pub labels: Labels,
+}
+
+impl From<&Member> for MemberAttributes {
+    fn from(member: &Member) -> Self {
+        let (name, labels) = (member.name.clone(), member.labels.clone());
+        Self { id: member.id, name, role: member.role, labels }
+    }
+}
+
+impl Selectable for MemberAttributes {
+    fn attribute(&self, key: &str) -> Option<String> {
+        match key {
+            "name" => Some(self.name.to_string()),
+            "id" => Some(self.id.to_string()),
+            label => self.labels.get(label).cloned(),
+        }
+    }
+
+    fn role(&self) -> Role {
+        self.role
+    }
 }
 
 /// One row of `raptor members`. Programs rely on the keys (`-o json`).
@@ -63,6 +119,8 @@ pub struct Member {
     #[serde(default)]
     pub ipv4: Option<Ipv4Addr>,
     pub status: Status,
+    #[serde(default)]
+    pub role: Role,
     #[serde(rename = "type")]
     pub server_type: String,
     /// Version of its program.
@@ -100,5 +158,9 @@ impl Selectable for Member {
             "server_type" => Some(self.server_type.clone()),
             label => self.labels.get(label).cloned(),
         }
+    }
+
+    fn role(&self) -> Role {
+        self.role
     }
 }

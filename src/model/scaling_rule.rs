@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::label::{Labels, Selector};
+use crate::label::{Labels, Selectable, Selector};
+use crate::member::Role;
+use crate::service::is_default;
 use crate::time::Timestamp;
 
 /// The rule that `raptor scale` writes.
@@ -21,6 +23,9 @@ pub struct ScalingRule {
     /// `server_type` or a label such as `zone`. Empty: all.
     #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub select: Selector,
+    /// The role of the members that count, and of new machines.
+    #[serde(skip_serializing_if = "is_default")]
+    pub role: Role,
     /// Fewest members to keep running.
     pub min: u32,
     /// Most members to keep running; none for no limit. The newest are removed first.
@@ -46,6 +51,7 @@ impl Default for ScalingRule {
     fn default() -> Self {
         Self {
             select: Selector::default(),
+            role: Role::Full,
             min: 0,
             max: None,
             compute_types: Vec::new(),
@@ -59,6 +65,11 @@ impl Default for ScalingRule {
 }
 
 impl ScalingRule {
+    /// A worker never counts in place of a full member: the last one could be removed as a surplus.
+    pub fn counts(&self, machine: &impl Selectable) -> bool {
+        machine.role() == self.role && self.select.matches(machine)
+    }
+
     pub fn cooldown(&self) -> Duration {
         Duration::from_millis(self.cooldown_ms)
     }

@@ -10,6 +10,18 @@ use crate::label::Selector;
 use crate::name::Name;
 use crate::time::Timestamp;
 
+/// The cluster's SSH key.
+pub const CLUSTER_KEY: &str = "cluster-ssh";
+/// The key with which members sign backups.
+pub const PROOF_SECRET: &str = "backup-proof";
+/// The account at the ACME server.
+pub const ACCOUNT_SECRET: &str = "acme-account";
+/// The key of the cluster's certificate authority. Its public part is the root certificate.
+pub const ROOT_SECRET: &str = "tls-authority";
+
+/// raptor's own keys. No app and no worker gets them.
+pub const OWN_KEYS: [&str; 4] = [CLUSTER_KEY, PROOF_SECRET, ACCOUNT_SECRET, ROOT_SECRET];
+
 /// `secrets.<name>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SecretRecord {

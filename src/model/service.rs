@@ -14,9 +14,9 @@ use sha2::{Digest, Sha256};
 use crate::app::Revision;
 use crate::exposure::PortLimits;
 use crate::hash_key::HashKey;
-use crate::identity::NodeId;
 use crate::json::Json;
-use crate::label::Labels;
+use crate::label::Selector;
+use crate::member::MemberAttributes;
 use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 
@@ -185,24 +185,41 @@ pub struct Placement {
     /// The architectures for which its image exists, as Docker names them; empty: any. A deploy finds them.
     #[serde(skip_serializing_if = "is_default")]
     pub architectures: BTreeSet<String>,
+    /// The workers that may run it, besides those that `members` or a constraint names.
+    #[serde(skip_serializing_if = "is_default")]
+    pub workers: Option<Selector>,
+    /// The workers that publish its ports without running it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ingress_workers: Option<Selector>,
 }
 
 impl Placement {
     /// An empty `architecture` is unknown, and is taken to fit.
-    pub fn allows(&self, node: NodeId, name: &str, labels: &Labels, architecture: &str) -> bool {
+    pub fn allows(&self, member: &MemberAttributes, architecture: &str) -> bool {
         let is_met = |constraint: &Constraint| {
             let value = match &constraint.subject {
-                ConstraintSubject::Name => name.to_owned(),
-                ConstraintSubject::Id => node.to_string(),
+                ConstraintSubject::Name => member.name.to_string(),
+                ConstraintSubject::Id => member.id.to_string(),
+                ConstraintSubject::Role => member.role.to_string(),
                 ConstraintSubject::Architecture if architecture.is_empty() => return true,
                 ConstraintSubject::Architecture => architecture.to_owned(),
                 ConstraintSubject::OperatingSystem => "linux".to_owned(),
-                ConstraintSubject::Label(key) => labels.get(key).cloned().unwrap_or_default(),
+                ConstraintSubject::Label(key) => member.labels.get(key).cloned().unwrap_or_default(),
             };
             (value == constraint.value) != constraint.negated
         };
-        (self.members.is_empty() || self.members.contains(name))
+        (self.members.is_empty() || self.members.contains(member.name.as_str()))
             && self.constraints.iter().all(is_met)
+            && (!member.role.is_worker() || self.asks_for(member))
+    }
+
+    /// Whether the file asks for a worker that fits its conditions. A label alone does not: its author may
+    /// never have thought of workers.
+    fn asks_for(&self, worker: &MemberAttributes) -> bool {
+        use ConstraintSubject::{Id, Name, Role};
+        !self.members.is_empty()
+            || self.constraints.iter().any(|it| !it.negated && matches!(it.subject, Name | Id | Role))
+            || self.workers.as_ref().is_some_and(|workers| workers.matches(worker))
     }
 }
 
@@ -229,6 +246,8 @@ pub enum ConstraintSubject {
     OperatingSystem,
     /// `node.labels.KEY`.
     Label(String),
+    /// `node.role`: `full` or `worker`. It is never negated.
+    Role,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -289,6 +308,34 @@ pub struct LifecycleCommand {
 }
 
 impl ServiceSpec {
+    /// Whether `member` may open one of its ports. A worker sees the traffic of what it opens.
+    pub fn is_published_by(&self, port: &PublishedPort, member: &MemberAttributes) -> bool {
+        let name = member.name.as_str();
+        if !port.limits.members.is_empty() {
+            return port.limits.members.contains(name);
+        }
+        !member.role.is_worker()
+            || self.placement.allows(member, "")
+            || self.placement.ingress_workers.as_ref().is_some_and(|it| it.matches(member))
+    }
+
+    /// The names of the secrets that its tasks get, as files or variables.
+    pub fn task_secrets(&self) -> impl Iterator<Item = &str> {
+        let hooks = self.pre_start.iter().flat_map(|command| command.environment.values());
+        let variables = self.environment.values().chain(hooks);
+        let files = self.secrets.iter().map(|mount| mount.secret.as_str());
+        files.chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
+    }
+
+    /// Its own image, and those of its `pre_start` commands.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        let own = match &self.runtime {
+            Runtime::Docker { image, .. } => Some(image.as_str()),
+            Runtime::Process => None,
+        };
+        own.into_iter().chain(self.pre_start.iter().filter_map(|command| command.image.as_deref()))
+    }
+
     /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
@@ -564,7 +611,7 @@ pub struct OwnCertificate {
 }
 
 impl HttpRoute {
-    fn secrets(&self) -> impl Iterator<Item = &str> {
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let certificate = self.certificate.iter().flat_map(|own| [&own.chain, &own.key]);
         certificate.chain(self.options.basic_auth.iter().map(|it| &it.secret)).map(String::as_str)
     }
@@ -662,10 +709,7 @@ impl AppSpec {
         let services = self.services.values();
         services
             .flat_map(|service| {
-                let files = service.secrets.iter().map(|mount| mount.secret.as_str());
-                let variables = service.environment.values();
-                let files = files.chain(service.http_routes().flat_map(HttpRoute::secrets));
-                files.chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
+                service.task_secrets().chain(service.http_routes().flat_map(HttpRoute::secrets))
             })
             .collect()
     }
@@ -747,6 +791,10 @@ pub struct SecretMount {
 }
 
 impl Mount {
+    pub fn is_of_project(&self) -> bool {
+        matches!(self.source, MountSource::Project { .. })
+    }
+
     /// The key of the app's volume, if it is one that lasts.
     pub fn volume(&self) -> Option<&str> {
         match &self.source {

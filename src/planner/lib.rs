@@ -7,3 +7,4 @@ pub mod certificates;
 pub mod machines;
 pub mod secret_recipients;
 pub mod services;
+pub mod workers;

@@ -22,20 +22,20 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub struct RecipientCandidate<'a> {
     pub name: &'a Name,
-    /// Its role: only full members read secrets.
     pub role: Role,
+    /// The secrets that it needs, if it is a worker.
+    pub granted: Option<&'a BTreeSet<String>>,
     /// What it reported about itself; none before its first report.
     pub seen: Option<&'a Member>,
 }
 
 impl RecipientCandidate<'_> {
-    /// Whether it may read a secret for `select`; none while that is not known.
-    pub fn may_hold(&self, select: &Selector) -> Option<bool> {
-        match (self.role, self.seen) {
-            (Role::Worker, _) => Some(false),
-            (Role::Full, _) if select.is_empty() => Some(true),
-            (Role::Full, seen) => seen.map(|member| select.matches(member)),
+    /// Whether it may read the secret `name` for `select`; none while that is not known.
+    pub fn may_hold(&self, name: &Name, select: &Selector) -> Option<bool> {
+        if self.role.is_worker() && !self.granted.is_some_and(|it| it.contains(name.as_str())) {
+            return Some(false);
         }
+        if select.is_empty() { Some(true) } else { self.seen.map(|member| select.matches(member)) }
     }
 }
 
@@ -120,7 +120,7 @@ pub fn due_rewraps(secrets: &SecretRecords, recipients: &Recipients<'_>) -> Vec<
 
 fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) -> Option<Rewrap> {
     let (current, value) = record.current()?;
-    let may_hold = |candidate: &RecipientCandidate<'_>| candidate.may_hold(&record.select);
+    let may_hold = |candidate: &RecipientCandidate<'_>| candidate.may_hold(name, &record.select);
     let missing = recipients.members.iter().filter(|(node, candidate)| {
         !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
     });
@@ -307,7 +307,7 @@ mod tests {
         let recipients = Recipients {
             members: [(
                 node(1),
-                RecipientCandidate { name: &names[0], role: Role::Full, seen: None },
+                RecipientCandidate { name: &names[0], role: Role::Full, granted: None, seen: None },
             )]
             .into(),
             ..Recipients::default()
@@ -323,7 +323,7 @@ mod tests {
     fn machine_whose_record_is_lost_cannot_read_secrets_for_long() {
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
         let names = [name("m-1")];
-        let member = RecipientCandidate { name: &names[0], role: Role::Full, seen: None };
+        let member = RecipientCandidate { name: &names[0], role: Role::Full, granted: None, seen: None };
         let mut recipients =
             Recipients { members: [(node(1), member)].into(), ..Recipients::default() };
         let mut shared = record("", &[1, 9]);

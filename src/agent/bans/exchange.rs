@@ -29,7 +29,7 @@ pub(super) async fn run(agent: &AgentContext) {
     loop {
         agent.bans().has_unsent.notified().await;
         let Ok(view) = agent.handle().ask(Command::BanView).await else { continue };
-        if !agent.bans().list().is_in_use() {
+        if !agent.bans().list().is_in_use() || view.role.is_worker() {
             continue;
         }
         let unsent = agent.bans().list().take_unsent();
@@ -40,6 +40,16 @@ pub(super) async fn run(agent: &AgentContext) {
             }
         }
         let mut targets: BTreeSet<NodeId> = view.neighbours.into_iter().collect();
+        if !view.workers.is_empty() {
+            // Workers pass nothing on, so each full member serves all up to the next one.
+            let ring = living.range(agent.me()..).chain(living.range(..agent.me()));
+            for node in ring {
+                targets.insert(*node);
+                if !view.workers.contains(node) {
+                    break;
+                }
+            }
+        }
         if compared_at.elapsed() >= CHECK_INTERVAL / 2
             && let Some(next) = living.iter().find(|node| **node > compared).or(living.first())
         {

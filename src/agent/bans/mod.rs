@@ -6,7 +6,7 @@ mod exchange;
 pub mod logins;
 pub(crate) mod requests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -65,6 +65,7 @@ pub struct BanView {
     /// With this one.
     pub members: Vec<(NodeId, Name, Status)>,
     pub neighbours: Vec<NodeId>,
+    pub workers: BTreeSet<NodeId>,
 }
 
 #[derive(Serialize, Deserialize)]

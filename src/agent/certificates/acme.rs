@@ -20,8 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::certificates::IssuedCertificate;
 
-/// The secret with the credentials of the account. Its public part is an [`AccountId`].
-pub(super) const ACCOUNT_SECRET: &str = "acme-account";
+pub(super) use raptor_model::secret::ACCOUNT_SECRET;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -11,9 +11,6 @@ use zeroize::Zeroizing;
 
 use crate::certificates::IssuedCertificate;
 
-/// The secret with the authority's key. Its public part is the root certificate.
-pub const ROOT_SECRET: &str = "tls-authority";
-
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);

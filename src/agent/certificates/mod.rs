@@ -39,7 +39,7 @@ use crate::controller::ControllerHandle;
 use crate::handle::AgentHandle;
 use crate::secrets::Vault;
 
-pub use authority::ROOT_SECRET;
+pub use raptor_model::secret::ROOT_SECRET;
 pub(crate) use delivery::retire;
 
 /// Changes often come together.

@@ -81,7 +81,10 @@ async fn ask(
         .config()
         .compute_types
         .iter()
-        .filter(|(_, compute_type)| compute_type.available)
+        // A driver runs the programs that the document names.
+        .filter(|(_, compute_type)| {
+            compute_type.available && runner.executor().config().accept.commands
+        })
         .filter(|(_, compute_type)| compute_type.driver != LOCAL_DRIVER || is_local)
         .map(|(name, _)| name)
         .collect();

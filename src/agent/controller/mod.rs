@@ -157,6 +157,9 @@ impl ControllerState {
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
         }
+        if view.members.get(&view.me).is_some_and(|me| me.role.is_worker()) {
+            return IDLE_INTERVAL;
+        }
         if let Some(runner) = &self.runner {
             let is_local = sibling_home(&shared.home) != shared.home;
             self.fingerprints.poll(now, &shared.handle, runner, is_local);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_machines::config::AcceptConfig;
 use raptor_machines::config::Config;
 use raptor_machines::config::usable::of_document;
 use raptor_model::{
@@ -47,6 +48,14 @@ pub struct FleetObservation {
     pub full: BTreeSet<NodeId>,
     /// Current times of the neighbours' clocks.
     pub clocks: Vec<Timestamp>,
+    /// What the members' own files let the cluster do there, as far as is known.
+    pub accepts: BTreeMap<NodeId, AcceptConfig>,
+}
+
+impl FleetObservation {
+    pub fn accept(&self, node: NodeId) -> AcceptConfig {
+        self.accepts.get(&node).copied().unwrap_or_default()
+    }
 }
 
 /// The member `node` as the document and `me` see it, without its own facts.

@@ -43,6 +43,7 @@ impl Core {
                 networks: Vec::new(),
             },
             members,
+            workers: admissions.keys().copied().filter(|node| self.is_worker(*node)).collect(),
             neighbours: links.iter().map(|link| link.peer).collect(),
         })
     }

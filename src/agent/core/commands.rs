@@ -159,7 +159,7 @@ impl Core {
             .links
             .into_iter()
             .map(|link| LinkStatus {
-                name: self.parts.gossip.facts(link.peer).map(|facts| facts.name.clone()),
+                name: self.document_members().members.get(&link.peer).map(|it| it.name.clone()),
                 node: link.peer,
                 endpoint: link.endpoint,
                 rtt_ms: link.rtt_ms,
@@ -168,6 +168,7 @@ impl Core {
         let mut status = AgentStatus {
             node: self.me(),
             name: self.own_name(),
+            role: self.own_role(),
             cluster: genesis.name.clone(),
             cluster_id: genesis.cluster_id(),
             genesis: genesis.clone(),
@@ -284,6 +285,7 @@ impl Core {
             created_at: ticket.created_at,
             expires_at: ticket.expires_at,
             uses_left: ticket.uses_left,
+            role: ticket.role,
             rest: ticket.rest,
         };
         let now = wall_clock();
@@ -330,6 +332,7 @@ impl Core {
             "created_at": now,
             "expires_at": ticket.expires_at,
             "uses_left": request.uses,
+            "role": request.role,
         });
         let made = IssuedTicket {
             id: id.clone(),

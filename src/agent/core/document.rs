@@ -179,7 +179,7 @@ impl Core {
     pub(super) fn publish_records(&self) {
         let (records, controller) = (self.fleet_records(), &self.parts.controller);
         // Artefacts in a newer format must not be deleted as unused.
-        if records.artefacts.is_some() {
+        if records.artefacts.is_some() && !self.own_role().is_worker() {
             send_if_changed(&controller.artefacts, &records.artefacts);
         }
         send_if_changed(&controller.backups, &records.backups);
@@ -199,7 +199,7 @@ impl Core {
 
     /// The clock for the document: the own one, unless most neighbours disagree with it.
     pub(super) fn document_clock(&self) -> Timestamp {
-        agreed(wall_clock(), self.parts.mesh.neighbours_clocks(self.now()))
+        agreed(wall_clock(), self.neighbours_clocks())
     }
 
     /// Writes `changes` as one signed update. `done` runs when it is on disk.
@@ -207,7 +207,7 @@ impl Core {
         if !self.is_ready() {
             return done(self, Err(super::not_synced()));
         }
-        if let Err(error) = self.check_backlog() {
+        if let Err(error) = self.check_full_role().and_then(|()| self.check_backlog()) {
             return done(self, Err(error));
         }
         let now = self.document_clock();
@@ -406,7 +406,7 @@ impl Core {
     pub(super) fn redate(&mut self) {
         let now = self.document_clock();
         // While the neighbours' clocks are unknown, the own one may be behind.
-        if self.parts.mesh.neighbours_clocks(self.now()).is_empty() {
+        if self.neighbours_clocks().is_empty() {
             return;
         }
         match self.parts.document.redate(&self.parts.key, now) {

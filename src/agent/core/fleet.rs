@@ -23,6 +23,7 @@ use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
 use crate::core::membership::INSTANCE;
 use crate::core::problems::{PROBLEMS, Subsystem};
+use crate::core::workers::{Description, accept_of};
 use crate::core::{Core, not_synced, send_if_changed};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
@@ -45,15 +46,23 @@ impl Core {
         let now = self.now();
         let me = self.me();
         let statuses = self.parts.gossip.statuses();
-        let mut members = BTreeMap::new();
+        let (mut members, mut accepts) = (BTreeMap::new(), BTreeMap::new());
+        let mut workers = self.worker_descriptions();
         for (node, admission) in &self.document_members().members {
             let facts = self.parts.gossip.facts(*node);
             let text = |field: fn(&Facts) -> &String| facts.map(field).cloned().unwrap_or_default();
+            let Description { compute_type, server_type, labels } =
+                workers.remove(node).unwrap_or_else(|| Description {
+                    compute_type: text(|facts| &facts.compute_type),
+                    server_type: text(|facts| &facts.server_type),
+                    labels: facts.map(|facts| facts.labels.clone()).unwrap_or_default(),
+                });
+            accepts.extend(facts.map(|facts| (*node, accept_of(facts))));
             let seen = SeenMember {
-                compute_type: text(|facts| &facts.compute_type),
-                server_type: text(|facts| &facts.server_type),
-                labels: facts.map(|facts| facts.labels.clone()).unwrap_or_default(),
-                drives: facts.and_then(drives_of),
+                compute_type,
+                server_type,
+                labels,
+                drives: facts.and_then(drives_of).filter(|_| !admission.role.is_worker()),
                 is_restarting: facts.is_some_and(is_restarting),
                 ..seen_member(me, *node, admission, &statuses, now)
             };
@@ -77,7 +86,7 @@ impl Core {
         let is_settled = self.is_ready()
             && members.contains_key(&me)
             && self.initial_sync.is_over(self.now().elapsed(), &members);
-        let clocks = self.parts.mesh.neighbours_clocks(now);
+        let clocks = self.neighbours_clocks();
         let time = wall_clock();
         let is_new = |node: &&NodeId| {
             let facts = self.parts.gossip.facts(**node);
@@ -99,6 +108,7 @@ impl Core {
             unable_to_store,
             full,
             clocks,
+            accepts,
         }
     }
 
@@ -179,7 +189,7 @@ impl Core {
         let has_replaced = |rule: &ScalingRule, member: &Member| {
             let since = statuses.get(&member.id).map_or(self.now(), |(_, since)| *since);
             let lost_for = self.now().since(since) + REPLACEMENT_LEAD;
-            let mut others = alive.iter().filter(|other| rule.select.matches(*other));
+            let mut others = alive.iter().filter(|other| rule.counts(*other));
             others.clone().count() >= rule.min as usize
                 && others.any(|other| {
                     other.joined_at > member.joined_at
@@ -188,7 +198,7 @@ impl Core {
         };
         let forecast = |member: &Member| {
             let mut own_rules =
-                rules.values().filter(|rule| rule.select.matches(member)).peekable();
+                rules.values().filter(|rule| rule.counts(member)).peekable();
             let has_rules = own_rules.peek().is_some();
             let is_replaced = has_rules && own_rules.all(|rule| has_replaced(rule, member));
             match self.parts.gossip.facts(member.id) {
@@ -229,6 +239,7 @@ impl Core {
             .chain(restarts)
             .chain(problems)
             .chain(self.family_facts())
+            .chain(self.accept_facts())
             .chain([instance])
             .collect()
     }
@@ -240,7 +251,7 @@ impl Core {
     }
 
     pub(super) fn clock_problem(&self) -> Option<String> {
-        let clocks = self.parts.mesh.neighbours_clocks(self.now());
+        let clocks = self.neighbours_clocks();
         skew_problem(wall_clock(), clocks).or_else(|| {
             let is_early = self.now() < Moment::at(SET_BACK_REPORTED_FOR);
             is_early.then(|| set_back_problem(self.started_at, self.parts.last_ran_at?)).flatten()

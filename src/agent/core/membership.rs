@@ -7,21 +7,23 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
-use raptor_api::{AdmitRequest, BootstrapInfo, MemberCount};
+use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::{
     Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, Role, SignedFacts, Status,
     Timestamp,
 };
-use raptor_store::document::{MACHINES, MEMBERS, TicketRecord};
+use raptor_store::document::{MACHINES, MEMBERS, MemberRecord, TicketRecord};
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::PROTOCOL;
 use crate::core::commands::ticket_path;
+use crate::core::document::DocumentMembers;
 use crate::core::endpoints::JOIN_PEERS_MAX;
 use crate::core::fleet::is_restarting;
+use crate::core::workers::Description;
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::ReplySender;
 use crate::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
@@ -65,16 +67,16 @@ impl Core {
         let invitations = self.invitations();
         if !admissions.contains_key(&me) {
             // Without the document, or without our own admission in it, the only known members are those that
-            // were named when this machine joined.
+            // were named when this machine joined. Their roles are unknown, so they get the least rights.
             for peer in &self.parts.file.peers {
-                roles.entry(peer.id).or_insert(Role::Full);
+                roles.entry(peer.id).or_insert(Role::Worker);
                 peers.entry(peer.id).or_default();
             }
             roles.insert(me, Role::Full);
         }
         self.introduced.retain(|node, until| *until > now && !evicted.contains(node));
         for (node, until) in &self.introduced {
-            roles.entry(*node).or_insert(Role::Full);
+            roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
             self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
         }
@@ -98,6 +100,8 @@ impl Core {
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
+        self.publish_grants();
+        self.parts.gossip.set_workers(self.parts.controller.apps.grants.borrow().keys().copied());
         self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
         self.refresh_interface();
@@ -231,6 +235,7 @@ impl Core {
         let report = self.parts.mesh.report();
         let (me, now) = (self.me(), self.now());
         let statuses = self.parts.gossip.statuses();
+        let mut workers = self.worker_descriptions();
         let mut members: Vec<Member> = admissions
             .iter()
             .map(|(node, admission)| {
@@ -248,11 +253,19 @@ impl Core {
                     name: admission.name.clone(),
                     endpoints: admission.endpoints.clone(),
                     added_at: admission.added_at,
+                    role: admission.role,
                 };
                 let cluster = &self.parts.genesis.name;
-                Member {
+                let member = Member {
                     ipv4: self.document_members().ipv4.members.get(node).copied(),
                     ..member_overview::member(*node, cluster, &admitted, &observed, &names)
+                };
+                match workers.remove(node) {
+                    Some(Description { compute_type, server_type, labels }) => {
+                        let joined_at = admission.added_at;
+                        Member { compute_type, server_type, labels, joined_at, ..member }
+                    }
+                    None => member,
                 }
             })
             .collect();
@@ -273,24 +286,28 @@ impl Core {
     pub(super) fn admit(
         &mut self,
         request: &AdmitRequest,
-        extra: Vec<FieldChange>,
+        ticket_use: Vec<FieldChange>,
         peers_max: usize,
         reply: ReplySender<BootstrapInfo>,
     ) {
-        if let Some(withdrawn) =
-            request.request_id.and_then(|request_id| self.withdrawn(request_id))
-        {
-            let _ = reply.send(Err(withdrawn));
+        let withdrawn = request.request_id.and_then(|request_id| self.withdrawn(request_id));
+        if let Some(refusal) = withdrawn.or_else(|| self.role_conflict(request)) {
+            let _ = reply.send(Err(refusal));
             return;
         }
-        let admissions = &self.document_members().members;
+        let (admissions, is_self_named) = (&self.document_members().members, !ticket_use.is_empty());
         let name = match admissions.get(&request.node) {
             Some(known) => known.name.clone(),
             None => member_overview::free_name(&request.name, &|name| {
+                // Files may name a former full member, and must not give its apps to whoever has a ticket.
+                let is_reserved = |gone: &MemberRecord| {
+                    is_self_named && request.role.is_worker() && !gone.role.is_worker() && gone.name == *name
+                };
                 admissions.values().any(|admission| admission.name == *name)
+                    || self.document_members().evicted.values().any(is_reserved)
             }),
         };
-        let mut changes = extra;
+        let mut changes = ticket_use;
         let mut set =
             |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
         if admissions.contains_key(&request.node) {
@@ -326,11 +343,26 @@ impl Core {
         );
     }
 
+    /// A key keeps its role: that of a full member can write for ever, and that of a worker was less guarded.
+    fn role_conflict(&self, request: &AdmitRequest) -> Option<AgentError> {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let known = members.get(&request.node).or_else(|| evicted.get(&request.node));
+        let was_full = self.parts.document.is_admitted(request.node);
+        let role = if was_full { Role::Full } else { known?.role };
+        let name = known.map_or(&request.name, |known| &known.name);
+        let kind = if role.is_worker() { "worker" } else { "full member" };
+        (role != request.role).then(|| {
+            AgentError::Conflict(format!(
+                "{name} has the key of a {kind}, and another role needs a new key: run `raptor clean` on it \
+                 and add it again, or keep its role with `--role {role}`"
+            ))
+        })
+    }
+
     /// Evicts a member: removes its key from the document and informs it.
     pub(super) fn evict(&mut self, name_or_id: &str, reply: ReplySender<Member>) {
-        let members = self.members();
-        let member = match member_overview::find(&members, name_or_id) {
-            Ok(member) => member.clone(),
+        let member = match self.check_full_role().and_then(|()| self.find(name_or_id)) {
+            Ok(member) => member,
             Err(error) => {
                 let _ = reply.send(Err(error));
                 return;
@@ -387,16 +419,16 @@ impl Core {
         }
         let path = ticket_path(&id).join("uses_left");
         let used = FieldChange::Set { path, value: json!(ticket.uses_left.saturating_sub(1)) };
-        let extra = if known { Vec::new() } else { vec![used] };
+        let ticket_use = if known { Vec::new() } else { vec![used] };
         let admit = AdmitRequest {
             node: asked.node,
             name: asked.name,
-            role: Role::Full,
+            role: ticket.role,
             endpoints: asked.endpoints,
             request_id: None,
         };
         let (reply, answer) = tokio::sync::oneshot::channel();
-        self.admit(&admit, extra, JOIN_PEERS_MAX, reply);
+        self.admit(&admit, ticket_use, JOIN_PEERS_MAX, reply);
         let inbox = self.inbox.clone();
         tokio::spawn(async move {
             let answer = match answer.await {

@@ -135,13 +135,15 @@ impl Core {
             told.entry(own).or_default().push(self.own_name());
         }
         for facts in self.living().into_iter().filter_map(|node| self.parts.gossip.facts(node)) {
+            // Not the name in its facts, with which it could blame another.
+            let Some(member) = self.document_members().members.get(&facts.node) else { continue };
             for (key, text) in
                 facts.rest.get(PROBLEMS).and_then(Value::as_object).into_iter().flatten()
             {
                 if let (Ok(subsystem), Some(text)) =
                     (serde_json::from_value::<Subsystem>(json!(key)), text.as_str())
                 {
-                    told.entry((subsystem, text.to_owned())).or_default().push(facts.name.clone());
+                    told.entry((subsystem, text.to_owned())).or_default().push(member.name.clone());
                 }
             }
         }
@@ -193,6 +195,7 @@ impl Core {
             own.push(Problem::new(Network, why, remedy).warning());
         }
         own.extend(self.ipv4_problem());
+        own.extend(self.no_full_member_problem());
         own.extend(controller.faults.borrow().iter().cloned());
         own.extend(certificates::problems(controller));
         let machines = &self.fleet_records().machines;

@@ -83,11 +83,13 @@ impl Core {
         let members: BTreeMap<NodeId, Member> =
             members.into_iter().map(|member| (member.id, member)).collect();
         let document = self.document_members();
+        let grants = Arc::clone(&self.parts.controller.apps.grants.borrow());
         let candidates = document.members.iter().map(|(node, admission)| {
             // Without its facts only the member's name is known.
             let is_known = self.parts.gossip.facts(*node).is_some();
             let seen = members.get(node).filter(|_| is_known);
-            (*node, RecipientCandidate { name: &admission.name, role: admission.role, seen })
+            let granted = grants.get(node).map(|grant| &grant.secrets);
+            (*node, RecipientCandidate { name: &admission.name, role: admission.role, granted, seen })
         });
         let recipients = Recipients {
             members: candidates.collect(),
@@ -139,7 +141,7 @@ impl Core {
         let Some(user) = description.ssh_user.clone() else { return };
         // Agents with another home share the computer with somebody.
         let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
-        if !is_machine || description.compute_type == ADOPTED {
+        if !is_machine || !self.parts.controller.apps.accept.commands || description.compute_type == ADOPTED {
             return;
         }
         let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
 use raptor_sys::files::OWN_PROGRAM;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
+use tokio::io::{ReadHalf, WriteHalf, join, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::process::ChildStdin;
 use tokio::sync::{Mutex, watch};
 
@@ -31,20 +31,31 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest) {
     let (mut reader, mut writer) = split(stream);
     let cleans_up = request.argv.iter().any(|word| word == OWN_PROGRAM);
-    let outcome = match open(&request) {
-        Ok(session) => relay(&mut reader, &mut writer, session, cleans_up).await,
-        Err(error) => {
-            let text = format!("raptor: cannot start the program: {error}\r\n").into_bytes();
-            send(&mut writer, &ServerFrame::Data(text)).await.and(Some(CANNOT_START))
+    match open(&request) {
+        Ok(session) => {
+            if let Some(status) = relay(&mut reader, &mut writer, session, cleans_up).await {
+                end(reader, writer, status).await;
+            }
         }
-    };
-    if let Some(status) = outcome {
-        let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
-        let _ = writer.shutdown().await;
-        // A lingering close. If input that is still on its way met a closed stream, the agent that carries
-        // the session would give up, and drop the last output and the status.
-        let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
+        Err(error) => refuse(join(reader, writer), &error.to_string()).await,
     }
+}
+
+/// Tells the caller why its program does not start.
+pub async fn refuse<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
+    let (reader, mut writer) = split(stream);
+    let text = format!("raptor: cannot start the program: {reason}\r\n").into_bytes();
+    if send(&mut writer, &ServerFrame::Data(text)).await.is_some() {
+        end(reader, writer, CANNOT_START).await;
+    }
+}
+
+async fn end<S: AsyncRead + AsyncWrite>(mut reader: ReadHalf<S>, mut writer: WriteHalf<S>, status: i32) {
+    let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
+    let _ = writer.shutdown().await;
+    // A lingering close. If input that is still on its way met a closed stream, the agent that carries
+    // the session would give up, and drop the last output and the status.
+    let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
 }
 
 struct TerminalSession {

@@ -28,6 +28,7 @@ use crate::AgentContext;
 use crate::certificates::add_notes;
 use crate::handle::Command;
 use crate::http::app_logs;
+use crate::http::peers::Caller;
 use crate::http::server::Routes;
 use crate::services::{coordinator, survey};
 
@@ -178,7 +179,14 @@ fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
     let reports = agent.apps().reports.borrow().clone();
     let has_no_apps = agent.apps().records.borrow().as_ref().is_some_and(|apps| apps.is_empty());
     match reports {
-        Some(reports) => Ok(Arc::unwrap_or_clone(reports)),
+        Some(reports) => {
+            let mut reports = Arc::unwrap_or_clone(reports);
+            if matches!(agent.caller(), Caller::Worker(_)) {
+                // What a task prints may be a secret.
+                reports.values_mut().for_each(|report| report.log.clear());
+            }
+            Ok(reports)
+        }
         None if has_no_apps && !agent.apps().has_had_apps() => Ok(Reports::new()),
         None => Err(AgentError::Unavailable("this member does not plan the apps".to_owned())),
     }
@@ -409,9 +417,11 @@ async fn logs(
     let names = nodes(report);
     let members = agent.handle().ask(Command::Members).await?;
     // Tasks that are gone may have run anywhere, and visitors enter anywhere.
+    let grants = Arc::clone(&agent.apps().grants.borrow());
     let is_asked = |member: &&Member| {
+        let has_app = grants.get(&member.id).is_none_or(|grant| grant.apps.contains(app));
         names.contains(&member.name)
-            || ((query.previous || query.access) && member.status == Status::Alive)
+            || ((query.previous || query.access) && member.status == Status::Alive && has_app)
     };
     let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|member| member.id).collect();
     Ok(app_logs::merged(agent, query, nodes))

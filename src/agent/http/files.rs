@@ -13,9 +13,10 @@ use raptor_api::request::{
     PutProjectFile,
 };
 use raptor_api::transport::file_body;
-use raptor_api::{AgentError, FindImages, PrefetchImage};
+use raptor_api::{AgentError, ExportImage, FindImages, PrefetchImage};
 use raptor_machines::config::{ArtefactError, ArtefactStore};
 
+use crate::http::peers::may_have_image;
 use crate::http::server::Routes;
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -39,13 +40,24 @@ pub(super) fn routes(routes: Routes) -> Routes {
             Ok(names.filter(|name| !name.starts_with('.')).collect::<BTreeSet<String>>())
         })
         .json(|agent, ListImages| async move { agent.images().list().await })
-        .json(|agent, find: FindImages| async move { Ok(agent.images().find(&find.images).await) })
+        .json(|agent, FindImages { mut images }| async move {
+            images.retain(|image| may_have_image(&agent, image));
+            Ok(agent.images().find(&images).await)
+        })
         .json(|agent, pin| async move { agent.images().pin(&pin).await })
         .json(|agent, find| async move { agent.images().find_layers(&find).await })
         .json(|agent, PrefetchImage { image }| {
             detached(async move { agent.images().prefetch(&image).await })
         })
-        .json(|agent, export| detached(async move { agent.images().export(&export).await }))
+        .json(|agent, export: ExportImage| {
+            detached(async move {
+                if !may_have_image(&agent, &export.image) {
+                    let why = format!("no service of this worker has the image {}", export.image);
+                    return Err(AgentError::Forbidden(why));
+                }
+                agent.images().export(&export).await
+            })
+        })
         .json(|agent, content| detached(async move { agent.images().load(&content).await }))
         .json(|agent, bring| detached(async move { agent.images().bring(&bring).await }))
 }

@@ -4,6 +4,7 @@ mod app_logs;
 mod apps;
 mod bans;
 mod files;
+pub(crate) mod peers;
 pub mod server;
 mod volumes;
 mod watch;

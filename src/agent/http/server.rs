@@ -16,7 +16,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, get, on};
 use axum::{Extension, Json, Router};
 use futures_util::{Stream, StreamExt as _};
-use hyper::service::Service as _;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
@@ -35,12 +37,13 @@ use raptor_sys::sync::lock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::handle::{Command, ReplySender};
-use crate::http::{apps, bans, files, volumes, watch};
+use crate::http::{apps, bans, files, peers, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
 use crate::{AgentContext, ring};
@@ -87,6 +90,19 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
     axum::serve(listener, ROUTER.clone().layer(Extension(agent))).with_graceful_shutdown(stop).await
+}
+
+/// Serves one connection of another member that may not reach the socket. `agent` names it as its caller.
+pub(crate) async fn serve_peer(
+    agent: AgentContext,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> hyper::Result<()> {
+    let router = TowerToHyperService::new(ROUTER.clone());
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(agent.clone());
+        router.call(request)
+    });
+    http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
 }
 
 /// Hands requests to the router without a connection, so it cannot upgrade one.
@@ -159,7 +175,7 @@ fn routes(routes: Routes) -> Routes {
 }
 
 async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
-    match agent.metrics().await {
+    match async { peers::check(&agent, &Method::GET, "/metrics")?; agent.metrics().await }.await {
         Ok(families) => {
             ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&families)).into_response()
         }
@@ -255,6 +271,7 @@ impl Routes {
                           fields: RawPathParams,
                           mut http: HttpRequest| async move {
             let answer = async move {
+                peers::check(&agent, &R::METHOD, R::PATH)?;
                 let request = Fields::read(&fields, &mut http).await?.parse()?;
                 handler(agent, request, http).await
             };

@@ -1,6 +1,7 @@
 //! Volumes of all members.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -68,7 +69,18 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
             all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
     }
-    for (node, reports) in found {
+    let (grants, placed) = (Arc::clone(&agent.apps().grants.borrow()), app_volumes(&apps));
+    for (node, mut reports) in found {
+        if let Some(grant) = grants.get(&node) {
+            // `volume backup` and `restore` go to the member that is said to have the volume.
+            reports.retain(|report| {
+                let mut users = placed.iter().filter(|volume| volume.name == report.name).peekable();
+                users.peek().is_none() || users.any(|volume| volume.node == Some(node))
+            });
+            for report in &mut reports {
+                report.apps.retain(|app| grant.apps.contains(app));
+            }
+        }
         let node = name(node);
         all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));
     }

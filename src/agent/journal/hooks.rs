@@ -64,6 +64,6 @@ impl JournalHandle {
         let (home, layer) = (sibling_home(home), self.0.handle.ask(Command::Fleet).await?.config);
         let loading = tokio::task::spawn_blocking(move || load::load(&home, None, Some(&layer)));
         let loaded = loading.await.map_err(|_| AgentError::stopping())?;
-        Ok(loaded.map_err(|error| AgentError::Invalid(error.to_string()))?.config.hooks)
+        Ok(loaded.map_err(|error| AgentError::Invalid(error.to_string()))?.config.accepted_hooks())
     }
 }

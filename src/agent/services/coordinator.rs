@@ -20,11 +20,12 @@ use raptor_api::{
 };
 use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, EventKind, HookEvent, Moment, NodeId, Problem, Revision, Status,
+    AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem, Revision, Status,
 };
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
+use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -45,6 +46,7 @@ use crate::services::member_trouble::{
     firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings,
 };
 use crate::services::spare_images::SpareImages;
+use crate::services::worker_reports::{self, WorkerTasks};
 
 /// Time between two rounds: while something changes, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -81,6 +83,7 @@ const NEWS_QUEUE: usize = 256;
 /// Each agent has one. It sleeps unless its member is chosen.
 pub(super) struct Coordinator {
     pub(super) me: NodeId,
+    pub(super) cluster: ClusterId,
     pub(super) link: Arc<dyn MemberLink>,
     pub(super) apps: AppsHandle,
     pub(super) hooks: AppHooks,
@@ -110,6 +113,10 @@ struct WatchedMember {
     /// Since when it answers the other members.
     since: Moment,
     watch: AbortHandle,
+    /// Only used if it is a worker.
+    tasks: WorkerTasks,
+    /// The order to stop the tasks that do not count, while it is on its way.
+    stopping: Option<AbortHandle>,
 }
 
 struct Failure {
@@ -218,10 +225,20 @@ impl Coordinator {
         let now = self.apps.clock.now();
         term.watch_members(now, seen, &self.link);
         // A member's tasks would be started a second time if it were taken for empty.
-        if term.awaits_report(now, FIRST_REPORT_TIMEOUT) {
+        // A worker without slots has none, and must not hold up all plans by coming and going.
+        let may_have_tasks = |node: &NodeId| {
+            seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+                || records.values().any(|record| record.worker_slots.contains_key(node))
+        };
+        if term.unreported(now, FIRST_REPORT_TIMEOUT).any(may_have_tasks) {
             return BUSY_INTERVAL;
         }
-        let reports = term.known_reports(now, seen);
+        let mut reports = term.known_reports(now, seen);
+        let grants = Arc::clone(&self.apps.grants.borrow());
+        for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
+            let grant = grants.get(node).cloned().unwrap_or_default();
+            self.check_worker(term, (*node, &grant), records, &mut known.report);
+        }
         term.read_apps(records, &self.vault, &reports);
         let mut members = MemberViews::new();
         for (node, member) in &seen.members {
@@ -229,7 +246,7 @@ impl Coordinator {
         }
         let hangs = |known: &KnownReport| known.report.docker_problem == Some(DockerProblem::Hangs);
         let awaits_engine =
-            term.awaits_report(now, SLOW_REPORT_TIMEOUT) || reports.values().any(hangs);
+            term.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some() || reports.values().any(hangs);
         let mut views = BTreeMap::new();
         for (name, app) in &term.known {
             let view = app.view(name, &reports, is_member_missing(app, seen));
@@ -247,12 +264,14 @@ impl Coordinator {
             self.decide(term, &views[name], plan, &reports, &mut decisions);
         }
         self.report(term, seen, &plans, &reports);
-        // Where data is must be known before a task creates it, and a job's run before it begins.
+        // The place of data, a job's run and a worker's slot must be known before their task starts.
         if !self.write(decisions).await {
-            for plan in
-                plans.values_mut().filter(|it| !it.volumes.is_empty() || !it.job_runs.is_empty())
-            {
-                plan.steps.retain(|step| !matches!(step, Step::Start { .. }));
+            for plan in plans.values_mut() {
+                let is_free = plan.volumes.is_empty() && plan.job_runs.is_empty();
+                plan.steps.retain(|step| match step {
+                    Step::Start { node, .. } => is_free && !grants.contains_key(node),
+                    _ => true,
+                });
             }
         }
         self.order(term, &plans).await;
@@ -261,6 +280,27 @@ impl Coordinator {
         }
         self.apps.views.send_replace(Arc::new((views, members)));
         wait
+    }
+
+    fn check_worker(
+        &self,
+        term: &mut Term,
+        (node, grant): (NodeId, &Grant),
+        records: &AppRecords,
+        report: &mut MemberReport,
+    ) {
+        let Some(member) = term.members.get_mut(&node) else { return };
+        let strays = member.tasks.check((self.cluster, node), grant, records, report);
+        report.listeners.retain(|listener| {
+            listener.name.split_once('/').is_some_and(|(app, _)| grant.apps.contains(app))
+        });
+        // No round waits for this: a worker could answer slowly on purpose.
+        if !strays.is_empty() && member.stopping.as_ref().is_none_or(AbortHandle::is_finished) {
+            let actions = strays.into_iter().map(|task| TaskAction::Stop { task }).collect();
+            let link = Arc::clone(&self.link);
+            let order = async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, actions)).await) };
+            member.stopping = Some(term.futures.spawn(order));
+        }
     }
 
     /// Adds what a plan decides for the document: where tasks and data are, and what became of the attempt.
@@ -285,6 +325,8 @@ impl Coordinator {
         placed.extend(changed_slots(known, view));
         placed.extend(changed_unready(&known.record, view));
         placed.extend(changed_data(app, known, reports));
+        let (grants, steps) = (Arc::clone(&self.apps.grants.borrow()), &plan.steps);
+        placed.extend(worker_reports::changed_slots((app, &known.record), steps, &grants, reports));
         decisions.add(format!("place {app}"), placed);
         decisions.add(format!("jobs of {app}"), jobs::changes(known, view, plan, wall_clock()));
         for step in &plan.steps {
@@ -419,10 +461,10 @@ impl Term {
         }
     }
 
-    /// True if a member that has answered the others for less than `limit` has not reported yet.
-    fn awaits_report(&self, now: Moment, limit: Duration) -> bool {
-        let mut members = self.members.values();
-        members.any(|member| member.report.is_none() && now.since(member.since) < limit)
+    /// The members that have answered the others for less than `limit`, and have not reported yet.
+    fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
+        let is_new = move |it: &WatchedMember| it.report.is_none() && now.since(it.since) < limit;
+        self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
     }
 
     fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
@@ -486,7 +528,7 @@ impl Term {
             if member.answers() && !self.members.contains_key(node) {
                 let watch =
                     self.futures.spawn(watch_member(Arc::clone(link), *node, self.news.clone()));
-                self.members.insert(*node, WatchedMember { report: None, since: now, watch });
+                self.members.insert(*node, WatchedMember { report: None, since: now, watch, tasks: WorkerTasks::default(), stopping: None });
             }
         }
     }

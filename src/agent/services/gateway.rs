@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::{GatewayConfig, Home};
-use raptor_model::gateway::{
+use raptor_model::gateway::{WorkerAccess, 
     ContainerNames, GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport,
 };
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
@@ -61,6 +61,7 @@ pub(super) struct Table {
     pub(super) listeners: Vec<Listener>,
     /// What is open to these members ends.
     pub(super) dead: BTreeSet<NodeId>,
+    pub(super) workers: BTreeMap<NodeId, WorkerAccess>,
     pub(super) machine: GatewayMachine,
     pub(super) config: GatewayConfig,
     pub(super) containers: Vec<ContainerNames>,
@@ -264,7 +265,7 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead, machine, config, containers, .. } = table.clone();
+        let Table { listeners, dead, machine, config, containers, workers, .. } = table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let (owner, part) = (
             self.me.to_string(),
@@ -276,6 +277,7 @@ impl Gateway for LocalGateway {
                 trusted_proxies,
                 proxy_protocol_ports,
                 containers,
+                workers,
             },
         );
         let deadline = Instant::now() + START_TIMEOUT;

@@ -20,6 +20,8 @@ use raptor_model::{
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
+use raptor_planner::workers::Grants;
+use raptor_machines::config::AcceptConfig;
 use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -65,6 +67,10 @@ pub struct AppsHandle {
     pub gateway_config: Arc<watch::Sender<GatewayConfig>>,
     /// Of this member. The event loop sets it before `records`.
     pub network: Arc<watch::Sender<MemberNetwork>>,
+    /// What each worker gets. The event loop sets it before `records`.
+    pub grants: Arc<watch::Sender<Arc<Grants>>>,
+    /// From this machine's own file.
+    pub accept: AcceptConfig,
     pub reports: Arc<watch::Sender<AppReports>>,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,

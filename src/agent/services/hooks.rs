@@ -50,10 +50,10 @@ pub(super) async fn run_hooks(
 async fn run(home: &Home, handle: &AgentHandle, event: HookEvent, payload: &Value) {
     // The configuration may have changed since the last event, and there are few.
     let Ok(inputs) = handle.ask(Command::Fleet).await else { return };
-    let (place, layer) = (home.clone(), Arc::clone(&inputs.config));
+    let (place, layer) = (sibling_home(home), Arc::clone(&inputs.config));
     let loaded = tokio::task::spawn_blocking(move || load::load(&place, None, Some(&layer))).await;
     match loaded {
-        Ok(Ok(loaded)) => drop(hooks::run_all(&loaded.config.hooks, event, payload, home).await),
+        Ok(Ok(loaded)) => drop(hooks::run_all(&loaded.config.accepted_hooks(), event, payload, home).await),
         Ok(Err(error)) => tracing::warn!(%error, "hooks cannot run"),
         Err(error) => tracing::warn!(%error, "hooks cannot run"),
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use raptor_api::TaskAction;
 use raptor_model::gateway::ContainerNames;
 use raptor_model::{
-    AppRecords, AppSpec, Fingerprint, HookEvent, NodeId, Revision, ServiceSpec, TaskId, TaskPhase,
+    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec, TaskId, TaskPhase,
     TaskStatus, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
@@ -172,7 +172,7 @@ impl TaskManager {
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
         let mut machine = self.apps.machine.subscribe();
-        let mut network = self.apps.network.subscribe();
+        let (mut network, mut grants) = (self.apps.network.subscribe(), self.apps.grants.subscribe());
         // Without the document, all tasks would seem to belong to removed apps.
         if records.wait_for(Option::is_some).await.is_err() {
             return;
@@ -192,6 +192,7 @@ impl TaskManager {
                 Ok(()) = proxies.changed() => {}
                 Ok(()) = secrets.changed() => {}
                 Ok(()) = network.changed() => {}
+                Ok(()) = grants.changed() => {}
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
@@ -427,7 +428,12 @@ impl TaskManager {
         if is_repeated || known.fingerprint(revision, service) != *fingerprint {
             return None;
         }
-        known.specs.get(revision).cloned()
+        let spec = known.specs.get(revision).filter(|_| self.apps.accept.tasks)?;
+        let (service, vault) = (spec.services.get(service)?, &self.context.preparer.vault);
+        let mut logins = service.images().map(|image| ImageReference::parse(image).login_secret());
+        let is_awaited = service.task_secrets().any(|name| vault.is_awaited(name))
+            || logins.any(|name| vault.is_awaited(&name));
+        (!is_awaited).then(|| Arc::clone(spec))
     }
 
     fn start(
@@ -527,6 +533,7 @@ impl TaskManager {
         self.context.gateway.publish(Table {
             port_owners: port_owners.map(|(id, _)| id.clone()).collect(),
             listeners: table,
+            workers: self.apps.grants.borrow().iter().map(|(node, it)| (*node, it.access.clone())).collect(),
             dead: self.apps.dead_members.borrow().clone(),
             machine: self.apps.machine.borrow().clone(),
             config: self.apps.gateway_config.borrow().clone(),

@@ -41,6 +41,8 @@ pub(super) struct Membership {
 pub(super) struct ClusterMember {
     pub(super) name: Name,
     pub(super) labels: Labels,
+    pub(super) role: Role,
+    pub(super) refuses_tasks: bool,
     pub(super) status: Status,
     pub(super) status_for: Duration,
     pub(super) is_drained: bool,
@@ -57,6 +59,8 @@ impl ClusterMember {
         MemberView {
             name: self.name.clone(),
             labels: self.labels.clone(),
+            role: self.role,
+            refuses_tasks: self.refuses_tasks,
             is_alive: self.answers() && report.is_some(),
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
@@ -76,6 +80,8 @@ impl Membership {
             let member = ClusterMember {
                 name: member.name.clone(),
                 labels: member.labels.clone(),
+                role: member.role,
+                refuses_tasks: !seen.accept(*node).tasks,
                 status: member.status,
                 status_for: member.status_for,
                 is_drained: seen.drained.contains(node),

@@ -40,6 +40,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 pub(crate) mod volumes;
+mod worker_reports;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,6 +114,7 @@ impl AppController {
         let (hooks, events) = AppHooks::new(self.me);
         let coordinator = Coordinator {
             me: self.me,
+            cluster: self.cluster,
             link: Arc::new(self.context.clone()),
             apps: self.apps.clone(),
             hooks: hooks.clone(),
@@ -175,7 +177,12 @@ impl AppController {
         });
         tokio::join!(
             TaskManager::new(parts, local).run(queue),
-            takeovers.run(self.context.handle()),
+            async {
+                // A takeover stops the containers of the machine's owner.
+                if apps.accept.tasks {
+                    takeovers.run(self.context.handle()).await;
+                }
+            },
             projects.remove_unused(apps)
         );
     }

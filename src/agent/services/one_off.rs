@@ -13,6 +13,7 @@ use raptor_runtime::RuntimeKind;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
+use crate::http::peers::REFUSES_TASKS;
 use crate::services::handle::{AppsHandle, Orders};
 
 /// How long the coordinator's change of the document may take to this member.
@@ -61,6 +62,9 @@ impl AppsHandle {
         &self,
         StartRun { run, place }: StartRun,
     ) -> Result<watch::Receiver<RunUpdate>, AgentError> {
+        if !self.accept.tasks {
+            return Err(AgentError::Forbidden(REFUSES_TASKS.to_owned()));
+        }
         let RunPlace { node, name, revision, volumes } = place;
         let CommandRequest { app, target, .. } = &run.command;
         let find = |records: &Option<Arc<AppRecords>>| {

@@ -16,6 +16,7 @@ use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort,
 use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
 use raptor_planner::services::exposure::Site;
 use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::workers::task_protocol;
 use raptor_runtime::RuntimeKind;
 
 use crate::net::dns::answer::DOMAIN;
@@ -97,11 +98,12 @@ pub(super) struct Publisher<'a> {
 pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     let (app, mut listeners) = (publisher.app.name.as_str(), Vec::new());
     for (name, service) in &publisher.app.services {
-        listeners.extend(service.ports.iter().filter_map(|port| publisher.published(name, port)));
+        let ports = service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
+        listeners.extend(ports.filter_map(|port| publisher.published(name, port)));
         let nodes = publisher.record.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
             let mut asked_for: BTreeSet<_> =
-                service.ports.iter().map(|port| (port.target, protocol(port))).collect();
+                service.ports.iter().map(|port| (port.target, task_protocol(port))).collect();
             asked_for.extend(name_ports(service));
             for (port, protocol) in asked_for {
                 let key = ListenerKey::Internal { app, service: name, port, protocol };
@@ -335,7 +337,7 @@ impl Publisher<'_> {
         // The document hears of a task only after its start.
         site.runs_service |= self.tasks.iter().any(|task| task.id.service() == service);
         let scope = site.opening(port)?.scope;
-        let protocol = protocol(port);
+        let protocol = task_protocol(port);
         // Only a health check in the file keeps visitors away from the last task.
         let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
         let mut route = self.route(service, port.target, protocol, !is_checked);
@@ -396,15 +398,6 @@ fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener 
 
 pub(super) fn usual_port(http: &HttpRoute) -> Option<u16> {
     (!http.options.is_exact_port).then_some(if http.https { HTTPS_PORT } else { HTTP_PORT })
-}
-
-/// What the tasks speak.
-fn protocol(port: &PublishedPort) -> Protocol {
-    match (&port.http, port.protocol) {
-        (Some(_), _) => Protocol::Http,
-        (None, PortProtocol::Tcp) => Protocol::Tcp,
-        (None, PortProtocol::Udp) => Protocol::Udp,
-    }
 }
 
 fn member(node: NodeId, port: &str, socket: &Path) -> Backend {

@@ -79,6 +79,7 @@ async fn ask(
         node: member.id,
         name: member.name,
         labels: member.labels,
+        role: member.role,
         is_alive,
         inventory,
     }

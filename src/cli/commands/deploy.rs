@@ -184,7 +184,7 @@ impl Report for DeployPlan {
 
 /// The services of a deploy, one in a line.
 fn summary(
-    DeployPlan { app, revision, changes, data, files, open, needs_consent, .. }: &DeployPlan,
+    DeployPlan { app, revision, changes, data, files, open, needs_consent, workers, .. }: &DeployPlan,
 ) -> String {
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
@@ -207,6 +207,9 @@ fn summary(
         text.push_str(
             "  to limit a port, give it `x-scope: private`, `x-scope: mesh` or `x-machines`\n",
         );
+    }
+    for (worker, items) in workers {
+        let _ = writeln!(text, "  worker {worker} gets: {}", items.join(", "));
     }
     for finding in data {
         let _ = writeln!(text, "  {finding}");

@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::first_remote;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::join::{self, JoinOptions};
 use crate::cli::operations::journal::{self, AuditEvent};
@@ -48,6 +49,11 @@ pub async fn run(
         let settings = machines::settings(globals, &known);
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let report = RunReport::from(join::join(globals, &request, &executor).await?);
+        let status = async { ApiClient::new(&globals.agent_socket()).ok()?.status().await.ok() };
+        // A server that joins as root is nobody's own computer.
+        if !rustix::process::geteuid().is_root() && status.await.is_some() {
+            first_remote::warn(globals);
+        }
         if let (Ok(client), [joined]) = (ApiClient::new(&globals.agent_socket()), &*report.outcomes)
         {
             let text = format!("took over {} with `raptor join`", joined.machine);

@@ -7,7 +7,7 @@ use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
 use raptor_machines::config::{Config, LoadedConfig};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::{
-    DEFAULT_RULE, FieldChange, FieldPath, Name, ScalingRule, ScalingRules, Selector,
+    DEFAULT_RULE, FieldChange, FieldPath, Name, Role, ScalingRule, ScalingRules, Selector,
 };
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
@@ -57,6 +57,10 @@ pub struct RuleAddArguments {
     #[arg(long, value_name = "SELECTOR")]
     pub select: Option<Selector>,
 
+    /// Role of the machines that count, and of new ones: `full` or `worker`
+    #[arg(long, value_name = "ROLE", default_value = "full")]
+    pub role: Role,
+
     /// Minimum number of running machines
     #[arg(long, value_name = "N")]
     pub min: u32,
@@ -92,6 +96,7 @@ impl From<RuleAddArguments> for ScalingRule {
         let default = Self::default();
         Self {
             select: arguments.select.unwrap_or_default(),
+            role: arguments.role,
             min: arguments.min,
             max: arguments.max,
             compute_types: arguments.compute_types,

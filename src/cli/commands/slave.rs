@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use raptor_machines::ssh::{SshTarget, keys};
 use raptor_model::text_decoding::decode_lines;
-use raptor_model::{JumpHosts, Label, Labels, Name, SshDestination};
+use raptor_model::{JumpHosts, Label, Labels, Name, Role, SshDestination};
 use raptor_planner::machines::spawn::{SlaveRequest, SlaveTarget};
 use serde::Deserialize;
 
@@ -27,6 +27,7 @@ use crate::cli::outcome::CommandResult;
 #[command(after_long_help = "Examples:
   raptor slave root@10.0.0.7
   raptor slave admin@[2001:db8::7]:2222 other-host -i ~/.ssh/id_ed25519
+  raptor slave --role worker root@vps.example.org
   raptor slave --via jump.example.org root@10.0.0.7
   raptor slave --inventory hosts.toml --concurrent 32")]
 pub struct SlaveArguments {
@@ -124,6 +125,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
             server_type: None,
             name: None,
             labels: Labels::new(),
+            role: None,
         })
         .collect();
     if let Some(path) = &arguments.inventory {
@@ -137,6 +139,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
         target.via = target.via.take().or_else(|| arguments.via.clone());
         target.server_type =
             target.server_type.take().or_else(|| arguments.options.server_type.clone());
+        target.role = target.role.or(arguments.options.role);
         target.name = target.name.take().or_else(|| arguments.name.clone());
         for (key, value) in &labels {
             target.labels.entry(key.clone()).or_insert_with(|| value.clone());
@@ -162,6 +165,8 @@ struct InventoryEntry {
     name: Option<Name>,
     #[serde(default)]
     labels: Labels,
+    #[serde(default)]
+    role: Option<Role>,
 }
 
 /// TOML has no list at the top level, so the list may also be in `hosts`.
@@ -178,7 +183,7 @@ pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CliError> {
     let is_toml = path.extension().is_some_and(|extension| extension == "toml");
     parse_inventory(&text, is_toml).map_err(|why| {
         CliError::config(format!("{}: {why}", path.display())).with_hint(
-            "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?}, \
+            "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?, role?}, \
              in TOML below [[hosts]]",
         )
     })
@@ -216,6 +221,7 @@ fn inventory_target(entry: InventoryEntry) -> Result<SlaveTarget, String> {
         server_type: entry.server_type,
         name: entry.name,
         labels: entry.labels,
+        role: entry.role,
     })
 }
 

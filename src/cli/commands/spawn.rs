@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raptor_model::{Label, Labels, Name};
+use raptor_model::{Label, Labels, Name, Role};
 use raptor_planner::machines::spawn::SpawnRequest;
 
 use crate::cli::commands::compute;
@@ -27,6 +27,7 @@ use crate::cli::output;
   raptor spawn --compute-type docker --server-type docker --count 3    for `raptor deploy`
   raptor spawn --compute-type vagrant --server-type docker --keep 3    two are inside the first
   raptor spawn --name web-1
+  raptor spawn --compute-type hetzner --role worker             it commands nobody
   RAPTOR_CLUSTER=test-$$ raptor spawn --count 3 --ttl 2h        a cluster for one test run
   raptor spawn --count 5 --dry-run")]
 pub struct SpawnArguments {
@@ -88,6 +89,7 @@ pub async fn run(
         count: arguments.count as usize,
         name: arguments.name,
         labels: options.labels(),
+        role: options.role.unwrap_or_default(),
         ttl_ms: arguments.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
         provision: !options.no_provision,
         join: !options.no_join,
@@ -128,6 +130,11 @@ pub struct MachineOptions {
     /// Label for each machine; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<Label>,
+
+    /// `full` commands all members; `worker` commands nobody, and gets only the apps that ask for it
+    /// [default: full, or the role that the machine has]
+    #[arg(long, value_name = "ROLE")]
+    pub role: Option<Role>,
 
     /// Do not install the modules of the server type
     #[arg(long)]

@@ -5,12 +5,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use raptor_api::request::{ListTickets, RevokeTicket};
 use raptor_api::{IssuedTicket, TICKET_USES_MAX, TicketRequest, TicketRow};
+use raptor_model::Role;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::first_remote;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text};
 
@@ -54,21 +56,26 @@ pub struct TicketCreateArguments {
         value_parser = clap::value_parser!(u32).range(1..=i64::from(TICKET_USES_MAX))
     )]
     pub uses: u32,
+
+    /// `full` commands all members; `worker` commands nobody, and gets only the apps that ask for it
+    #[arg(long, value_name = "ROLE", default_value = "full")]
+    pub role: Role,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum TicketPlan {
-    CreateTicket { ttl_ms: u64, uses: u32 },
+    CreateTicket { ttl_ms: u64, uses: u32, role: Role },
     Revoke(String),
 }
 
 impl Report for TicketPlan {
     fn text(&self, text: &mut Text) {
         match self {
-            Self::CreateTicket { ttl_ms, uses } => {
+            Self::CreateTicket { ttl_ms, uses, role } => {
                 let ttl = output::format_duration(Duration::from_millis(*ttl_ms));
-                let machines = if *uses == 1 { "machine" } else { "machines" };
+                let kind = if role.is_worker() { "worker" } else { "machine" };
+                let machines = format!("{kind}{}", if *uses == 1 { "" } else { "s" });
                 text.line(format!("create a ticket for {uses} {machines}, valid for {ttl}"));
             }
             Self::Revoke(id) => text.line(format!("revoke ticket {id}")),
@@ -99,7 +106,7 @@ impl Report for Revoked {
 
 impl Report for Vec<TicketRow> {
     fn text(&self, text: &mut Text) {
-        let mut table = Table::new(["Id", "By", "Expires", "Uses"]);
+        let mut table = Table::new(["Id", "By", "Expires", "Uses", "Role"]);
         for ticket in self {
             let left = output::format_duration(ticket.expires_at.since(wall_clock()));
             table.push([
@@ -107,6 +114,7 @@ impl Report for Vec<TicketRow> {
                 ticket.created_by.short(),
                 format!("in {left}"),
                 ticket.uses_left.to_string(),
+                ticket.role.to_string(),
             ]);
         }
         text.push(table.render());
@@ -116,12 +124,16 @@ impl Report for Vec<TicketRow> {
 pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> CommandResult<'_> {
     let client = agent::open(globals).await?.client;
     Ok(match command {
-        TicketCommand::Create(TicketCreateArguments { ttl, uses }) => {
+        TicketCommand::Create(TicketCreateArguments { ttl, uses, role }) => {
             let ttl_ms =
                 u64::try_from(ttl.as_millis()).map_err(|_| CliError::usage("--ttl is too long"))?;
-            Outcome::change(TicketPlan::CreateTicket { ttl_ms, uses }, async move {
-                let request = TicketRequest { ttl_ms, uses };
-                Ok(client.call(&request).await?.into())
+            Outcome::change(TicketPlan::CreateTicket { ttl_ms, uses, role }, async move {
+                let request = TicketRequest { ttl_ms, uses, role };
+                let ticket = client.call(&request).await?;
+                if !role.is_worker() {
+                    first_remote::announce(globals, &client.members().await.unwrap_or_default());
+                }
+                Ok(ticket.into())
             })
         }
         TicketCommand::Ls => client.call(&ListTickets).await?.into(),

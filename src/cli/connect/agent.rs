@@ -221,8 +221,8 @@ pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connec
 }
 
 /// The first endpoint that answers for the right cluster. The attempts start one after the other and then
-/// race, as in RFC 8305. A member without the cluster's document can answer few commands, so it is only used
-/// if no other one answers.
+/// race, as in RFC 8305. A worker, or a member without the cluster's document, can answer few commands, so it
+/// is only used if no other one answers.
 async fn first_of(
     globals: &GlobalOptions,
     endpoints: &[Endpoint],
@@ -232,7 +232,7 @@ async fn first_of(
     attempts: &mut Vec<FailedAttempt>,
 ) -> Option<Connection> {
     let (mut waiting, mut tries) = (endpoints.iter(), FuturesUnordered::new());
-    let (mut without_document, mut delay) = (None, head_start);
+    let (mut last_resort, mut delay) = (None, head_start);
     loop {
         if tries.len() < TRIED_AT_ONCE
             && let Some(endpoint) = waiting.next()
@@ -241,14 +241,14 @@ async fn first_of(
         }
         let next = tokio::time::timeout(std::mem::replace(&mut delay, ATTEMPT_DELAY), tries.next());
         let Ok(ended) = next.await else { continue };
-        let Some((endpoint, reached)) = ended else { return without_document };
+        let Some((endpoint, reached)) = ended else { return last_resort };
         let reached = reached.and_then(|connection: Connection| match is_meant(&connection) {
             Ok(()) => Ok(connection),
             Err(why) => Err(FailureCause::from(why)),
         });
         match reached {
-            Ok(connection) if connection.status.document_updates == 0 => {
-                without_document.get_or_insert(connection);
+            Ok(connection) if connection.status.document_updates == 0 || connection.status.role.is_worker() => {
+                last_resort.get_or_insert(connection);
             }
             Ok(connection) => return Some(connection),
             Err(cause) => {
@@ -466,6 +466,9 @@ async fn dial(
 /// command goes on if the list cannot be written.
 async fn remember(globals: &GlobalOptions, contexts: &mut Contexts, connection: &Connection) {
     let cluster = &connection.status.cluster;
+    if connection.status.role.is_worker() {
+        return;
+    }
     if let Some(named) = &globals.connect {
         if learn(globals, contexts, &connection.status, named) {
             save(globals, contexts, cluster);

@@ -50,6 +50,10 @@ pub struct Context {
     /// Number of updates in the document when these endpoints were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoints_revision: Option<u64>,
+    /// Whether the cluster has workers, or a rule for them. Then a machine is not asked only because its
+    /// compute type lists it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_workers: bool,
     /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,

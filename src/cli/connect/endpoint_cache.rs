@@ -10,9 +10,11 @@ use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::ssh::{KnownHosts, SshTarget};
-use raptor_model::{ClusterId, Machine, MachineAccess, RequestId};
+use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
 use raptor_planner::machines::ADOPTED;
+use raptor_store::document::{CONFIG, MEMBERS};
 use raptor_sys::wait::announced;
+use serde_json::Value;
 
 use crate::cli::configuration;
 use crate::cli::connect::agent::Connection;
@@ -120,25 +122,38 @@ pub async fn remember_endpoints(
         return false;
     }
     let Ok(document) = connection.client.document().await else { return false };
-    let members = document.get("members");
-    let is_member = |node: &str| members.is_some_and(|members| members.get(node).is_some());
     // Ids of machine requests are random, so the first machines are a random selection.
     let machines = machines(&document);
-    let of_members = machines
-        .values()
-        .filter(|record| record.node.is_some_and(|node| is_member(&node.to_string())));
-    let accesses = of_members.filter_map(|record| record.access.as_ref());
+    let (mut accesses, mut ways) = (Vec::new(), Vec::new());
+    for (request_id, record) in &machines {
+        let member = record.node.and_then(|node| document[MEMBERS].get(node.to_string()));
+        let (Some(member), Some(access)) = (member, &record.access) else { continue };
+        store_host_keys(globals, *request_id, access);
+        let way = endpoint_for(access, (record.compute_type != ADOPTED).then_some(*request_id));
+        // The member that is asked is believed everything, such as whom to encrypt a secret for.
+        if is_worker(member) {
+            context.connections.retain(|known| *known != way);
+        } else {
+            accesses.push(access);
+            ways.push(way);
+        }
+    }
     keep_keys(globals, connection.status.cluster_id, accesses, false);
-    let ways = machines.into_iter().filter_map(|(request_id, record)| {
-        record.node.filter(|node| is_member(&node.to_string()))?;
-        let made = (record.compute_type != ADOPTED).then_some(request_id);
-        let access = record.access.as_ref()?;
-        store_host_keys(globals, request_id, access);
-        Some(endpoint_for(access, made))
-    });
-    context.endpoints = ways.take(ENDPOINTS_MAX).collect();
+    context.endpoints = ways.into_iter().take(ENDPOINTS_MAX).collect();
+    let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
+    context.has_workers = sections.into_iter().flatten().any(|it| it.values().any(is_worker));
     context.endpoints_revision = updates;
     true
+}
+
+fn is_worker(record: &Value) -> bool {
+    record["role"] == Role::Worker.to_string()
+}
+
+/// False if the machine may be a worker, which need not admit that it is one.
+fn may_be_asked(context: &Context, machine: RequestId) -> bool {
+    let is_it = |known: &Endpoint| matches!(known, Endpoint::Spawned { request_id, .. } if *request_id == machine);
+    !context.has_workers || context.endpoints.iter().any(is_it)
 }
 
 /// The endpoints of the cluster's machines, as the drivers list them, without those in `tried`.
@@ -153,7 +168,10 @@ pub async fn endpoints_from_drivers(
     let mut found = Vec::new();
     for compute_type in loaded.config.compute_types.keys() {
         let machines = list(globals, &loaded.config, compute_type, genesis.cluster_id()).await;
-        for machine in machines.into_iter().filter(|machine| machine.running) {
+        let is_asked = |machine: &Machine| {
+            machine.running && context.is_some_and(|it| may_be_asked(it, machine.request_id))
+        };
+        for machine in machines.into_iter().filter(is_asked) {
             let Some(access) = &machine.access else { continue };
             let place = endpoint_for(access, Some(machine.request_id));
             if !tried.contains(&place) {

@@ -23,7 +23,7 @@ use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{InstallPaths, Script};
 use raptor_model::{
     Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
-    NodeId, Plan, Platform, RequestId, SshDestination, Status,
+    NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
 };
 use raptor_planner::machines::ClusterState;
 use raptor_planner::machines::spawn::{
@@ -43,7 +43,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{self, ClusterSnapshot};
 use crate::cli::operations::expiry::{self, Expiry};
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
-use crate::cli::operations::{check_known, initial_settings, needs, throwaway, user};
+use crate::cli::operations::{check_known, first_remote, initial_settings, needs, throwaway, user};
 
 const SPAWN_COUNT_MAX: usize = 1000;
 
@@ -113,6 +113,7 @@ impl Addition {
             count_max: SPAWN_COUNT_MAX,
             name: None,
             labels: Labels::new(),
+            role: Role::Full,
             ttl_ms: None,
             provision: true,
             join: true,
@@ -214,6 +215,10 @@ impl Addition {
         let expiry = prepare_lifetimes(globals, &known, &mut jobs).await?;
         let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
         let client = known.connection.as_ref().map(|connection| connection.client.clone());
+        let is_remote = |it: &MachineToAdd| it.join && !it.record.role.is_worker() && first_remote::is_remote(&it.record.compute_type);
+        if let Some(client) = client.as_ref().filter(|_| jobs.iter().any(is_remote)) {
+            first_remote::announce(globals, &client.members().await.unwrap_or_default());
+        }
         machines::record_start(client.as_ref(), "add", plan).await;
         let built = executor.build(jobs, client).await?;
         if let Some(expiry) = &expiry {
@@ -300,7 +305,8 @@ pub(super) async fn with_current_addresses(
             }
             _ => false,
         };
-        if !is_unsure {
+        // A worker could say that it is another member, and be repaired as that.
+        if !is_unsure || taken_over.is_some_and(|(_, record)| record.role.is_worker()) {
             continue;
         }
         let endpoint = Endpoint::Ssh(SshEndpoint {
@@ -372,7 +378,7 @@ pub(super) fn save_endpoints(
 ) {
     let Some(genesis) = &built.genesis else { return };
     let asked = asked.map(|connection| &connection.endpoint);
-    let accesses = built.outcomes.iter().filter(|outcome| outcome.node.is_some());
+    let accesses = built.outcomes.iter().filter(|it| it.node.is_some() && !it.role.is_worker());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
     endpoint_cache::keep_keys(globals, genesis.cluster_id(), accesses, true);
     let kept = agent::read_contexts(globals).and_then(|mut contexts| {
@@ -395,9 +401,13 @@ fn remember_endpoints(
 ) {
     let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
     let founder = founder.and_then(cluster_snapshot::endpoint);
-    let endpoints: Vec<_> = outcomes.iter().filter_map(cluster_snapshot::endpoint).collect();
+    let full = outcomes.iter().filter(|outcome| !outcome.role.is_worker());
+    let endpoints: Vec<_> = full.filter_map(cluster_snapshot::endpoint).collect();
     for endpoint in endpoints.iter().rev().chain(&founder).chain(asked) {
         contexts.remember(&genesis.name, Some(genesis), endpoint);
+    }
+    if let Some(context) = contexts.contexts.get_mut(&genesis.name) {
+        context.has_workers |= outcomes.iter().any(|outcome| outcome.role.is_worker());
     }
 }
 
@@ -597,6 +607,7 @@ mod tests {
             request_id: None,
             is_adopted: false,
             node: Some(key(number).node_id()),
+            role: Role::Full,
             access: Some(MachineAccess::Local { home: format!("/{number}").into() }),
             summary: "joined".to_owned(),
             notes: Vec::new(),

@@ -284,6 +284,7 @@ fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
 fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
     let known = KnownMember {
         name: member.name.clone(),
+        role: member.role,
         status: member.status,
         status_for: match member.status {
             // It may still be starting.

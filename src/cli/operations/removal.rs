@@ -62,6 +62,7 @@ impl Removal {
         let hint = "`raptor members` lists all members; `raptor service rm APP` removes an app";
         let plan = remove::plan_destroy(request, &known.world)
             .map_err(|error| user(&error).with_hint(hint))?;
+        remove::check_full_member_stays(&plan, &known.world).map_err(|error| user(&error))?;
         let mut rules = known.config.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall_clock()));
         for replacement in remove::replacements(&plan, &known.world, &rules) {

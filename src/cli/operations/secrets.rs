@@ -9,11 +9,11 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::recovery_key;
 use raptor_model::{
-    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, Role, SecretRecord,
+    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, SecretRecord,
     SecretRecords, Selector,
 };
 use raptor_planner::machines::RecipientCandidate;
-use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
+use raptor_store::document::{CONFIG, SECRETS};
 use raptor_store::secrets::{AgeRecipient, Decryptor, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ pub async fn sealed(
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CliError>,
 ) -> Result<DocumentChange, CliError> {
     let members = connection.client.members().await?;
-    let holders = holders(document, &members, &record.select);
+    let holders = holders(&members, name, &record.select);
     let recovery = recipients(document)?;
     if holders.is_empty() && recovery.is_empty() {
         return Err(CliError::user("no member can read it, and there is no recovery key")
@@ -56,18 +56,14 @@ pub async fn sealed(
     Ok(DocumentChange::Set { path, value: json!(record) })
 }
 
-/// The members that may read a secret with this selector, as far as is known.
-fn holders(document: &Value, members: &[Member], select: &Selector) -> Vec<NodeId> {
-    let mut holders = Vec::new();
-    for member in members {
-        let role = &document[MEMBERS][member.id.to_string()]["role"];
-        let role = serde_json::from_value::<Role>(role.clone()).unwrap_or_default();
-        let candidate = RecipientCandidate { name: &member.name, role, seen: Some(member) };
-        if candidate.may_hold(select) == Some(true) {
-            holders.push(member.id);
-        }
-    }
-    holders
+/// The full members that may read a secret with this selector, as far as is known. They add the workers.
+fn holders(members: &[Member], name: &Name, select: &Selector) -> Vec<NodeId> {
+    let may_hold = |member: &&Member| {
+        let (role, seen) = (member.role, Some(*member));
+        let candidate = RecipientCandidate { name: &member.name, role, granted: None, seen };
+        candidate.may_hold(name, select) == Some(true)
+    };
+    members.iter().filter(may_hold).map(|member| member.id).collect()
 }
 
 pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CliError> {

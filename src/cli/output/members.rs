@@ -51,9 +51,11 @@ fn table(
     let narrow = ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC"];
     let rest: &[&str] = if wide { &["Compute", "Via", "RTT", "Age", "SSH"] } else { &[] };
     let shortened: &[&str] = if wide { &[] } else { &["Address"] };
-    let mut table = Table::new(narrow.iter().chain(rest).copied()).shortening(shortened);
+    let role = members.iter().any(|member| member.role.is_worker()).then_some("Role");
+    let mut table = Table::new(narrow.into_iter().chain(role).chain(rest.iter().copied())).shortening(shortened);
     for member in members {
         let mut cells = narrow_cells(member);
+        cells.extend(role.map(|_| member.role.to_string()));
         if wide {
             cells.extend(wide_cells(member, now));
             cells.push(logins.get(&member.id).cloned().unwrap_or_default());

@@ -10,6 +10,7 @@ use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Method, StatusCode, Uri, Version};
 
+use crate::client_address::{Caller, as_public};
 use crate::table::normal_host;
 
 /// Headers that belong to one connection (RFC 9110, 7.6.1), besides those that `Connection` names.
@@ -53,9 +54,8 @@ pub(crate) struct Visitor {
     pub(crate) scheme: Scheme,
     /// Whether to pass on what it says about its own clients. Others could claim any address.
     pub(crate) is_trusted: bool,
-    /// Whether to change nothing of that: the client is another member's gateway, or a container that would
-    /// reach the task directly without this one.
-    pub(crate) is_direct: bool,
+    /// Set if it is another member's gateway, which has named its client already.
+    pub(crate) caller: Option<Caller>,
 }
 
 impl Visitor {
@@ -195,8 +195,10 @@ pub(super) fn to_backend(
     if parts.version == Version::HTTP_2 && !is_http2 {
         join_cookies(headers);
     }
-    if !visitor.is_direct {
-        add_forwarded(headers, visitor, &host);
+    match visitor.caller {
+        None => add_forwarded(headers, visitor, &host),
+        Some(Caller::Worker { .. }) => check_forwarded(headers),
+        Some(Caller::FullMember) => {}
     }
     let target = parts.uri.path_and_query().cloned();
     let target = target.unwrap_or_else(|| PathAndQuery::from_static("/"));
@@ -226,6 +228,24 @@ pub(super) fn add_prefix(headers: &mut HeaderMap, prefix: &str) {
     let before = headers.get(FORWARDED_PREFIX).and_then(|it| it.to_str().ok()).unwrap_or_default();
     if let Ok(value) = HeaderValue::try_from(format!("{}{prefix}", before.trim_end_matches('/'))) {
         headers.insert(FORWARDED_PREFIX, value);
+    }
+}
+
+/// Leaves of what a worker says about its client only what a gateway adds, and no private address.
+fn check_forwarded(headers: &mut HeaderMap) {
+    let values = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
+    let named = values.flat_map(|value| value.split(',')).filter_map(|it| it.trim().parse().ok());
+    let mut clients: Vec<IpAddr> = named.collect();
+    // Without the header a task takes the gateway for the client.
+    clients.extend(clients.is_empty().then_some(IpAddr::from(Ipv6Addr::UNSPECIFIED)));
+    let kept = [FORWARDED_HOST, FORWARDED_PROTO, FORWARDED_PREFIX];
+    let forged = headers.keys().filter(|name| is_forwarding(name) && !kept.contains(name));
+    for name in forged.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+    let shown = clients.into_iter().map(|ip| as_public((ip, 0).into()).ip().to_string());
+    if let Ok(chain) = HeaderValue::try_from(shown.collect::<Vec<_>>().join(", ")) {
+        headers.insert(FORWARDED_FOR, chain);
     }
 }
 
@@ -296,7 +316,7 @@ mod tests {
     fn sent(address: &str, mut parts: Parts) -> Vec<String> {
         let address: IpAddr = address.parse().unwrap();
         let is_trusted = address.is_loopback();
-        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, is_direct: false };
+        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted, caller: None };
         let host = host(&parts).unwrap();
         let upgrade = wanted_upgrade(&parts);
         to_backend(&mut parts, &visitor, host, upgrade, false).unwrap();
@@ -411,7 +431,7 @@ mod tests {
         }
         let address = IpAddr::from([1, 2, 3, 4]);
         let visitor =
-            Visitor { address, scheme: Scheme::HTTP, is_trusted: false, is_direct: false };
+            Visitor { address, scheme: Scheme::HTTP, is_trusted: false, caller: None };
         let request = parts(Version::HTTP_11, "/", &[("x-forwarded-for", "9.9.9.9")]);
         assert_eq!(visitor.client(&request.headers, |_| false), address);
     }

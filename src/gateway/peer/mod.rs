@@ -5,7 +5,8 @@
 //! both ways the caller sends a [`Hello`], gets a [`Greeting`], and then the task's bytes follow.
 //!
 //! Every program of a member can connect to a mesh address, so the caller must show a token, and the callee
-//! another. The caller learns both through a stream, which only full members get.
+//! another. The caller learns both through a stream, which only members get. A worker
+//! learns a token that counts only from its own address, and reaches only what the apps give it.
 
 pub(crate) mod client;
 pub(crate) mod server;

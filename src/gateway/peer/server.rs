@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::http::uri::Scheme;
-use raptor_model::gateway::Protocol;
+use raptor_model::NodeId;
+use raptor_model::gateway::{Protocol, WorkerAccess};
 use raptor_sys::os::allow_foreign_address;
 use raptor_sys::sync::lock;
 use socket2::{Domain, Socket, Type};
@@ -16,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::client_address::Client;
+use crate::client_address::{Caller, Client};
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::http::{self, HttpConnection, Visitor};
 use crate::listener::{BACKLOG, accept};
@@ -34,7 +35,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct PeerServer {
     connections: Arc<Connections>,
     callers_token: Token,
+    workers_token: Token,
     own_token: Token,
+    workers: Mutex<BTreeMap<NodeId, WorkerAccess>>,
     /// By the names of the member's internal listeners.
     ports: Mutex<BTreeMap<String, Arc<Routes>>>,
     listening: Mutex<Listening>,
@@ -54,13 +57,20 @@ impl PeerServer {
         Some(Arc::new(Self {
             connections: Arc::clone(connections),
             callers_token: Token([half()?, half()?]),
+            workers_token: Token([half()?, half()?]),
             own_token: Token([half()?, half()?]),
+            workers: Mutex::default(),
             ports: Mutex::default(),
             listening: Mutex::default(),
         }))
     }
 
-    pub(crate) fn set_ports(&self, ports: BTreeMap<String, Arc<Routes>>) {
+    pub(crate) fn set_ports(
+        &self,
+        ports: BTreeMap<String, Arc<Routes>>,
+        workers: BTreeMap<NodeId, WorkerAccess>,
+    ) {
+        *lock(&self.workers) = workers;
         *lock(&self.ports) = ports;
     }
 
@@ -91,39 +101,52 @@ impl PeerServer {
         let receiving = timeout(HELLO_TIMEOUT, receive(&mut stream));
         guard.until_evicted(async { hello = receiving.await.ok().and_then(Result::ok) }).await;
         drop(guard);
-        if let Some(hello) = hello.filter(|hello| hello.token == Some(self.callers_token)) {
+        // By the address: a machine that was a full member before still knows the other token.
+        let is_caller = |(_, access): &(&NodeId, &WorkerAccess)| access.addresses.contains(&peer);
+        let worker = lock(&self.workers).iter().find(is_caller).map(|(node, _)| *node);
+        if let Some(hello) = hello.filter(|hello| hello.token == Some(self.token_of(worker))) {
             // An error means that the caller went away.
-            let _ = self.answer(Stream::Tcp(stream), hello.request).await;
+            let _ = self.answer(Stream::Tcp(stream), hello.request, worker).await;
         }
     }
 
+    fn token_of(&self, worker: Option<NodeId>) -> Token {
+        if worker.is_some() { self.workers_token } else { self.callers_token }
+    }
+
     /// Serves a stream of the member's agent, which has checked who calls.
-    pub(crate) async fn serve_stream(&self, mut stream: BufReader<UnixStream>) -> io::Result<()> {
+    pub(crate) async fn serve_stream(&self, mut stream: BufReader<UnixStream>, worker: Option<NodeId>) -> io::Result<()> {
         let hello: Hello = timeout(HELLO_TIMEOUT, receive(&mut stream)).await??;
         // The buffer is empty: the caller waits for the greeting.
-        self.answer(Stream::Unix(stream.into_inner()), hello.request).await
+        self.answer(Stream::Unix(stream.into_inner()), hello.request, worker).await
     }
 
     async fn greet(&self, stream: &mut Stream, answer: PeerAnswer) -> io::Result<()> {
         send(stream, &Greeting { token: self.own_token, answer }).await
     }
 
-    async fn answer(&self, mut stream: Stream, request: PeerRequest) -> io::Result<()> {
+    async fn answer(&self, mut stream: Stream, request: PeerRequest, worker: Option<NodeId>) -> io::Result<()> {
         let (port, client) = match request {
             PeerRequest::Ping => return self.greet(&mut stream, PeerAnswer::Ready).await,
             PeerRequest::Endpoints => {
                 let (addresses, token) =
-                    (lock(&self.listening).addresses.clone(), self.callers_token);
+                    (lock(&self.listening).addresses.clone(), self.token_of(worker));
                 return self.greet(&mut stream, PeerAnswer::Endpoints { addresses, token }).await;
             }
             PeerRequest::Connect { port, client } => (port, client),
         };
-        let Some(routes) = lock(&self.ports).get(&port).cloned() else {
+        let caller = worker.map_or(Some(Caller::FullMember), |worker| {
+            let workers = lock(&self.workers);
+            let access = workers.get(&worker).filter(|access| access.reaches(&port))?;
+            Some(Caller::Worker { has_neighbours: access.is_neighbour(&port) })
+        });
+        let routes = lock(&self.ports).get(&port).cloned();
+        let (Some(routes), Some(caller)) = (routes, caller) else {
             return self.greet(&mut stream, PeerAnswer::NotReady).await;
         };
         let guard = self.connections.admit(Transport::Tcp, client.source.ip());
         // An error means that one side went away.
-        let serving = async { drop(self.connect(stream, client, routes, &guard).await) };
+        let serving = async { drop(self.connect(stream, caller, client, routes, &guard).await) };
         guard.until_evicted(serving).await;
         Ok(())
     }
@@ -131,6 +154,7 @@ impl PeerServer {
     async fn connect(
         &self,
         mut stream: Stream,
+        caller: Caller,
         client: Client,
         routes: Arc<Routes>,
         guard: &ConnectionGuard,
@@ -141,11 +165,12 @@ impl PeerServer {
         if protocol == Protocol::Udp {
             self.greet(&mut stream, PeerAnswer::Ready).await?;
             return tokio::select! {
-                ended = udp::serve_member(stream, routes, Arc::clone(&self.connections)) => ended,
+                ended = udp::serve_member(stream, caller, routes, Arc::clone(&self.connections)) => ended,
                 // The next datagram finds the newer gateway. A busy link would never end.
                 () = guard.leaving() => Ok(()),
             };
         }
+        let client = caller.believed(client);
         let client = match protocol {
             Protocol::Tcp => self.connections.task_sockets.claimed(client),
             _ => Client::PROXY,
@@ -164,7 +189,7 @@ impl PeerServer {
         }
         drop(backend);
         let address = client.source.ip();
-        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted: true, is_direct: true };
+        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted: true, caller: Some(caller) };
         let (guard, reserved) = (guard.clone(), Mutex::new(Some(lease)));
         Box::pin(http::serve(
             stream,

@@ -101,6 +101,7 @@ fn document_layer(value: Value) -> Layer {
     let mut map = if let Value::Object(map) = value { map } else { Map::new() };
     // Whoever can write to the document must not choose whose programs this computer trusts.
     map.remove("release");
+    map.remove("accept");
     let value = Value::Object(map);
     Layer { name: LayerName::Document, source: LayerSource::Document, text: None, value }
 }

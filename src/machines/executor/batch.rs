@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
-use raptor_model::{
+use raptor_model::{Role, 
     ClusterId, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord, MachineRecords, Member,
     Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Timestamp, Tombstone,
 };
@@ -492,13 +492,13 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
     match action {
         PlanAction::Create { request_id, name, compute_type, server_type, labels, ttl_ms } => {
             let slaved = plan.steps.iter().find_map(|step| match step.action {
-                PlanAction::Slave { request_id: of, provision, join, .. } if of == *request_id => {
-                    Some((provision, join))
+                PlanAction::Slave { request_id: of, role, provision, join, .. } if of == *request_id => {
+                    Some((role, provision, join))
                 }
                 _ => None,
             });
-            let (provision, join) = slaved.unwrap_or((false, false));
-            let mut record = record(name, compute_type, server_type, labels, now, join);
+            let (role, provision, join) = slaved.unwrap_or_default();
+            let mut record = record(name, compute_type, server_type, labels, role, now, join);
             record.lifecycle.expires_at = ttl_ms.map(|ttl| now.after(Duration::from_millis(ttl)));
             let origin = MachineSource::Created;
             Some(MachineToAdd {
@@ -518,11 +518,12 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
             via,
             server_type,
             labels,
+            role,
             provision,
             join,
         } => {
             let called = name.clone().unwrap_or_else(|| Name::from_hostname(&destination.host));
-            let mut record = record(&called, ADOPTED, server_type, labels, now, *join);
+            let mut record = record(&called, ADOPTED, server_type, labels, *role, now, *join);
             record.access = Some(MachineAccess::Ssh {
                 destination: destination.clone(),
                 via: via.clone(),
@@ -551,6 +552,7 @@ fn record(
     compute_type: &str,
     server_type: &str,
     labels: &Labels,
+    role: Role,
     now: Timestamp,
     join: bool,
 ) -> MachineRecord {
@@ -559,6 +561,7 @@ fn record(
         compute_type: compute_type.to_owned(),
         server_type: server_type.to_owned(),
         labels: labels.clone(),
+        role,
         created_at: now,
         machine: None,
         access: None,
@@ -580,6 +583,7 @@ pub struct MachineOutcome {
     /// True if the machine existed before and was added.
     pub is_adopted: bool,
     pub node: Option<NodeId>,
+    pub role: Role,
     pub access: Option<MachineAccess>,
     /// The result in a word or two, such as `joined`, `repaired` or `destroyed`.
     pub summary: String,

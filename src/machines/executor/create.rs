@@ -155,6 +155,7 @@ impl BatchContext {
             machine: reached.name.map_or(title, |name| name.to_string()),
             request_id: Some(job.request_id),
             node: reached.node,
+            role: job.record.role,
             is_adopted: job.origin != MachineSource::Created,
             access: reached.access,
             summary: summary.to_owned(),
@@ -489,7 +490,7 @@ pub(super) fn admission(
     AdmitRequest {
         node,
         name: name.clone(),
-        role: Role::Full,
+        role: job.record.role,
         endpoints,
         request_id: (job.origin == MachineSource::Created).then_some(job.request_id),
     }

@@ -58,6 +58,7 @@ pub(super) fn joined_changes(
             set(kept_id, "node", json!(record.node)),
             set(kept_id, "server_type", json!(record.server_type)),
             set(kept_id, "labels", json!(record.labels)),
+            set(kept_id, "role", json!(record.role)),
         ],
         (None, Some((_, earlier))) => {
             let created_at = earlier.created_at;
@@ -194,7 +195,7 @@ mod tests {
         for (number, address) in [(1, "root@a"), (2, "root@10.77.1.8")] {
             let again = record("a", address, 1, 9_000);
             let changes = joined_changes(&added(number, address), &again, &known);
-            let fields = ["name", "node", "server_type", "labels"];
+            let fields = ["name", "node", "server_type", "labels", "role"];
             let expected = fields.map(|field| format!("set machines.{}.{field}", id(1)));
             assert_eq!(paths(&changes), expected);
         }

@@ -155,6 +155,9 @@ fn installed_anew(job: &MachineToAdd, target: &SshTarget) -> String {
     }
     again.extend(["--name".to_owned(), record.name.to_string()]);
     again.extend(["--server-type".to_owned(), record.server_type.clone()]);
+    if record.role.is_worker() {
+        again.extend(["--role", "worker"].map(str::to_owned));
+    }
     let labels = record.labels.iter();
     again.extend(labels.flat_map(|(key, value)| ["--label".to_owned(), format!("{key}={value}")]));
     format!(

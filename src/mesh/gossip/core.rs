@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
-use foca::{Incarnation, Member, State, Timer};
+use foca::{Incarnation, Member, Message, State, Timer};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_model::{Facts, Moment, NodeId, SignedFacts, Status, Timestamp};
@@ -74,6 +74,10 @@ pub struct Gossip {
     pub(super) exchange_interval: Duration,
     pub(super) partner: Option<NodeId>,
     pub(super) has_left: bool,
+    /// The members whose word about others does not count.
+    pub(super) workers: BTreeSet<Ipv6Addr>,
+    /// The members that a worker has called dead, and that have been silent since.
+    pub(super) accused: BTreeSet<Ipv6Addr>,
     random: SmallRng,
     reach_interval: Duration,
     was_connected: bool,
@@ -101,6 +105,8 @@ impl Gossip {
             exchange_interval: settings.exchange_interval,
             partner: None,
             has_left: false,
+            workers: BTreeSet::new(),
+            accused: BTreeSet::new(),
             random,
             reach_interval: REACH_INTERVAL_MIN,
             was_connected: false,
@@ -205,6 +211,7 @@ impl Gossip {
                 GossipTimer::Notice { identity, incarnation, repeats } => {
                     self.give_notice(now, identity, incarnation, repeats);
                 }
+                GossipTimer::Verify { identity, greetings } => self.verify(now, identity, greetings),
             }
             self.settle(now);
         }
@@ -344,8 +351,9 @@ impl Gossip {
             return;
         }
         self.timers.notice_pause(now);
+        self.accused.remove(&address);
         match GossipPacket::decode(packet) {
-            Some(GossipPacket::Swim(packet)) => self.handle_swim(address, packet),
+            Some(GossipPacket::Swim(packet)) => self.handle_swim(now, address, packet),
             Some(GossipPacket::Broadcasts(broadcasts)) => {
                 for broadcast in broadcasts {
                     self.handle_broadcast(now, source, broadcast);
@@ -355,7 +363,8 @@ impl Gossip {
                 self.handle_suspicion(address, generation, incarnation);
             }
             Some(GossipPacket::Superseded { generation })
-                if generation > self.swim.me().generation =>
+                if generation > self.swim.me().generation
+                    && self.believes_generation(address, generation) =>
             {
                 self.supersede_generation(generation);
             }
@@ -364,12 +373,15 @@ impl Gossip {
         self.settle(now);
     }
 
-    fn handle_swim(&mut self, source: Ipv6Addr, mut packet: SwimPacket) {
+    fn handle_swim(&mut self, now: Moment, source: Ipv6Addr, mut packet: SwimPacket) {
         let sender = packet.header.src;
         let known_third = packet
             .third_party()
             .is_none_or(|third| third == self.address || self.members.contains(third));
-        if sender.address != source || !known_third {
+        // A worker could answer for a dead member for ever, and so prevent its failover.
+        let is_forged = self.workers.contains(&source)
+            && matches!(packet.header.message, Message::ForwardedAck { .. });
+        if sender.address != source || !known_third || is_forged {
             return;
         }
         let latest = self.swim.get(source).map(|member| member.id().generation);
@@ -377,7 +389,8 @@ impl Gossip {
             self.send(source, GossipPacket::frame_superseded(generation));
             return;
         }
-        if let Some(updates) = packet.updates.take() {
+        if let Some(mut updates) = packet.updates.take() {
+            updates.retain(|update| self.believes(now, source, update));
             packet.updates = Some(self.filter_updates(updates));
         }
         self.swim.receive(&packet);
@@ -425,6 +438,9 @@ impl Gossip {
         match broadcast {
             Broadcast::Left { address, generation } => {
                 let identity = MemberIdentity { address, generation };
+                if !self.believes(now, source.address(), &Member::down(identity)) {
+                    return;
+                }
                 if address == self.address {
                     self.supersede_generation(generation);
                 } else if identity.is_sound() && self.handle_goodbye(now, identity) {
@@ -502,6 +518,11 @@ pub(super) enum GossipTimer {
         incarnation: Incarnation,
         repeats: u8,
     },
+    /// Greet a member again that a worker has called dead, or declare it dead after the last greeting.
+    Verify {
+        identity: MemberIdentity,
+        greetings: u8,
+    },
 }
 
 impl GossipTimer {
@@ -535,6 +556,11 @@ impl Timers {
     pub(super) fn contains(&self, event: &GossipTimer) -> bool {
         let kind = std::mem::discriminant(event);
         self.queue.values().any(|queued| std::mem::discriminant(queued) == kind)
+    }
+
+    pub(super) fn verifies(&self, address: Ipv6Addr) -> bool {
+        let mut timers = self.queue.values();
+        timers.any(|it| matches!(it, GossipTimer::Verify { identity, .. } if identity.address == address))
     }
 
     /// When the next timer is due. Sending updates only counts if there are any.

@@ -11,6 +11,7 @@ mod member_list;
 mod packet;
 mod push_pull;
 mod swim;
+mod workers;
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;

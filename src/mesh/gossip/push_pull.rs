@@ -145,7 +145,7 @@ impl Gossip {
                 }
             }
             PushPullRequest::Reconcile { entries, facts, wanted } => {
-                self.absorb(now, &entries);
+                self.absorb(now, source, &entries);
                 self.absorb_facts(now, &facts);
                 PushPullResponse::Facts(self.encoded_facts(wanted.into_iter()))
             }
@@ -173,7 +173,7 @@ impl Gossip {
             PushPullResponse::Digest(theirs) => {
                 self.exchange_interval = self.settings.exchange_interval;
                 let request = self.reconcile(&theirs);
-                self.absorb(now, &theirs);
+                self.absorb(now, source, &theirs);
                 Some(encode(&request))
             }
             PushPullResponse::Facts(facts) => {
@@ -248,9 +248,12 @@ impl Gossip {
     }
 
     /// Merges the entries of another member.
-    fn absorb(&mut self, now: Moment, entries: &[MemberEntry]) {
-        let mut updates = Vec::new();
+    fn absorb(&mut self, now: Moment, source: NodeId, entries: &[MemberEntry]) {
+        let (mut updates, source) = (Vec::new(), source.address());
         for entry in entries {
+            if entry.member().is_some_and(|member| !self.believes(now, source, &member)) {
+                continue;
+            }
             if entry.address == self.address {
                 self.absorb_own(entry);
                 continue;

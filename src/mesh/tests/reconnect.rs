@@ -132,7 +132,7 @@ fn machine_behind_a_nat_reconnects_after_its_clock_was_set_back() {
         // Keys are renewed although the machine's timestamps are older than the remembered ones.
         sim.run(seconds(300));
         assert_eq!(sim.count(2, is_down), 0);
-        let clocks = sim.mesh(2).neighbours_clocks(sim.now);
+        let clocks = sim.mesh(2).neighbours_clocks(sim.now, |_| true);
         assert!(!clocks.is_empty() && clocks.iter().all(|clock| clock.as_millis() < 2_000_000));
     }
 }

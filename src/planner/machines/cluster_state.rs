@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::{
+use raptor_model::{Role, 
     MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction, RequestId, Status,
 };
 
@@ -20,6 +20,7 @@ const LIKENESS_MIN: f64 = 0.7;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownMember {
     pub name: Name,
+    pub role: Role,
     pub status: Status,
     /// Time since its status changed; none when that is unknown and long enough ago.
     pub status_for: Option<Duration>,

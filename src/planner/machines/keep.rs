@@ -28,10 +28,10 @@ pub fn plan_keep(
     cluster: &ClusterState,
     rules: &ScalingRules,
 ) -> Result<KeepPlan, SelectorError> {
-    let SpawnRequest { compute_type, server_type, labels, .. } = request;
+    let SpawnRequest { compute_type, server_type, labels, role, .. } = request;
     let mut terms: Vec<String> =
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let mut rule = ScalingRule { min, note: NOTE.to_owned(), ..ScalingRule::default() };
+    let mut rule = ScalingRule { min, role: *role, note: NOTE.to_owned(), ..ScalingRule::default() };
     if is_nested {
         rule.compute_types.push(INNER_COMPUTE_TYPE.to_owned());
     } else {
@@ -44,6 +44,7 @@ pub fn plan_keep(
         let member = record.node.and_then(|node| cluster.members.get(&node));
         member.is_some_and(KnownMember::is_alive)
             && (&record.compute_type, &record.server_type) == (compute_type, server_type)
+            && record.role == *role
             && labels.iter().all(|(key, value)| record.labels.get(key) == Some(value))
     };
     let is_counted = is_nested || request.count > 1;
@@ -58,10 +59,10 @@ pub fn plan_keep(
     // lasting one gets no end.
     let earlier = rules.iter().find(|(_, other)| {
         let would_end = request.ttl_ms.is_some() && other.expires_at.is_none();
-        other.note == NOTE && other.select == rule.select && !would_end
+        other.note == NOTE && (&other.select, other.role) == (&rule.select, rule.role) && !would_end
     });
-    let numbered = (1..=rules.len()).map(|number| format!("keep-{number}"));
-    let mut names = std::iter::once(DEFAULT_RULE.to_owned()).chain(numbered);
+    let numbered = (1..=rules.len() + 1).map(|number| format!("keep-{number}"));
+    let mut names = (!role.is_worker()).then(|| DEFAULT_RULE.to_owned()).into_iter().chain(numbered);
     let free = names.find(|name| !rules.contains_key(name));
     let name = earlier.map(|(name, _)| name.clone()).or(free).unwrap_or_default();
     Ok(KeepPlan { name, rule, count })

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::{
+use raptor_model::{Role, 
     DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, ScalingRules, Selectable, Status,
     Timestamp, is_mass_failure,
 };
@@ -23,6 +23,24 @@ pub enum EvictError {
     NotAMember(Name),
     #[error("that would leave no member; `raptor destroy --all` ends the cluster")]
     NobodyLeft,
+    #[error(
+        "that would leave only workers, which can change nothing; add a full member first, or end the \
+         cluster with `raptor destroy --all`"
+    )]
+    OnlyWorkersLeft,
+}
+
+/// Refuses a plan that removes the last full member while workers stay.
+pub fn check_full_member_stays(plan: &Plan, cluster: &ClusterState) -> Result<(), EvictError> {
+    let goes = |node: &NodeId| {
+        let mut actions = plan.steps.iter().map(|step| &step.action);
+        actions.any(|action| matches!(action, PlanAction::Evict { node: gone, .. } if gone == node))
+    };
+    let mut left = cluster.members.iter().filter(|(node, _)| !goes(node)).peekable();
+    if left.peek().is_some() && left.all(|(_, member)| member.role.is_worker()) {
+        return Err(EvictError::OnlyWorkersLeft);
+    }
+    Ok(())
 }
 
 /// Plans to take the named members out of the cluster. After an error nobody is evicted.
@@ -43,6 +61,7 @@ pub fn plan_evict(names: &[String], cluster: &ClusterState) -> Result<Plan, Evic
     if !chosen.is_empty() && chosen.len() == cluster.members.len() {
         return Err(EvictError::NobodyLeft);
     }
+    check_full_member_stays(&plan, cluster)?;
     Ok(plan)
 }
 
@@ -226,7 +245,7 @@ fn in_words(duration: Duration) -> String {
 }
 
 /// A member as rules select it: by the record of its machine, if there is one.
-struct SelectableMember<'w>(Option<&'w MachineRecord>);
+struct SelectableMember<'w>(Option<&'w MachineRecord>, Role);
 
 impl Selectable for SelectableMember<'_> {
     fn attribute(&self, key: &str) -> Option<String> {
@@ -236,6 +255,10 @@ impl Selectable for SelectableMember<'_> {
             "server_type" => Some(record.server_type.clone()),
             label => record.labels.get(label).cloned(),
         }
+    }
+
+    fn role(&self) -> Role {
+        self.1
     }
 }
 
@@ -250,8 +273,9 @@ pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -
     let records: BTreeMap<NodeId, &MachineRecord> = records.collect();
     let mut messages = Vec::new();
     for (name, rule) in rules {
-        let counts =
-            |node: &NodeId| rule.select.matches(&SelectableMember(records.get(node).copied()));
+        let counts = |node: &NodeId| {
+            rule.counts(&SelectableMember(records.get(node).copied(), cluster.members[node].role))
+        };
         let runs = cluster.members.iter().filter(|(_, member)| member.status == Status::Alive);
         let (gone, left): (Vec<NodeId>, Vec<NodeId>) =
             runs.map(|(node, _)| *node).filter(counts).partition(|node| going.contains(node));

@@ -4,12 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use raptor_model::{
+use raptor_model::{Role, 
     JumpHosts, Labels, MachineAccess, MachineRecord, Name, Plan, PlanAction, RequestId,
     SshDestination,
 };
 
 use crate::machines::cluster_state::ClusterState;
+
+const WORKER_FOUNDS: &str =
+    "there is no cluster yet, and a worker cannot create one; add a full member first";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpawnRequest {
@@ -20,6 +23,7 @@ pub struct SpawnRequest {
     /// The machine's name, or the stem of several names.
     pub name: Option<Name>,
     pub labels: Labels,
+    pub role: Role,
     /// Lifetime in milliseconds; none keeps them until somebody destroys them.
     pub ttl_ms: Option<u64>,
     pub provision: bool,
@@ -39,6 +43,8 @@ pub enum SpawnError {
     /// The caller passed too few ids.
     #[error("{0} machine request ids are missing")]
     RequestIdsMissing(usize),
+    #[error("{WORKER_FOUNDS}")]
+    WorkerFounds,
 }
 
 pub fn plan_spawn(
@@ -60,6 +66,9 @@ pub fn plan_spawn(
     }
     let mut plan = Plan::default();
     if request.join && !cluster.is_founded {
+        if request.role.is_worker() {
+            return Err(SpawnError::WorkerFounds);
+        }
         found(&mut plan, &request.cluster);
     }
     for (number, (name, request_id)) in names.into_iter().zip(request_ids).enumerate() {
@@ -83,6 +92,7 @@ pub fn plan_spawn(
                 via: None,
                 server_type: request.server_type.clone(),
                 labels: request.labels.clone(),
+                role: request.role,
                 provision: request.provision,
                 join: request.join,
             },
@@ -145,6 +155,8 @@ pub struct SlaveTarget {
     /// Its server type; none for the request's.
     pub server_type: Option<String>,
     pub labels: Labels,
+    /// None keeps that of a known machine, and makes any other a full member.
+    pub role: Option<Role>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,6 +181,8 @@ pub enum SlavePlanError {
     /// The caller passed too few ids.
     #[error("a machine request id for {0} is missing")]
     RequestIdMissing(SshDestination),
+    #[error("{WORKER_FOUNDS}")]
+    WorkerFounds,
 }
 
 /// Plans `request`. Each machine without a request id gets one of `request_ids`.
@@ -183,6 +197,9 @@ pub fn plan_slave(
     }
     let mut plan = Plan::default();
     if request.join && !cluster.is_founded {
+        if targets.iter().any(|target| target.role == Some(Role::Worker)) {
+            return Err(SlavePlanError::WorkerFounds);
+        }
         found(&mut plan, &request.cluster);
     }
     let mut taken = cluster.names_of_others();
@@ -223,6 +240,7 @@ pub fn plan_slave(
                     .or_else(|| known.map(|(_, record)| record.server_type.clone()))
                     .unwrap_or_else(|| request.server_type.clone()),
                 labels: labels(target, known.map(|(_, record)| record)),
+                role: target.role.or(known.map(|(_, record)| record.role)).unwrap_or_default(),
                 provision: request.provision,
                 join: request.join,
             },

@@ -24,10 +24,10 @@ pub fn choose(
     members: &[MemberInventory],
 ) -> BuildPlatform {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for MemberInventory { node, name, labels, inventory, .. } in members {
+    for member @ MemberInventory { name, inventory, .. } in members {
         let architecture = inventory.as_ref().and_then(|it| it.docker_architecture.as_deref());
         let Some(architecture) = architecture else { continue };
-        if service.placement.allows(*node, name.as_str(), labels, architecture) {
+        if service.placement.allows(&member.attributes(), architecture) {
             names.entry(architecture).or_default().push(name.as_str());
         }
     }

@@ -203,7 +203,9 @@ pub fn plan_exposure(
         for (node, network) in members {
             let site = Site::of(record, name, *node, network);
             let mut consent = site.consent.cloned().unwrap_or_default();
-            let is_there = |port: &&PublishedPort| port.host_ip.is_none_or(|ip| network.has(ip));
+            let is_there = |port: &&PublishedPort| {
+                network.may_publish(service, port) && port.host_ip.is_none_or(|ip| network.has(ip))
+            };
             for port in service.ports.iter().filter(is_there) {
                 sites.push((*node, site, port));
                 if !site.opening(port).is_some_and(|opening| opening.lacks_consent) {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
-use raptor_model::{
+use raptor_model::{MemberAttributes, Role, 
     AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, Name, NodeId, ServiceSpec, Takeover,
     UnnamedVolume,
 };
@@ -51,6 +51,8 @@ pub struct MemberInventory {
     pub node: NodeId,
     pub name: Name,
     pub labels: Labels,
+    #[serde(default)]
+    pub role: Role,
     pub is_alive: bool,
     /// None if it does not answer.
     pub inventory: Option<Inventory>,
@@ -183,9 +185,21 @@ impl MemberInventory {
         both.is_some_and(|(one, other)| one.computer == other.computer)
     }
 
+    pub(super) fn attributes(&self) -> MemberAttributes {
+        let (name, labels) = (self.name.clone(), self.labels.clone());
+        MemberAttributes { id: self.node, name, role: self.role, labels }
+    }
+
+    /// Whether its answer counts for `spec`. A worker could claim to have the data of any app, and so get
+    /// the app.
+    pub fn has_say(&self, spec: &AppSpec) -> bool {
+        let member = self.attributes();
+        !self.role.is_worker() || spec.services.values().any(|it| it.placement.allows(&member, ""))
+    }
+
     /// Its processor is not known here, and is taken to fit.
     fn may_run(&self, service: &ServiceSpec) -> bool {
-        service.placement.allows(self.node, self.name.as_str(), &self.labels, "")
+        service.placement.allows(&self.attributes(), "")
             && (self.engine() != EngineState::NotInstalled || !is_container(service))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use data_encoding::HEXLOWER;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
-use raptor_model::{
+use raptor_model::{ClusterId, 
     AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, ServiceSpec, TaskSpec, UnnamedVolume,
 };
 use serde_json::json;
@@ -192,15 +192,25 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, of_image: &
         }
         let volume =
             UnnamedVolume { service: service.to_owned(), slot, target: mount.target.clone() };
-        let recorded = record.unnamed_volumes.iter().find(|(_, known)| **known == volume);
-        *name = recorded.map_or_else(
-            || new_name(app, &volume, &json!([spec.cluster, record.created_at]).to_string()),
-            |(known, _)| known.clone(),
-        );
+        *name = unnamed_volume_name(spec.cluster, app, record, &volume);
         let named = VolumeSpec { name: Some(name.clone()), ..VolumeSpec::default() };
         spec.volumes.insert(name.clone(), named);
         spec.unnamed_volumes.insert(name.clone(), volume);
     }
+}
+
+/// The recorded name of an unnamed volume, else the one that it gets.
+pub fn unnamed_volume_name(
+    cluster: ClusterId,
+    app: &str,
+    record: &AppRecord,
+    volume: &UnnamedVolume,
+) -> String {
+    let recorded = record.unnamed_volumes.iter().find(|(_, known)| *known == volume);
+    recorded.map_or_else(
+        || new_name(app, volume, &json!([cluster, record.created_at]).to_string()),
+        |(known, _)| known.clone(),
+    )
 }
 
 /// `shop_db_1_data_5f0c9a3e12bd`. `origin` tells apps of the same name apart.
@@ -217,7 +227,7 @@ fn new_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::{ClusterId, Timestamp};
+    use raptor_model::Timestamp;
 
     use super::*;
 

@@ -116,7 +116,8 @@ impl Document {
         &self.genesis
     }
 
-    pub(crate) fn is_admitted(&self, node: NodeId) -> bool {
+    /// Whether the key was ever that of a full member. Then its changes count for ever.
+    pub fn is_admitted(&self, node: NodeId) -> bool {
         self.admitted.contains_key(node.as_bytes())
     }
 

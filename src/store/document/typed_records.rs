@@ -104,6 +104,9 @@ pub struct TicketRecord {
     pub expires_at: Timestamp,
     /// How often it may still be used.
     pub uses_left: u32,
+    /// The role of the machines that join with it.
+    #[serde(default)]
+    pub role: Role,
     pub created_by: NodeId,
     pub created_at: Timestamp,
     #[serde(flatten)]

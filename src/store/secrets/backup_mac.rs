@@ -9,8 +9,7 @@ use zeroize::Zeroizing;
 use crate::secrets::AgeIdentity;
 use crate::secrets::age::hkdf;
 
-/// Name of the members' secret with the MAC key.
-pub const PROOF_SECRET: &str = "backup-proof";
+pub use raptor_model::secret::PROOF_SECRET;
 
 /// Length of a proof in bytes.
 pub const PROOF_SIZE: usize = 32;

@@ -101,19 +101,27 @@ impl ConnectResult {
 }
 
 impl PeerRequest {
-    /// True if only full members may send this request.
+    /// True if it runs a program, or reaches one that trusts this machine's own users.
+    pub fn is_command(&self) -> bool {
+        matches!(self, Self::Exec { .. } | Self::Terminal(_) | Self::Connect { .. })
+    }
+
+    /// True if only full members may send this request. Of the others, a worker gets only what is granted
+    /// to it. The updates that it passes on are signed by their authors.
     pub fn needs_full_role(&self) -> bool {
         match self {
-            Self::Exchange | Self::Sync { .. } | Self::PullEvents { .. } => false,
-            Self::Mesh
+            Self::Exchange
+            | Self::Sync { .. }
+            | Self::Push
+            | Self::PullEvents { .. }
             | Self::Api
             | Self::Artefact { .. }
-            | Self::Push
+            | Self::Gateway => false,
+            Self::Mesh
             | Self::PushEvents
             | Self::Exec { .. }
             | Self::Terminal(_)
-            | Self::Connect { .. }
-            | Self::Gateway => true,
+            | Self::Connect { .. } => true,
         }
     }
 }

@@ -13,7 +13,7 @@ use raptor_api::AgentError;
 use raptor_api::compression::compress_next;
 use raptor_api::error::chain;
 use raptor_gateway::client::GatewayClient;
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::Home;
 use raptor_mesh::stream::endpoint::allow_service_streams;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{StreamEndpoint, TrustPolicy};
@@ -29,6 +29,7 @@ use tokio::time::timeout;
 
 use crate::exec::{ProcessEvent, process, terminal};
 use crate::handle::{AgentHandle, Command};
+use crate::http::peers::{self, Caller, REFUSES_COMMANDS};
 use crate::journal::JournalHandle;
 use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
 use crate::net::peer::client::{read_batches, send_batches, unavailable, write};
@@ -37,6 +38,7 @@ use crate::net::peer::{
     encode_event,
 };
 use crate::net::tcp_forward::{DialError, carry, dial};
+use crate::{AgentContext, http};
 
 const REQUESTS_MAX: usize = 512;
 
@@ -59,8 +61,7 @@ pub struct PeerServer {
     me: NodeId,
     handle: AgentHandle,
     directory: Arc<PeerTable>,
-    /// Artefacts, and the files of images and of project folders.
-    stores: [ArtefactStore; 3],
+    agent: AgentContext,
     api: Arc<Path>,
     requests: Arc<Semaphore>,
     /// Number of open requests, by member.
@@ -109,27 +110,19 @@ impl Drop for RequestPermit {
 }
 
 impl PeerServer {
-    /// Creates a server for the machine `me`. It only answers members in `directory`.
-    pub fn new(
-        me: NodeId,
-        handle: AgentHandle,
-        directory: Arc<PeerTable>,
-        stores: [ArtefactStore; 3],
-        home: &Home,
-        journal: JournalHandle,
-    ) -> Self {
-        let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
+    /// It only answers members in `directory`.
+    pub fn new(agent: AgentContext, directory: Arc<PeerTable>, home: &Home) -> Self {
         Self {
-            me,
-            handle,
+            me: agent.me(),
+            handle: agent.handle().clone(),
+            journal: agent.journal().clone(),
+            agent,
             directory,
-            stores,
             api: home.socket_file().into(),
-            requests,
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             counts: Arc::default(),
             connects: Arc::default(),
             gateway: GatewayClient::new(&home.gateway_folder()),
-            journal,
             pulls: Arc::default(),
         }
     }
@@ -169,14 +162,18 @@ impl PeerServer {
         let header = within(HEADER_TIMEOUT, read(&mut receive, HEADER_SIZE_MAX)).await?;
         let request: PeerRequest = serde_json::from_slice(&header)
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
-        let role = self.directory.role(node);
-        if role.is_none() || (request.needs_full_role() && role != Some(Role::Full)) {
-            self.refuse(&request, &mut send).await?;
-            return Err(AgentError::Forbidden(format!(
-                "{} is not allowed to do that",
-                node.short()
-            )));
+        let is_worker = self.directory.role(node).is_none_or(Role::is_worker);
+        let is_stranger = self.directory.role(node).is_none();
+        let refusal = if is_stranger || (is_worker && request.needs_full_role()) {
+            Some("only full members may do that")
+        } else {
+            (request.is_command() && !self.agent.apps().accept.commands).then_some(REFUSES_COMMANDS)
+        };
+        if let Some(reason) = refusal {
+            self.refuse(&request, reason, send, receive).await?;
+            return Err(AgentError::Forbidden(format!("{}: {reason}", node.short())));
         }
+        let worker = is_worker.then_some(node);
         match request {
             PeerRequest::Exchange => {
                 within(SHORT_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
@@ -208,14 +205,14 @@ impl PeerServer {
                 Ok(())
             }
             PeerRequest::Artefact { sha256, offset, compressed } => {
-                self.artefact(&sha256, offset, compressed, &mut send).await
+                match worker {
+                    Some(node) if !peers::may_download(&self.agent, node, &sha256).await => {
+                        write(&mut send, &[]).await
+                    }
+                    _ => self.artefact(&sha256, offset, compressed, &mut send).await,
+                }
             }
-            PeerRequest::Api => {
-                let socket = SocketPath::new(&self.api).map_err(|error| unavailable(&error))?;
-                let api = UnixStream::connect(socket.as_path()).await;
-                let api = api.map_err(|error| unavailable(&error))?;
-                carry(join(receive, send), api).await.map_err(|error| unavailable(&error))
-            }
+            PeerRequest::Api => self.serve_api(worker, send, receive).await,
             PeerRequest::Connect { port } => {
                 let stream = join(receive, send);
                 match RequestPermit::take(&self.connects, node, CONNECTS_OF_ONE_MAX) {
@@ -225,32 +222,56 @@ impl PeerServer {
             }
             PeerRequest::Gateway => {
                 allow_service_streams(connection);
-                self.serve_gateway(send, receive).await
+                self.serve_gateway(worker, send, receive).await
             }
         }
     }
 
-    /// Answers a request that the member's role does not allow.
-    async fn refuse(&self, request: &PeerRequest, send: &mut SendStream) -> Result<(), AgentError> {
-        let reason = "this member's role does not allow to ".to_owned();
+    async fn refuse(
+        &self,
+        request: &PeerRequest,
+        reason: &str,
+        mut send: SendStream,
+        receive: RecvStream,
+    ) -> Result<(), AgentError> {
         match request {
             PeerRequest::Exec { .. } => {
-                let failed = ProcessEvent::Failed(reason + "run programs on others");
-                write(send, &encode_event(&failed)).await
+                write(&mut send, &encode_event(&ProcessEvent::Failed(reason.to_owned()))).await
             }
             PeerRequest::Connect { .. } => {
-                let failed = ConnectResult::Failed { reason: reason + "use services of others" };
-                write(send, &failed.encode()).await
+                write(&mut send, &ConnectResult::Failed { reason: reason.to_owned() }.encode()).await
+            }
+            PeerRequest::Terminal(_) => {
+                let _ = timeout(SHORT_TIMEOUT, terminal::refuse(join(receive, send), reason)).await;
+                Ok(())
             }
             PeerRequest::PushEvents => Err(self.journal.refuse(EventError::Unauthorized)),
             _ => Ok(()),
         }
     }
 
+    /// Whoever reaches the agent's socket may do everything, so only those who may are led there.
+    async fn serve_api(
+        &self,
+        worker: Option<NodeId>,
+        send: SendStream,
+        receive: RecvStream,
+    ) -> Result<(), AgentError> {
+        let stream = join(receive, send);
+        if worker.is_some() || !self.agent.apps().accept.commands {
+            let caller = worker.map_or(Caller::FullMember, Caller::Worker);
+            let served = http::server::serve_peer(self.agent.called_by(caller), stream).await;
+            return served.map_err(|error| unavailable(&error));
+        }
+        let socket = SocketPath::new(&self.api).map_err(|error| unavailable(&error))?;
+        let api = UnixStream::connect(socket.as_path()).await;
+        carry(stream, api.map_err(|error| unavailable(&error))?).await.map_err(|it| unavailable(&it))
+    }
+
     /// Begins to carry a stream to the gateway. The request ends here, and leaves its place to others: the
     /// gateway limits its connections itself.
-    async fn serve_gateway(&self, send: SendStream, receive: RecvStream) -> Result<(), AgentError> {
-        let gateway = self.gateway.connect_peer(self.me.to_string()).await;
+    async fn serve_gateway(&self, worker: Option<NodeId>, send: SendStream, receive: RecvStream) -> Result<(), AgentError> {
+        let gateway = self.gateway.connect_peer(self.me.to_string(), worker).await;
         let gateway = gateway.map_err(|error| unavailable(&error))?;
         // Either end may close at any time.
         tokio::spawn(async move { carry(join(receive, send), gateway).await.ok() });
@@ -347,7 +368,8 @@ impl PeerServer {
         compressed: bool,
         send: &mut SendStream,
     ) -> Result<(), AgentError> {
-        let path = self.stores.iter().find_map(|store| store.find(sha256));
+        let stores = [self.agent.artefacts(), self.agent.images().store(), self.agent.project_files()];
+        let path = stores.iter().find_map(|store| store.find(sha256));
         let Some(path) = path else { return write(send, &[]).await };
         let mut file = tokio::fs::File::open(path).await.map_err(|error| unavailable(&error))?;
         file.seek(SeekFrom::Start(offset)).await.map_err(|error| unavailable(&error))?;
@@ -480,6 +502,10 @@ impl PeerTable {
     pub fn addresses(&self) -> Vec<Ipv6Addr> {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         members.addresses.keys().copied().collect()
+    }
+
+    pub fn is_worker_at(&self, address: Ipv6Addr) -> bool {
+        self.node_at(address).and_then(|node| self.role(node)).is_some_and(Role::is_worker)
     }
 
     pub fn role(&self, node: NodeId) -> Option<Role> {

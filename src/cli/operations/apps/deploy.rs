@@ -25,7 +25,9 @@ use raptor_model::{
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ServiceChange, Step, changes_with_order};
+use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
+use raptor_planner::workers::Grant;
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -82,6 +84,9 @@ pub struct DeployPlan {
     /// What a person must agree to open to the internet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs_consent: Vec<String>,
+    /// By name, what each worker gets of the app.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub workers: BTreeMap<Name, Vec<String>>,
     pub steps: Vec<Step>,
 }
 
@@ -173,6 +178,8 @@ impl Deployment {
             && files.upload.is_empty()
             && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
         writes.extend(own);
+        let stored = secrets::records(&document).into_keys().map(|name| name.to_string());
+        let secrets = stored.chain(spec.secrets().into_iter().map(str::to_owned)).collect();
         Ok(Self {
             connection,
             started,
@@ -187,6 +194,7 @@ impl Deployment {
             is_same,
             data,
             networks: members.iter().map(|it| (it.id, MemberNetwork::of(it, &machines))).collect(),
+            secrets,
             exposure: ExposurePlan::default(),
             warnings,
         })
@@ -236,8 +244,25 @@ impl Deployment {
             files: self.files.changes.clone(),
             open: self.exposure.open.clone(),
             needs_consent: self.exposure.questions.clone(),
+            workers: self.grants(),
             steps: Vec::new(),
         }
+    }
+
+    fn grants(&self) -> BTreeMap<Name, Vec<String>> {
+        let mut grants = BTreeMap::new();
+        for worker in self.networks.values().filter_map(|network| network.worker.as_ref()) {
+            let grant = Grant::in_revisions(worker, &[&self.spec]);
+            let mut items: Vec<String> = grant.services.iter().map(|it| format!("tasks of {it}")).collect();
+            items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
+            items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
+            let secrets = grant.secrets.iter().filter(|name| self.secrets.contains(*name));
+            items.extend(secrets.map(|name| format!("secret {name}")));
+            if !items.is_empty() {
+                grants.insert(worker.name.clone(), items);
+            }
+        }
+        grants
     }
 
     pub async fn plan(&self) -> Result<DeployPlan, CliError> {

@@ -86,6 +86,7 @@ async fn ask(
         return Ok(Vec::new());
     }
     let mut members = connection.client.call(&survey).await?;
+    members.retain(|member| member.has_say(spec));
     let home = record.node.unwrap_or(connection.status.node);
     members.sort_by_key(|member| member.node != home);
     Ok(members)

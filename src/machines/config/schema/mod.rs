@@ -64,6 +64,8 @@ pub struct Config {
     pub gateway: GatewayConfig,
     /// Commands to run after events, by name.
     pub hooks: Hooks,
+    /// What this machine lets the cluster do on it. Only its own file can set this.
+    pub accept: AcceptConfig,
     /// Your own values: stored and replicated, and otherwise ignored by raptor.
     pub user: Map<String, Value>,
 }
@@ -92,8 +94,36 @@ impl Default for Config {
             certificates: CertificatesConfig::default(),
             gateway: GatewayConfig::default(),
             hooks: Hooks::new(),
+            accept: AcceptConfig::default(),
             user: Map::new(),
         }
+    }
+}
+
+impl Config {
+    /// The hooks that this machine's agent runs.
+    pub fn accepted_hooks(&self) -> Hooks {
+        if self.accept.hooks { self.hooks.clone() } else { Hooks::new() }
+    }
+}
+
+/// What this machine lets the cluster do on it. The agent reads this when it starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct AcceptConfig {
+    /// Whether other members may run programs, open terminals and connect to ports here, and whether the
+    /// agent creates machines and makes backups.
+    pub commands: bool,
+    /// Whether the agent runs hooks.
+    pub hooks: bool,
+    /// Whether it starts tasks of apps.
+    pub tasks: bool,
+}
+
+impl Default for AcceptConfig {
+    fn default() -> Self {
+        Self { commands: true, hooks: true, tasks: true }
     }
 }
 

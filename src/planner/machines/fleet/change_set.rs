@@ -1,6 +1,6 @@
 //! Changes to the document about the fleet.
 
-use raptor_model::{
+use raptor_model::{Role, 
     CreationLease, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
     Timestamp,
 };
@@ -51,6 +51,7 @@ impl DocumentEdit {
             compute_type: request.compute_type.clone(),
             server_type: request.server_type.clone(),
             labels: request.labels.clone(),
+            role: request.role,
             created_at: now,
             machine: None,
             access: None,
@@ -202,6 +203,8 @@ fn adopt(
         compute_type: compute_type.to_owned(),
         server_type: view.default_server_type.clone(),
         labels: Labels::new(),
+        // Its request is lost, and it may have been for a worker.
+        role: if view.has_workers() { Role::Worker } else { Role::Full },
         created_at: view.now,
         machine: None,
         access: None,

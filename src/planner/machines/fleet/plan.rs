@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, ScalingRule, Timestamp};
+use raptor_model::{Role, Labels, Name, NodeId, PlanAction, RequestId, ScalingRule, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::{EligibleMembers, choose, choose_staying};
@@ -89,6 +89,8 @@ pub struct MachineRequest {
     pub compute_type: String,
     pub server_type: String,
     pub labels: Labels,
+    #[serde(default)]
+    pub role: Role,
     /// The rule that needs it. JSON output puts these fields beside those of [`PlannedAction`], which has a
     /// rule, too.
     #[serde(rename = "for_rule")]
@@ -405,7 +407,7 @@ impl<'v> PlanBuilder<'v> {
 
     /// How many of the units kept after all count for `rule`.
     pub(super) fn kept(&self, rule: &ScalingRule) -> usize {
-        self.kept.iter().filter(|index| rule.select.matches(&self.units[**index])).count()
+        self.kept.iter().filter(|index| rule.counts(&self.units[**index])).count()
     }
 
     /// Whether a member that can act can use the compute type.
@@ -417,7 +419,7 @@ impl<'v> PlanBuilder<'v> {
     pub(super) fn counted(&self, rule: &ScalingRule) -> Vec<usize> {
         let counts = |unit: &MachineState<'_>| {
             !matches!(unit.state, MachinePhase::Destroying | MachinePhase::Unmanaged)
-                && rule.select.matches(unit)
+                && rule.counts(unit)
         };
         (0..self.units.len()).filter(|index| counts(&self.units[*index])).collect()
     }
@@ -425,7 +427,7 @@ impl<'v> PlanBuilder<'v> {
 
 fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleState {
     let (mut alive, mut coming) = (0, 0);
-    for unit in units.iter().filter(|unit| rule.select.matches(*unit)) {
+    for unit in units.iter().filter(|unit| rule.counts(*unit)) {
         match unit.state {
             MachinePhase::Alive | MachinePhase::Suspect => alive += 1,
             MachinePhase::Creating => coming += 1,

@@ -78,7 +78,7 @@ fn needed(builder: &PlanBuilder<'_>) -> BTreeSet<usize> {
         let lacking = usize::try_from(rule.min).unwrap_or(usize::MAX).saturating_sub(alive);
         let mut going: Vec<usize> = (0..builder.units.len())
             .filter(|index| is_undecided(builder, &builder.units[*index]))
-            .filter(|index| rule.select.matches(&builder.units[*index]))
+            .filter(|index| rule.counts(&builder.units[*index]))
             .collect();
         going
             .sort_by_key(|index| (builder.units[*index].born_at, builder.units[*index].request_id));

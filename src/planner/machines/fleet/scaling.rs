@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use raptor_model::time::backoff;
-use raptor_model::{Name, RequestId, ScalingRule, Selectable, Timestamp};
+use raptor_model::{Role, Name, RequestId, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
 use crate::machines::fleet::leases;
@@ -68,7 +68,7 @@ fn lacking(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> u32
 /// Machines requested for earlier rules that also count for this one.
 fn requested_for(builder: &PlanBuilder<'_>, rule: &ScalingRule) -> u32 {
     let counts = |action: &FleetAction| match action {
-        FleetAction::RequestMachine(request) => rule.select.matches(request.as_ref()),
+        FleetAction::RequestMachine(request) => rule.counts(request.as_ref()),
         _ => false,
     };
     let requested = builder.plan().actions.iter().filter(|planned| counts(&planned.action));
@@ -142,6 +142,7 @@ fn request_machines(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRul
             compute_type: source.to_owned(),
             server_type: rule.server_type().unwrap_or(&view.default_server_type).to_owned(),
             labels: rule.labels(),
+            role: rule.role,
             rule: name.to_owned(),
             holder,
             scope,
@@ -190,6 +191,10 @@ impl Selectable for MachineRequest {
             "server_type" => Some(self.server_type.clone()),
             label => self.labels.get(label).cloned(),
         }
+    }
+
+    fn role(&self) -> Role {
+        self.role
     }
 }
 

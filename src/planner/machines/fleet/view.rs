@@ -99,6 +99,12 @@ pub struct ListedMachine {
 }
 
 impl FleetView {
+    /// Whether the cluster has a worker, or a rule that wants one.
+    pub(super) fn has_workers(&self) -> bool {
+        let members = self.members.values().map(|member| member.role);
+        members.chain(self.rules.values().map(|rule| rule.role)).any(Role::is_worker)
+    }
+
     /// Whether there are no rules, no machine to remove, and none that expires.
     pub fn has_nothing_to_tend(&self) -> bool {
         let is_left_alone = |one: &MachineRecord| {
@@ -252,6 +258,11 @@ impl Selectable for MachineState<'_> {
             "server_type" => recorded.or(reported).map(|(_, server_type)| server_type.clone()),
             label => self.labels()?.get(label).cloned(),
         }
+    }
+
+    fn role(&self) -> Role {
+        let recorded = self.record.map(|record| record.role);
+        self.member.map(|member| member.role).or(recorded).unwrap_or_default()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{Labels, Name, NodeId};
+use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView, Traffic};
 
@@ -13,6 +13,9 @@ use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView
 pub struct MemberView {
     pub name: Name,
     pub labels: Labels,
+    pub role: Role,
+    /// Whether its own file says that it takes no tasks.
+    pub refuses_tasks: bool,
     pub is_alive: bool,
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
@@ -41,7 +44,9 @@ impl MemberView {
     }
 
     pub(super) fn is_allowed(&self, node: NodeId, target: &ServiceTarget) -> bool {
-        target.placement.allows(node, self.name.as_str(), &self.labels, &self.architecture)
+        let (name, labels) = (self.name.clone(), self.labels.clone());
+        let member = MemberAttributes { id: node, name, role: self.role, labels };
+        !self.refuses_tasks && target.placement.allows(&member, &self.architecture)
     }
 
     /// Whether the image exists for its architecture.
@@ -65,6 +70,8 @@ pub(crate) fn can_execute(member: &str, image: &str) -> bool {
     member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
 
+const WORKERS_ADVICE: &str = "; `x-raptor: {workers: true}` lets workers run it";
+
 /// Members that may run a task, while conditions are checked one after the other.
 type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
 
@@ -86,6 +93,13 @@ pub(super) fn able_members<'a>(
 ) -> Result<Candidates<'a>, String> {
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
     keep(&mut able, |_, member| member.is_alive, || "no member answers".to_owned())?;
+    keep(
+        &mut able,
+        |_, member| !member.refuses_tasks,
+        || "every member refuses tasks: `accept.tasks` is false in its own file".to_owned(),
+    )?;
+    let has_workers = able.iter().any(|(_, member)| member.role.is_worker());
+    let advice = if has_workers { WORKERS_ADVICE } else { "" };
     if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
         let who = match able.as_slice() {
             [(_, only)] => format!("{} has no", only.name),
@@ -111,12 +125,12 @@ pub(super) fn able_members<'a>(
     keep(
         &mut able,
         |node, member| member.is_allowed(node, target),
-        || "no member is one that its `placement` allows".to_owned(),
+        || format!("no member is one that its `placement` allows{advice}"),
     )?;
     keep(
         &mut able,
         |_, member| member.has_docker || !target.needs_docker,
-        || "Docker is missing or does not answer on the members that may run it".to_owned(),
+        || format!("Docker is missing or does not answer on the members that may run it{advice}"),
     )?;
     keep(
         &mut able,
@@ -464,6 +478,8 @@ pub(super) mod testing {
             is_drained: false,
             has_docker: true,
             is_full: false,
+            role: Role::Full,
+            refuses_tasks: false,
             architecture: "amd64".to_owned(),
             memory_bytes: 8_000_000_000,
             reserved_bytes: 0,

@@ -1,0 +1,120 @@
+//! What a worker's gossip counts for. SWIM believes whatever a member says about others. A worker is believed
+//! only about itself; a death that it reports is verified first.
+
+use std::net::Ipv6Addr;
+
+use foca::{Member, State};
+use raptor_model::{Moment, NodeId};
+
+use crate::gossip::core::{Gossip, GossipTimer};
+use crate::gossip::swim::{GENERATION_MAX, MemberIdentity};
+
+/// How often an accused member is greeted. Together they take as long as a suspicion.
+const GREETINGS: u8 = 6;
+
+impl Gossip {
+    pub fn set_workers(&mut self, workers: impl IntoIterator<Item = NodeId>) {
+        self.workers = workers.into_iter().map(|node| node.address()).collect();
+    }
+
+    /// A member that takes the last generation can never refute anything again.
+    pub(super) fn believes_generation(&self, source: Ipv6Addr, generation: u64) -> bool {
+        !self.workers.contains(&source) || generation < GENERATION_MAX / 2
+    }
+
+    /// Whether an update from `source` counts. What is said about this member only makes it refute.
+    pub(super) fn believes(
+        &mut self,
+        now: Moment,
+        source: Ipv6Addr,
+        update: &Member<MemberIdentity>,
+    ) -> bool {
+        let identity = *update.id();
+        if !self.workers.contains(&source) || identity.address == source {
+            return true;
+        }
+        if identity.address == self.address {
+            return self.believes_generation(source, identity.generation);
+        }
+        let is_living = |known: &Member<_>| *known.id() == identity && known.state() != State::Down;
+        if update.state() == State::Down
+            && self.swim.get(identity.address).is_some_and(is_living)
+            && !self.timers.verifies(identity.address)
+        {
+            self.accused.insert(identity.address);
+            self.verify(now, identity, GREETINGS);
+        }
+        false
+    }
+
+    /// Without this, a few full members would need minutes to probe all of many workers.
+    pub(super) fn verify(&mut self, now: Moment, identity: MemberIdentity, greetings: u8) {
+        if !self.accused.contains(&identity.address) {
+            return;
+        }
+        if let Some(greetings) = greetings.checked_sub(1) {
+            self.swim.announce(identity.address);
+            let due = now + self.settings.suspicion / u32::from(GREETINGS);
+            self.timers.insert(due, GossipTimer::Verify { identity, greetings });
+        } else {
+            self.accused.remove(&identity.address);
+            if self.members.contains(identity.address) {
+                self.swim.apply(vec![Member::down(identity)], true);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use raptor_model::Status;
+
+    use super::*;
+    use crate::gossip::broadcast::Broadcast;
+    use crate::gossip::packet::GossipPacket;
+    use crate::gossip::sim::{FaultProfile, GossipSimulation};
+
+    /// All but the first two members are workers.
+    fn cluster(count: usize) -> GossipSimulation {
+        let mut world = GossipSimulation::settled(count, FaultProfile::default(), 1);
+        let workers: Vec<NodeId> = (2..count).map(|number| world.id(number)).collect();
+        for number in 0..count {
+            world.act(number, |gossip, _| gossip.set_workers(workers.clone()));
+        }
+        world
+    }
+
+    #[test]
+    fn worker_cannot_have_a_member_declared_dead() {
+        let mut world = cluster(5);
+        let (address, began) = (world.id(1).address(), world.now);
+        for round in 0..60 {
+            // Through SWIM, the broadcasts and the exchanges; in the end with the last generation.
+            world.act(4, |liar, now| {
+                let known = liar.swim.get(address).unwrap().id().generation;
+                let generation = if round < 50 { known } else { GENERATION_MAX - 1 };
+                liar.swim.apply(vec![Member::down(MemberIdentity { address, generation })], true);
+                liar.spread(now, &Broadcast::Left { address, generation });
+                liar.send(address, GossipPacket::frame_superseded(generation));
+                liar.settle(now);
+            });
+            world.run(Duration::from_millis(700));
+        }
+        for honest in &world.machines[..4] {
+            let mut changes = honest.history.iter().filter(|(at, ..)| *at > began);
+            let death = changes.find(|(_, node, status)| {
+                node.address() == address && matches!(status, Status::Failed | Status::Left)
+            });
+            assert_eq!(death, None);
+        }
+    }
+
+    #[test]
+    fn two_full_members_soon_notice_the_death_of_one_of_many_workers() {
+        let mut world = cluster(100);
+        world.kill(50);
+        assert!(world.run_until(Duration::from_secs(15), |it| it.all_see(50, Status::Failed)));
+    }
+}

@@ -1,0 +1,199 @@
+//! What a worker gets: only what the files of the apps ask it for (decision 32).
+//!
+//! Every member derives this from the document, and checks a worker's requests and reports against it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::certificate::secret_name;
+use raptor_model::gateway::{Protocol, WorkerAccess, service_port};
+use raptor_model::secret::OWN_KEYS;
+use raptor_model::service::{Mount, PortProtocol, PublishedPort};
+use raptor_model::{AppRecord, AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, ServiceSpec};
+
+use crate::services::desired::owning_service;
+
+/// By worker. A member without an entry is a full member, or unknown.
+pub type Grants = BTreeMap<NodeId, Grant>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Grant {
+    /// The services that it may run, as `APP/SERVICE`.
+    pub services: BTreeSet<String>,
+    /// The apps of which it runs or publishes something.
+    pub apps: BTreeSet<String>,
+    /// The hosts of the routes that it publishes.
+    pub hosts: BTreeSet<String>,
+    /// Some may not exist, such as the login of a public registry.
+    pub secrets: BTreeSet<String>,
+    pub images: BTreeSet<String>,
+    /// Those of project folders.
+    pub manifests: BTreeSet<String>,
+    pub access: WorkerAccess,
+}
+
+impl Grant {
+    /// It covers the last good revision too, whose tasks run until their successors are ready.
+    pub fn of(worker: &MemberAttributes, apps: &AppRecords) -> Self {
+        let specs: Vec<&AppSpec> = apps.values().flat_map(AppRecord::current_specs).collect();
+        Self::in_revisions(worker, &specs)
+    }
+
+    pub fn in_revisions(worker: &MemberAttributes, specs: &[&AppSpec]) -> Self {
+        let (mut grant, mut networks) = (Self::default(), BTreeSet::new());
+        let services = || {
+            specs.iter().flat_map(|app| app.services.iter().map(move |(name, it)| (*app, name, it)))
+        };
+        for (app, name, service) in services() {
+            if service.placement.allows(worker, "") {
+                grant.add_tasks(app, name, service);
+                networks.extend(networks_of(app, service));
+            }
+            for port in service.ports.iter().filter(|port| service.is_published_by(port, worker)) {
+                grant.add_port(&app.name, name, port);
+            }
+        }
+        for (app, name, service) in services() {
+            if networks_of(app, service).any(|network| networks.contains(&network)) {
+                grant.access.services.insert(format!("{}/{name}", app.name));
+            }
+        }
+        grant.secrets.retain(|name| !OWN_KEYS.contains(&name.as_str()));
+        grant
+    }
+
+    pub fn runs(&self, app: &str, service: &str) -> bool {
+        self.services.contains(&format!("{app}/{}", owning_service(service)))
+    }
+
+    fn add_tasks(&mut self, app: &AppSpec, name: &str, service: &ServiceSpec) {
+        self.apps.insert(app.name.clone());
+        self.services.insert(format!("{}/{name}", app.name));
+        self.secrets.extend(service.task_secrets().map(str::to_owned));
+        for image in service.images() {
+            self.secrets.insert(ImageReference::parse(image).login_secret());
+            self.images.insert(image.to_owned());
+        }
+        if service.mounts.iter().any(Mount::is_of_project) {
+            self.manifests.extend(app.manifest.clone());
+        }
+    }
+
+    fn add_port(&mut self, app: &str, service: &str, port: &PublishedPort) {
+        self.apps.insert(app.to_owned());
+        self.access.ports.insert(service_port(app, service, port.target, task_protocol(port)));
+        let Some(route) = &port.http else { return };
+        self.secrets.extend(route.secrets().map(str::to_owned));
+        if !route.host.is_empty() {
+            self.hosts.insert(route.host.clone());
+            self.secrets.extend(route.https.then(|| secret_name(&route.host)));
+        }
+    }
+}
+
+/// What the tasks behind a port speak.
+pub fn task_protocol(port: &PublishedPort) -> Protocol {
+    match (&port.http, port.protocol) {
+        (Some(_), _) => Protocol::Http,
+        (None, PortProtocol::Tcp) => Protocol::Tcp,
+        (None, PortProtocol::Udp) => Protocol::Udp,
+    }
+}
+
+/// Each network with its app, unless it has a name of its own, which apps share.
+fn networks_of<'a>(
+    app: &'a AppSpec,
+    service: &'a ServiceSpec,
+) -> impl Iterator<Item = (Option<&'a str>, &'a str)> {
+    let owner = service.network_of.as_ref().and_then(|other| app.services.get(other));
+    owner.unwrap_or(service).network_keys().map(|key| {
+        let shared = app.networks.get(key).and_then(|network| network.name.as_deref());
+        shared.map_or((Some(app.name.as_str()), key), |name| (None, name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Role;
+    use raptor_model::identity::testing::key;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn grant(services: &Value) -> Grant {
+        let app = json!({"name": "shop", "services": services});
+        let app: AppSpec = serde_json::from_value(app).unwrap();
+        let worker = MemberAttributes {
+            id: key(1).node_id(),
+            name: "vps".parse().unwrap(),
+            role: Role::Worker,
+            labels: [("zone".to_owned(), "edge".to_owned())].into(),
+        };
+        Grant::in_revisions(&worker, &[&app])
+    }
+
+    fn list(names: &BTreeSet<String>) -> Vec<&str> {
+        names.iter().map(String::as_str).collect()
+    }
+
+    #[test]
+    fn worker_runs_only_services_whose_file_asks_for_it() {
+        let equal = |subject: Value, value| json!({"constraints": [{"subject": subject, "value": value}]});
+        for (placement, runs) in [
+            (json!({}), false),
+            (json!({"members": ["vps", "nas"]}), true),
+            (json!({"members": ["nas"], "workers": ""}), false),
+            (json!({"workers": ""}), true),
+            (json!({"workers": "zone=edge"}), true),
+            (json!({"workers": "zone=home"}), false),
+            (json!({"ingress_workers": ""}), false),
+            (equal(json!("name"), "vps"), true),
+            (equal(json!("role"), "worker"), true),
+            (equal(json!("role"), "full"), false),
+            (equal(json!({"label": "zone"}), "edge"), false),
+            (json!({"constraints": [{"subject": "name", "negated": true, "value": "nas"}]}), false),
+        ] {
+            let grant = grant(&json!({"web": {"placement": placement}}));
+            assert_eq!(grant.runs("shop", "web.pre-start-1"), runs, "{placement}");
+            assert_eq!(grant == Grant::default(), !runs, "{placement}");
+        }
+    }
+
+    #[test]
+    fn worker_gets_the_secrets_and_neighbours_of_its_services_and_none_of_raptors_keys() {
+        let grant = grant(&json!({
+            "web": {
+                "runtime": {"type": "docker", "image": "example.org/web"},
+                "placement": {"workers": ""},
+                "environment": {"A": "secret://token", "B": "secret://tls-authority"},
+                "networks": ["front"],
+            },
+            "api": {"networks": ["front", "back"], "environment": {"A": "secret://other"}},
+            "db": {"networks": ["back"]},
+        }));
+        assert_eq!(list(&grant.secrets), ["registry-example-org", "token"]);
+        assert!(grant.access.reaches("shop/api:0/tcp") && !grant.access.reaches("shop/db:0/tcp"));
+    }
+
+    #[test]
+    fn ingress_worker_gets_only_the_ports_and_hosts_that_it_publishes() {
+        let route = |host: &str| json!({"host": host, "https": true});
+        let grant = grant(&json!({"web": {
+            "placement": {"ingress_workers": "vps"},
+            "environment": {"A": "secret://token"},
+            "ports": [
+                {"target": 80, "http": route("shop.test")},
+                {"target": 81, "http": route("admin.test"), "limits": {"members": ["nas"]}},
+            ],
+        }}));
+        assert_eq!(list(&grant.secrets), ["tls-shop-test"]);
+        for (port, is_reached) in [
+            ("shop/web:80/http", true),
+            ("shop/web:80/http/running", true),
+            ("shop/web:80/tcp", false),
+            ("shop/web:81/http", false),
+            ("shop/web:0/tcp", false),
+        ] {
+            assert_eq!(grant.access.reaches(port), is_reached, "{port}");
+        }
+    }
+}
