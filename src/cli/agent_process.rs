@@ -110,7 +110,7 @@ pub fn protect(globals: &GlobalOptions) -> Result<(), CliError> {
 fn configuration(globals: &GlobalOptions, home: &Home) -> Result<(Config, LinkPolicy), CliError> {
     let export = std::fs::read(home.export_file()).ok();
     let document = export.and_then(|text| serde_json::from_slice(&text).ok());
-    let loaded = configuration::loaded(globals, document.as_ref())?;
+    let loaded = configuration::as_written(globals, document.as_ref())?;
     let pin = pin(&loaded.layers.value(LayerName::File));
     Ok((loaded.config, pin))
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use clap::ValueEnum;
 use raptor_machines::compute::{self, Driver, SecretLookup};
 use raptor_machines::config::load::{self, merge};
+use raptor_machines::config::trust::without;
 use raptor_machines::config::usable::added;
 use raptor_machines::config::{
     Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
@@ -16,6 +17,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::trust;
 
 pub const DOCUMENT_KEY: &str = CONFIG;
 
@@ -49,9 +51,18 @@ impl ShownLayer {
     }
 }
 
-/// The merged, validated configuration as a typed value. `document` is the whole replicated document, if
-/// a cluster was reached.
+/// The merged, validated configuration that a command may act on. `document` is the whole replicated
+/// document, if a cluster was reached. Its untrusted settings are left out: [`trust::confirmed`] asks for them.
 pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
+    let Some(layer) = document.and_then(|document| document.get(DOCUMENT_KEY)) else {
+        return as_written(globals, None);
+    };
+    let layer = without(layer, &trust::untrusted(globals, layer)?);
+    as_written(globals, Some(&json!({ DOCUMENT_KEY: layer })))
+}
+
+/// The configuration with all settings of the document: to show or validate it, and for agents.
+pub fn as_written(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
     let home = Home::new(&globals.home);
     let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
     load::load(&home, globals.config_file.as_deref(), layer).map_err(|error| folded(&error))
@@ -60,7 +71,7 @@ pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<Loade
 /// The merged, validated configuration as JSON, with defaults and with the values that raptor itself
 /// does not use.
 pub fn load(globals: &GlobalOptions, document: Option<&Value>) -> Result<Value, CliError> {
-    let loaded = loaded(globals, document)?;
+    let loaded = as_written(globals, document)?;
     let mut effective = serde_json::to_value(&loaded.config)
         .map_err(|error| CliError::bug(format!("the configuration has no JSON form: {error}")))?;
     merge(&mut effective, &loaded.layers.merged());
@@ -76,7 +87,7 @@ pub fn layer(
     match layer.name() {
         None => load(globals, document),
         Some(name) => {
-            let value = loaded(globals, document)?.layers.value_raw(name);
+            let value = as_written(globals, document)?.layers.value_raw(name);
             Ok(if value.is_null() { Value::Object(Map::new()) } else { value })
         }
     }
@@ -115,7 +126,7 @@ pub fn check_document(
             return Err(CliError::user(why).with_hint(hint));
         }
     }
-    let found = loaded(globals, Some(after))?.warnings;
+    let found = as_written(globals, Some(after))?.warnings;
     let mistakes = added((&old, known), (&new, found));
     let Some(first) = mistakes.first() else { return Ok(()) };
     let own = first.path.clone();
@@ -129,7 +140,7 @@ pub fn check_document(
 }
 
 pub fn problems(globals: &GlobalOptions, document: &Value) -> Result<Vec<Problem>, CliError> {
-    Ok(loaded(globals, Some(document))?.warnings)
+    Ok(as_written(globals, Some(document))?.warnings)
 }
 
 /// The configuration in the document without its invalid values, so that any cluster accepts it. Also

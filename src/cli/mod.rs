@@ -36,6 +36,7 @@ pub(crate) mod outcome;
 pub(crate) mod output;
 mod platform;
 pub(crate) mod terminal;
+pub(crate) mod trust;
 pub(crate) mod tunnel;
 pub(crate) mod ui;
 
@@ -149,7 +150,7 @@ fn repeated_options(matches: &clap::ArgMatches) -> String {
 }
 
 fn report(error: &CliError, as_json: bool) -> ExitStatus {
-    let text = Colour::of_stderr().labels(&error.render(as_json));
+    let text = Colour::of_stderr().labels(&output::clean(&error.render(as_json)));
     // If standard error is closed, nobody can read the error.
     let _ = std::io::stderr().write_all(text.as_bytes());
     error.exit_status()

@@ -3,7 +3,7 @@
 use crate::engine_options;
 use crate::load::join;
 use crate::read::Reader;
-use crate::yaml::{Map, Node};
+use crate::yaml::{Map, Node, Place};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Build {
@@ -16,6 +16,8 @@ pub struct Build {
     /// Whether the file also names an image, which counts if it is there or can be pulled.
     pub is_fallback: bool,
 }
+
+const DOCKERFILE: &str = "Dockerfile";
 
 const KEYS: &[&str] = &[
     "additional_contexts",
@@ -48,6 +50,7 @@ const KEYS: &[&str] = &[
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     if node.text().is_some() {
         let context = context(reader, node);
+        check_links(reader, &join(&context, DOCKERFILE), node.place);
         return Some(Build { context, ..Build::default() });
     }
     let map = reader.notes.section(node, KEYS)?;
@@ -60,7 +63,10 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     if let Some(dockerfile) = map.get("dockerfile").and_then(|node| reader.notes.text(node)) {
         let is_address = build.context.contains("://");
         let path = if is_address { dockerfile } else { join(&build.context, &dockerfile) };
+        check_links(reader, &path, node.place);
         build.options.push(format!("--file={path}"));
+    } else if build.dockerfile.is_none() {
+        check_links(reader, &join(&build.context, DOCKERFILE), node.place);
     }
     build.options.extend(flags(reader, map));
     if let Some(node) = map.get("secrets") {
@@ -69,19 +75,34 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Build> {
     Some(build)
 }
 
+/// Docker follows the links in the paths that it is given, though not those inside a context.
+fn check_links(reader: &mut Reader<'_>, path: &str, place: Place) {
+    if let Err(reason) = reader.files.check_links(&reader.request.folder, path) {
+        reader.notes.refuse(place, format!("{path}: {reason}"), "");
+    }
+}
+
+/// The absolute path of something that Docker reads. An address stays as it is.
+fn source(reader: &mut Reader<'_>, written: &str, place: Place) -> String {
+    if written.contains("://") || written.starts_with("git@") || written.starts_with("service:") {
+        return written.to_owned();
+    }
+    let path = join(reader.notes.folder(place), written);
+    check_links(reader, &path, place);
+    path
+}
+
 /// `--secret=id=NAME,src=FILE`, or `env=VARIABLE`. No value appears on the command line.
 fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
     let mut flags = Vec::new();
     let declared = reader.root.get("secrets");
-    let notes = &mut reader.notes;
     for item in node.items() {
-        let source = item.get("source").unwrap_or(item);
-        let Some(key) = notes.text(source) else { continue };
+        let Some(key) = reader.notes.text(item.get("source").unwrap_or(item)) else { continue };
         let id = item.get("target").and_then(Node::text).unwrap_or(&key);
         let secret = declared.and_then(|declared| declared.get(&key));
         let field = |name: &str| secret.and_then(|secret| secret.get(name));
         if let Some((node, path)) = field("file").and_then(|node| Some((node, node.text()?))) {
-            flags.push(format!("--secret=id={id},src={}", join(notes.folder(node.place), path)));
+            flags.push(format!("--secret=id={id},src={}", source(reader, path, node.place)));
             continue;
         }
         let variable = field("environment").and_then(Node::text);
@@ -89,7 +110,7 @@ fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
             flags.push(format!("--secret=id={id},env={name}"));
         } else {
             let advice = "Declare it with `file: PATH`, or with a variable of your shell";
-            notes.refuse(item.place, format!("the secret {key} has no value here"), advice);
+            reader.notes.refuse(item.place, format!("the secret {key} has no value here"), advice);
         }
     }
     flags
@@ -97,12 +118,21 @@ fn secrets(reader: &mut Reader<'_>, node: &Node) -> Vec<String> {
 
 fn context(reader: &mut Reader<'_>, node: &Node) -> String {
     let text = reader.notes.text(node).unwrap_or_default();
-    let is_address = text.contains("://") || text.starts_with("git@");
-    if is_address { text } else { join(reader.notes.folder(node.place), &text) }
+    source(reader, &text, node.place)
 }
 
 fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
     let mut flags = Vec::new();
+    for (key, flag) in [("additional_contexts", "build-context"), ("ssh", "ssh")] {
+        let Some(node) = map.get(key) else { continue };
+        for (name, path) in reader.notes.plain_pairs(node) {
+            flags.push(if path.is_empty() {
+                format!("--{flag}={name}")
+            } else {
+                format!("--{flag}={name}={}", source(reader, &path, node.place))
+            });
+        }
+    }
     let notes = &mut reader.notes;
     if let Some(node) = map.get("args") {
         for (key, (value, place)) in notes.pairs(node) {
@@ -112,10 +142,8 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
             }
         }
     }
-    for (key, flag) in [("additional_contexts", "build-context"), ("labels", "label")] {
-        let pairs = map.get(key).map(|node| notes.plain_pairs(node)).unwrap_or_default();
-        flags.extend(pairs.into_iter().map(|(key, value)| format!("--{flag}={key}={value}")));
-    }
+    let labels = map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
+    flags.extend(labels.into_iter().map(|(key, value)| format!("--label={key}={value}")));
     for (key, flag) in [
         ("cache_from", "cache-from"),
         ("cache_to", "cache-to"),
@@ -130,13 +158,6 @@ fn flags(reader: &mut Reader<'_>, map: &Map) -> Vec<String> {
     ] {
         let values = map.get(key).map(|node| notes.strings(node)).unwrap_or_default();
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
-    }
-    for (id, path) in map.get("ssh").map(|node| notes.plain_pairs(node)).unwrap_or_default() {
-        flags.push(if path.is_empty() {
-            format!("--ssh={id}")
-        } else {
-            format!("--ssh={id}={path}")
-        });
     }
     let platforms = map.get("platforms").map(|node| notes.strings(node)).unwrap_or_default();
     if !platforms.is_empty() {

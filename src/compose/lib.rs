@@ -63,6 +63,11 @@ pub trait ProjectFiles {
     fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, String> {
         Ok(self.read(path)?.map(SecretFile::from))
     }
+
+    /// Fails if a link that came with the project leads `path` out of its `folder`.
+    fn check_links(&self, _folder: &str, _path: &str) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 /// What a file means.

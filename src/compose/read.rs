@@ -9,10 +9,10 @@ use raptor_model::service::{PullPolicy, Replicas, RestartCondition, Runtime};
 
 use crate::dotenv::Variables;
 use crate::fields::{self, Notes};
-use crate::load::{Loader, locate};
+use crate::load::{Loader, join, locate};
 use crate::yaml::{Map, Node, Place};
 use crate::{
-    ProjectFiles, Reading, Request, config, differences, mounts, project_paths, resources, service,
+    ProjectFiles, Reading, Request, SecretFile, config, differences, mounts, project_paths, resources, service,
 };
 
 /// How to start services that have a profile.
@@ -31,8 +31,42 @@ pub(super) struct Reader<'r> {
     pub link_aliases: Vec<(String, String)>,
 }
 
+/// Reads only what the Compose files name: one link in a pull request must not publish a person's key.
+struct Confined<'f> {
+    files: &'f dyn ProjectFiles,
+    folder: String,
+    /// The files that the person has named, wherever they lead.
+    named: Vec<String>,
+}
+
+impl ProjectFiles for Confined<'_> {
+    fn read(&self, path: &str) -> Result<Option<String>, String> {
+        self.check_links(&self.folder, path)?;
+        self.files.read(path)
+    }
+
+    fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, String> {
+        self.check_links(&self.folder, path)?;
+        self.files.read_secret(path)
+    }
+
+    fn check_links(&self, folder: &str, path: &str) -> Result<(), String> {
+        if self.named.iter().any(|it| it == path) { Ok(()) } else { self.files.check_links(folder, path) }
+    }
+}
+
+/// The request with all its files, and the access to its project.
+fn confine<'f>(request: &Request, files: &'f dyn ProjectFiles) -> (Request, Confined<'f>) {
+    let named = request.files.iter().chain(&request.env_files);
+    let named = named.map(|name| join(&request.folder, name)).collect();
+    let files = Confined { files, folder: request.folder.clone(), named };
+    let request = locate(request, &files);
+    let folder = request.folder.clone();
+    (request, Confined { folder, ..files })
+}
+
 pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
-    let request = &locate(request, files);
+    let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
     let mut variables = loader.variables();
     let name = find_name(request, &mut loader, &variables);
@@ -73,7 +107,7 @@ pub fn read(request: &Request, files: &dyn ProjectFiles) -> Reading {
 
 /// The name that [`read`] would give the app, whatever else is wrong with it. None if there is no file.
 pub fn find_app(request: &Request, files: &dyn ProjectFiles) -> Option<String> {
-    let request = &locate(request, files);
+    let (request, files) = &confine(request, files);
     let mut loader = Loader::new(files, request);
     let variables = loader.variables();
     let is_named = !request.files.is_empty() || request.app.is_some();

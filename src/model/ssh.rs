@@ -39,6 +39,13 @@ impl SshDestination {
     }
 }
 
+/// Whether `ssh` can take this name: it puts users and hosts into the shell commands of `ProxyCommand` and
+/// `Match exec`, and checks them itself only since OpenSSH 9.6. Windows has users like `DOMAIN\ann`.
+pub fn is_plain_word(name: &str) -> bool {
+    let is_special = |it: char| it.is_whitespace() || it.is_control() || "'`\";&<>|(){}".contains(it);
+    !name.starts_with('-') && !name.ends_with('\\') && !name.contains(is_special)
+}
+
 impl FromStr for SshDestination {
     type Err = SshDestinationError;
 
@@ -50,15 +57,11 @@ impl FromStr for SshDestination {
             None => (None, text),
         };
         let (host, port) = split_port(rest).map_err(refuse)?;
-        let unsafe_part = |part: &str| {
-            part.starts_with('-')
-                || part.chars().any(|character| character.is_whitespace() || character.is_control())
-        };
         if host.is_empty() {
             return Err(refuse("the host is empty"));
         }
-        if unsafe_part(host) || user.is_some_and(unsafe_part) {
-            return Err(refuse("a part starts with '-' or contains blanks"));
+        if !is_plain_word(host) || host.contains(['$', '\\']) || !user.is_none_or(is_plain_word) {
+            return Err(refuse("a part starts with '-' or contains blanks or signs of a shell"));
         }
         Ok(Self { user: user.map(str::to_owned), host: host.to_owned(), port })
     }
@@ -241,6 +244,16 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn destination_cannot_carry_a_shell_command() {
+        for text in ["a';id;'", "a$(id)", "a$IFS", "`id`@a", "a|id@b", "-oProxyCommand=id"] {
+            assert!(text.parse::<SshDestination>().is_err(), "{text}");
+        }
+        for text in ["DOMAIN\\ann@a", "ann@example.org@a_b.c", "[fe80::1%eth0]:22"] {
+            assert!(text.parse::<SshDestination>().is_ok(), "{text}");
+        }
+    }
 
     #[test]
     fn ssh_destinations_are_parsed_and_round_trip() {

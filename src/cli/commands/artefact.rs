@@ -172,7 +172,7 @@ fn artefacts(
     globals: &GlobalOptions,
     sources: &ConfigSource,
 ) -> Result<BTreeMap<String, Artefact>, CliError> {
-    Ok(configuration::loaded(globals, sources.document.as_ref())?.config.artefacts)
+    Ok(configuration::as_written(globals, sources.document.as_ref())?.config.artefacts)
 }
 
 fn known<'a>(

@@ -11,12 +11,13 @@ use raptor_api::error::chain;
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
+use raptor_machines::config::trust::Setting;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::configuration;
+use crate::cli::trust;
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -85,7 +86,12 @@ impl Report for BackupPlan {
 pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let document = connection.client.document().await?;
-    let config = configuration::loaded(globals, Some(&document))?.config;
+    let is_used = |setting: &Setting| match (setting.section(), setting.name()) {
+        ("backup", Some("targets")) => arguments.targets.is_empty(),
+        ("backup", Some("keep")) => arguments.keep.is_none(),
+        (section, _) => ["backup", "ssh"].contains(&section),
+    };
+    let config = trust::confirmed(globals, Some(&document), is_used).await?.config;
     let secrets = secrets::open(globals, &document, connection.status.cluster_id)?;
     let targets = targets(globals, &arguments, &config, &secrets)?;
     let plan =

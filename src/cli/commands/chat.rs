@@ -22,7 +22,7 @@ use crate::cli::operations::journal::{TEXT_SIZE_MAX, new_note, operator};
 use crate::cli::operations::notes::ShownNotes;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::events::note_line;
-use crate::cli::output::{print, print_line, print_message, printable};
+use crate::cli::output::{print, print_line, print_message, print_raw, printable};
 use crate::cli::terminal::{self, TerminalModeGuard};
 
 /// Number of notes that are shown at the start.
@@ -308,9 +308,9 @@ impl Chat<'_> {
     /// Erases the input line while `write` prints.
     fn above_input(&self, write: impl FnOnce() -> Result<(), CliError>) -> Result<(), CliError> {
         let Some(editor) = &self.editor else { return write() };
-        print(CLEAR_ROW)?;
+        print_raw(CLEAR_ROW)?;
         write()?;
-        print(&editor.borrow().draw(terminal::size().1.into()))
+        print_raw(&editor.borrow().draw(terminal::size().1.into()))
     }
 }
 
@@ -318,7 +318,7 @@ impl Drop for Chat<'_> {
     /// Also runs when Ctrl-C ends the command.
     fn drop(&mut self) {
         if self.editor.is_some() {
-            let _ = print(CLEAR_ROW);
+            let _ = print_raw(CLEAR_ROW);
         }
         let unsent = self.accepted.get() - self.written.get();
         if unsent > 0 {

@@ -24,7 +24,7 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
 
 /// Everything that raptor keeps in its home, except the recovery keys.
-const OWNED: [&str; 17] = [
+const OWNED: [&str; 18] = [
     "agent",
     "artefacts",
     "expiry",
@@ -42,6 +42,7 @@ const OWNED: [&str; 17] = [
     "known_hosts",
     "known_hosts.lock",
     "mutable_config.json",
+    "trusted",
 ];
 
 /// Vagrant's own folder beside its machines.

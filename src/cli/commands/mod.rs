@@ -23,7 +23,7 @@ use crate::cli::interrupt::{Interrupt, InterruptSender, interrupt};
 use crate::cli::operations::expiry;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::progress::{announce_waits, silence_waits};
-use crate::cli::output::{Style, print_message, print_report};
+use crate::cli::output::{CleanStderr, Style, print_message, print_report};
 use crate::cli::{ci_job, clone3_fallback, configuration, platform};
 
 pub mod about;
@@ -367,7 +367,7 @@ fn start_logging(globals: &GlobalOptions, is_daemon: bool) {
     };
     let chosen = std::env::var("RAPTOR_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     let filter = chosen.or_else(|| level.parse().ok()).unwrap_or_default();
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let lines = tracing_subscriber::fmt::layer().with_writer(|| CleanStderr).with_ansi(false);
     // A second start in one process, as in tests, keeps the first logger.
     let _ = tracing_subscriber::registry().with(lines).with(filter).try_init();
 }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -371,8 +371,12 @@ impl Report for Vec<HookRun> {
 
 pub async fn hook(globals: &GlobalOptions, arguments: HookArguments) -> CommandResult<'_> {
     let document = ConfigSource::open(globals).await?.document;
-    let mut chosen = configuration::loaded(globals, document.as_ref())?.config.hooks;
     let name = arguments.name.as_str();
+    let loaded = trust::confirmed(globals, document.as_ref(), |it| {
+        let is_of_event = it.value["event"].as_str().is_none_or(|event| event == name);
+        it.section() == "hooks" && (it.name() == Some(name) || is_of_event)
+    });
+    let mut chosen = loaded.await?.config.hooks;
     let event = HookEvent::ALL.into_iter().find(|event| event.name() == name);
     if event.is_none() && !chosen.contains_key(name) {
         let names = chosen.keys().map(String::as_str).chain(HookEvent::ALL.map(HookEvent::name));

@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, install_modules};
 use raptor_api::WriteRequest;
 use raptor_machines::compute::Driver;
+use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
@@ -24,7 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::commands::backup::{access, credentials};
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
@@ -188,11 +190,12 @@ async fn perform<'a>(
     place: RestoreDestination,
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
-    place.give_up_old(&globals, &backup.archive.head.cluster, arguments.destroy_old).await?;
-    globals.note(&format!("restoring {}", summary(&backup)));
     if arguments.drill {
         disable_automation(&globals, &mut backup.archive.content.document)?;
     }
+    confirm_backup(&globals, &backup.archive, place.living.is_none()).await?;
+    place.give_up_old(&globals, &backup.archive.head.cluster, arguments.destroy_old).await?;
+    globals.note(&format!("restoring {}", summary(&backup)));
     install_modules(&backup.archive.content.modules, &Home::new(&globals.home))
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let is_founded = place.living.is_none();
@@ -209,6 +212,24 @@ async fn perform<'a>(
     let members = Members::new(connection.client.members().await?);
     Ok(Restored { members, left, drill: arguments.drill.then(|| drill_next_steps(&globals)) }
         .into())
+}
+
+/// Any full member can make a backup, so it is trusted no more than the document.
+async fn confirm_backup(
+    globals: &GlobalOptions,
+    Archive { content, .. }: &Archive,
+    adds_machine: bool,
+) -> Result<(), CliError> {
+    trust::confirmed(globals, Some(&content.document), |it| adds_machine && trust::is_for_adding(it))
+        .await?;
+    let folder = Home::new(&globals.home).modules_folder();
+    let new = content.modules.iter().filter(|(name, _)| !folder.join(name).exists());
+    let files = new.map(|(name, encoded)| {
+        let text = BASE64.decode(encoded.as_bytes()).ok().and_then(|it| String::from_utf8(it).ok());
+        let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
+        Setting::new(&["module_files", name], value)
+    });
+    trust::ask(globals, files.collect()).await
 }
 
 /// Lock of a home: one restore at a time.
@@ -423,6 +444,8 @@ async fn find_destination(
             ..RestoreDestination::default()
         });
     }
+    let document = Some(&backup.archive.content.document);
+    trust::confirmed(globals, document, |it| trust::is_for_drivers(it) || it.section() == "ssh").await?;
     globals.detail("looking for machines of the old cluster");
     let survivors = survivors::find(globals, &backup.archive, &backup.key).await;
     let (cluster, made_at) = (&head.cluster, head.created_at);

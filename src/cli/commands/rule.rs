@@ -109,7 +109,7 @@ impl From<RuleAddArguments> for ScalingRule {
 pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult<'_> {
     let sources = ConfigSource::of_cluster(globals).await?;
     let LoadedConfig { config, modules, .. } =
-        configuration::loaded(globals, sources.document.as_ref())?;
+        configuration::as_written(globals, sources.document.as_ref())?;
     let mut rules = config.rules.clone();
     match command {
         RuleCommand::Ls => {
@@ -219,7 +219,7 @@ pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> Comman
     // Without a cluster, no member would follow the rule.
     let sources = ConfigSource::of_cluster(globals).await?;
     let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));
-    let config = configuration::loaded(globals, sources.document.as_ref())?.config;
+    let config = configuration::as_written(globals, sources.document.as_ref())?.config;
     let rule = config.rules.get(name.as_str()).cloned().unwrap_or_default();
     warn_of_unusable_clouds(globals, &config, &rule).await;
     let bounds = ["min", "max"]

@@ -1,6 +1,7 @@
 //! `raptor secret`: values that only selected members can read, and the recovery key that opens them all.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -288,7 +289,7 @@ async fn get(
              these members",
         )
         })?;
-    print(&value)?;
+    if std::io::stdout().is_terminal() { print(&value) } else { output::print_raw(&value) }?;
     // `$(...)` removes the line break again.
     if value.ends_with('\n') { Ok(()) } else { print("\n") }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,14 +13,16 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_machines::ssh::{KnownHosts, SecretFile};
+use raptor_model::ssh::is_plain_word;
 use raptor_model::{EventKind, Name, Status};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::cli::connect::{Connection, Endpoint, agent};
+use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::trust;
 use crate::cli::operations::journal::{AuditedSession, program_name};
 use crate::cli::operations::login::{check_user, split_user};
 use crate::cli::operations::{notes, secrets};
@@ -34,6 +35,10 @@ const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The same through the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A member chooses its name and address, and with them the `Host` section of the user's `ssh_config`.
+const NO_FORWARDING: [&str; 4] =
+    ["ForwardAgent=no", "ForwardX11=no", "ClearAllForwardings=yes", "PermitLocalCommand=no"];
 
 /// What every SSH server says first (RFC 4253, section 4.2).
 const BANNER: &[u8; 4] = b"SSH-";
@@ -126,7 +131,8 @@ pub async fn run(globals: &GlobalOptions, mut arguments: SshArguments) -> Comman
     let request = GetSshInfo { node: node.clone() };
     let mut info =
         tokio::join!(connection.client.call(&request), notes::show_new(globals, &connection)).0?;
-    info.user = user.clone().or(info.user);
+    // The member chose this name, and `ssh` may put it into a command line of `ssh_config`.
+    info.user = user.clone().or(info.user.filter(|user| is_plain_word(user)));
     let direct = match info.port {
         Some(port) => first_reachable(&info.hosts, port).await,
         None => None,
@@ -190,7 +196,8 @@ impl Login {
         if let Some(port) = info.port {
             let words = self.prepare(globals, port)?;
             // The agent can open the session without a password, so ssh asks for one only once.
-            let mut options = vec!["-o".to_owned(), "NumberOfPasswordPrompts=1".to_owned()];
+            let options = ["NumberOfPasswordPrompts=1"].into_iter().chain(NO_FORWARDING);
+            let mut options: Vec<String> = options.flat_map(|it| ["-o", it]).map(str::to_owned).collect();
             // The key file must exist as long as ssh runs.
             let key = cluster_key(globals, connection, info).await;
             if let Some(key) = &key {
@@ -285,7 +292,7 @@ fn command(
         let path = quote_option_path(&key_file.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }
-    for path in known_keys(globals) {
+    for path in trust::known_keys(globals).collect::<BTreeSet<_>>() {
         let path = quote_option_path(&path.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }
@@ -301,19 +308,6 @@ fn command(
     words.extend(["--".to_owned(), host]);
     words.extend(argv.iter().cloned());
     Ok(words)
-}
-
-/// The SSH keys that were used to add machines of known clusters.
-fn known_keys(globals: &GlobalOptions) -> BTreeSet<PathBuf> {
-    // If the list cannot be read, the search for the agent has reported it.
-    let contexts = agent::read_contexts(globals).unwrap_or_default();
-    let endpoints = contexts.contexts.into_values().flat_map(|context| context.connections);
-    endpoints
-        .filter_map(|endpoint| match endpoint {
-            Endpoint::Ssh(ssh) => ssh.identity_file,
-            _ => None,
-        })
-        .collect()
 }
 
 /// The name under which the machine's host key is stored: its first one.

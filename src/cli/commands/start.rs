@@ -22,7 +22,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::commands::clean;
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
@@ -379,7 +379,10 @@ async fn stopped_machines(
         secrets = secrets::open(globals, &current, cluster)?;
         (records, document) = (Some(wanted), Some(current));
     }
-    let loaded = configuration::loaded(globals, document.as_ref())?;
+    let loaded = trust::confirmed(globals, document.as_ref(), |it| {
+        trust::is_for_drivers(it) && document.as_ref().is_some_and(|all| trust::is_for_machines(all, it))
+    });
+    let loaded = loaded.await?;
     let is_meant = |compute_type: &String| {
         let has_machines = |records: &MachineRecords| {
             records.values().any(|record| record.compute_type == *compute_type)

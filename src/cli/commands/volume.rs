@@ -21,7 +21,7 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::backup;
-use crate::cli::configuration;
+use crate::cli::trust;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
@@ -554,7 +554,7 @@ async fn open_target(
     document: &serde_json::Value,
     arguments: &CopyArguments,
 ) -> Result<BackupLocation, CliError> {
-    let config = configuration::loaded(globals, Some(document))?.config;
+    let config = trust::confirmed(globals, Some(document), |it| it.section() == "ssh").await?.config;
     let credentials = match &arguments.secret {
         Some(name) => {
             let text =

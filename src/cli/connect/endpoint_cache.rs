@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 
 use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::{ClusterId, Machine, MachineAccess, RequestId};
 use raptor_planner::machines::ADOPTED;
 use raptor_sys::wait::announced;
 
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::agent::Connection;
 use crate::cli::connect::contexts::Context;
 use crate::cli::connect::endpoint::{Endpoint, SshEndpoint};
@@ -123,7 +122,7 @@ pub async fn remember_endpoints(
     let members = document.get("members");
     let is_member = |node: &str| members.is_some_and(|members| members.get(node).is_some());
     // Ids of machine requests are random, so the first machines are a random selection.
-    let machines = machines(&document);
+    let machines = trust::machine_records(globals, &document);
     let of_members = machines
         .values()
         .filter(|record| record.node.is_some_and(|node| is_member(&node.to_string())));

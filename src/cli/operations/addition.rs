@@ -39,6 +39,7 @@ use crate::cli::connect::{
 };
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::trust;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{self, ClusterSnapshot};
 use crate::cli::operations::expiry::{self, Expiry};
@@ -93,7 +94,7 @@ impl Addition {
         founding: Option<FileLock>,
     ) -> Result<Self, CliError> {
         let known = match connection {
-            Some(connection) => ClusterSnapshot::ask(globals, connection).await?,
+            Some(connection) => ClusterSnapshot::ask(globals, connection, |_, it| trust::is_for_adding(it)).await?,
             None => ClusterSnapshot::nothing(globals)?,
         };
         Ok(Self { settings: machines::settings(globals, &known), known, founding })
@@ -203,6 +204,7 @@ impl Addition {
         interrupt: Interrupt,
     ) -> Result<RunReport, CliError> {
         let Self { known, settings, founding } = self;
+        trust::remember(globals, settings.identity_file.as_deref().map(trust::ssh_key).as_slice());
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let mut jobs = machine_jobs(plan, &known.world.machines, wall_clock());
         check_drivers(&executor, &jobs).await?;
@@ -453,9 +455,7 @@ pub(super) async fn run_hooks(
             outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
         let machine =
             made.map(|(request_id, record)| hooks::machine(request_id, &as_it_is(record, outcome)));
-        for event in
-            [HookEvent::AfterStartInstance, HookEvent::AfterSlave, HookEvent::AfterAssimilate]
-        {
+        for event in trust::LOCAL_EVENTS {
             let happened = match event {
                 HookEvent::AfterStartInstance => !outcome.is_adopted,
                 HookEvent::AfterAssimilate => outcome.node.is_some(),

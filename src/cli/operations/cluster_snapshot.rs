@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::records;
 use raptor_machines::compute::{self, SecretLookup};
+use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{PendingCluster, batch};
@@ -19,7 +20,7 @@ use raptor_planner::services::volumes::data_by_member;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::endpoint_cache::endpoint_for;
 use crate::cli::connect::{Connection, Context, Contexts, Endpoint, agent};
 use crate::cli::error::CliError;
@@ -40,11 +41,13 @@ pub struct ClusterSnapshot {
 }
 
 impl ClusterSnapshot {
-    pub async fn ask(globals: &GlobalOptions, connection: Connection) -> Result<Self, CliError> {
+    /// `is_used` gets the document, and says whether the command needs a setting of it.
+    pub async fn ask(globals: &GlobalOptions, connection: Connection, is_used: fn(&Value, &Setting) -> bool) -> Result<Self, CliError> {
         let document = connection.client.document().await?;
+        let LoadedConfig { config, modules, .. } =
+            trust::confirmed(globals, Some(&document), |it| is_used(&document, it)).await?;
         let members = connection.client.members().await?;
         let now = wall_clock();
-        let LoadedConfig { config, modules, .. } = configuration::loaded(globals, Some(&document))?;
         Ok(Self {
             cluster: connection.status.cluster.clone(),
             cluster_id: Some(connection.status.cluster_id),
@@ -52,7 +55,7 @@ impl ClusterSnapshot {
             modules,
             world: ClusterState {
                 is_founded: true,
-                machines: machines(&document),
+                machines: trust::machine_records(globals, &document),
                 members: members.iter().map(|member| known_member(member, now)).collect(),
                 executor: Some(connection.status.node),
                 data: data_by_member(&records(&document), &machines(&document)),

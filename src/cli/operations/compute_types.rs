@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use raptor_machines::compute::{self, Catalog, ComputeError, Driver, SecretLookup};
+use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::{
     ExecutorContext, ExecutorSettings, MachineExecutor, driver_settings,
@@ -11,7 +12,7 @@ use raptor_model::Progress;
 use raptor_planner::machines::ClusterState;
 use serde::Serialize;
 
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
@@ -28,7 +29,11 @@ pub struct ComputeTypeSummary {
 }
 
 pub async fn configured(globals: &GlobalOptions) -> Result<Vec<ComputeTypeSummary>, CliError> {
-    let (LoadedConfig { config, .. }, _) = config_and_secrets(globals).await?;
+    let document = match agent::open_if_any(globals).await? {
+        Some(connection) => Some(connection.client.document().await?),
+        None => None,
+    };
+    let config = configuration::as_written(globals, document.as_ref())?.config;
     let usable = config.compute_types.iter().filter(|(_, it)| it.available);
     Ok(usable
         .map(|(name, compute_type)| ComputeTypeSummary {
@@ -65,7 +70,10 @@ async fn open(
     globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<Box<dyn Driver>, CliError> {
-    let (LoadedConfig { config, .. }, secrets) = config_and_secrets(globals).await?;
+    let is_used = |it: &Setting| {
+        trust::is_for_drivers(it) || (compute_type.is_none() && it.section() == "default_compute_type")
+    };
+    let (LoadedConfig { config, .. }, secrets) = config_and_secrets(globals, is_used).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
     let folder = Home::new(&globals.home).machines_folder();
     let settings = driver_settings(&config, &name)?;
@@ -73,15 +81,16 @@ async fn open(
 }
 
 /// The configuration and the secrets: those of the cluster, if there is one, and those of this home.
-pub(super) async fn config_and_secrets(
+async fn config_and_secrets(
     globals: &GlobalOptions,
+    is_used: impl Fn(&Setting) -> bool,
 ) -> Result<(LoadedConfig, SecretLookup), CliError> {
     let Some(connection) = agent::open_if_any(globals).await? else {
         return Ok((configuration::loaded(globals, None)?, compute::no_secrets()));
     };
     let document = connection.client.document().await?;
     let secrets = secrets::open(globals, &document, connection.status.cluster_id)?;
-    Ok((configuration::loaded(globals, Some(&document))?, secrets))
+    Ok((trust::confirmed(globals, Some(&document), is_used).await?, secrets))
 }
 
 fn to_error(error: &ComputeError) -> CliError {
@@ -104,7 +113,7 @@ impl ImageBuild {
         server_type: Option<String>,
         image: Option<String>,
     ) -> Result<Self, CliError> {
-        let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals).await?;
+        let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals, trust::is_for_adding).await?;
         let compute_type = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
         let server_type = server_type.unwrap_or_else(|| config.default_server_type.clone());
         check_known("compute type", &compute_type, config.compute_types.keys())?;
@@ -151,7 +160,7 @@ pub async fn destroy_leftovers(
     if !Home::new(&globals.home).temporary_machines_folder().exists() {
         return Ok(0);
     }
-    let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals).await?;
+    let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals, trust::is_for_drivers).await?;
     let executor = executor(globals, (config, modules), secrets, progress, interrupt);
     let count = executor.count_leftovers();
     if globals.dry_run || count == 0 {

@@ -7,6 +7,7 @@ use raptor_machines::executor::Confirm;
 
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::output::CleanStderr;
 
 /// Asks `question` on the terminal, unless `--yes` was given. Ctrl-C ends the question.
 pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliError> {
@@ -22,7 +23,7 @@ pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliE
     let question = question.to_owned();
     // Read the terminal on another thread, so that the runtime still receives Ctrl-C.
     let answer = tokio::task::spawn_blocking(move || {
-        ask(&question, &mut std::io::stdin().lock(), &mut std::io::stderr())
+        ask(&question, &mut std::io::stdin().lock(), &mut CleanStderr)
     });
     tokio::select! {
         answer = answer => {
@@ -39,7 +40,7 @@ pub async fn confirm_unless_no(globals: &GlobalOptions, question: &str) -> Resul
     }
     let question = question.to_owned();
     let answer = tokio::task::spawn_blocking(move || {
-        ask_unless_no(&question, &mut std::io::stdin().lock(), &mut std::io::stderr())
+        ask_unless_no(&question, &mut std::io::stdin().lock(), &mut CleanStderr)
     });
     tokio::select! {
         answer = answer => {

@@ -5,12 +5,14 @@ use raptor_agent::backups::first_configuration;
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::load::strip;
+use raptor_machines::config::trust::settings;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
 use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::trust;
 
 /// Keys that the document stores elsewhere or does not need.
 const NOT_COPIED: [&str; 3] = ["version", "cluster", "artefacts"];
@@ -64,6 +66,7 @@ pub(super) async fn write(globals: &GlobalOptions, client: Option<&ApiClient>) {
     let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(globals)) else {
         return;
     };
+    trust::remember(globals, &settings(&layer));
     for changes in first_configuration(&layer) {
         let note = "copy the settings of the first user".to_owned();
         if let Err(error) = client.write(&WriteRequest { note, changes }).await {

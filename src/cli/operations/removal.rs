@@ -21,7 +21,7 @@ use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::reconnect_members::{others, warn_if_cut_off};
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, endpoint};
 use crate::cli::error::CliError;
@@ -79,7 +79,7 @@ impl Removal {
         globals: &GlobalOptions,
         machines: &[RequestId],
     ) -> Result<(Self, Plan), CliError> {
-        let known = ClusterSnapshot::ask(globals, agent::open(globals).await?).await?;
+        let known = ClusterSnapshot::ask(globals, agent::open(globals).await?, trust::is_for_machines).await?;
         let left = machines.iter().filter(|id| known.world.machines.contains_key(id));
         let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
         let plan = remove::plan_destroy(&request, &known.world).map_err(|error| user(&error))?;
@@ -195,7 +195,7 @@ async fn read(
     connection: Option<Connection>,
 ) -> Result<ClusterSnapshot, CliError> {
     match connection {
-        Some(connection) => ClusterSnapshot::ask(globals, connection).await,
+        Some(connection) => ClusterSnapshot::ask(globals, connection, trust::is_for_machines).await,
         // The founding may have been interrupted: the machines exist, but no member knows them.
         None => {
             ClusterSnapshot::from_drivers(globals).await?.ok_or_else(|| agent::none(globals).into())

@@ -14,7 +14,6 @@ use raptor_agent::secrets::Vault;
 use raptor_api::error::chain;
 use raptor_machines::compute::{Driver, SecretLookup, local};
 use raptor_machines::config::{Config, Home, Modules};
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{
     ExecutorContext, ExecutorSettings, MachineExecutor, SshTunnel, spawned_key_file,
 };
@@ -36,7 +35,7 @@ use tokio::time::timeout;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::secrets;
-use crate::cli::{configuration, input_file};
+use crate::cli::{configuration, input_file, trust};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -73,7 +72,7 @@ pub async fn find(globals: &GlobalOptions, archive: &Archive, key: &AgeIdentity)
     });
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
     vault.replace(Arc::new(secrets::records(document)));
-    let records = machines(document);
+    let records = trust::machine_records(globals, document);
     let secrets = vault.source();
     let asked = ask_drivers(globals, &config, &secrets, cluster).await;
     let login = BackupLogin::new(globals, &config, secrets, cluster);

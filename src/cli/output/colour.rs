@@ -23,6 +23,12 @@ impl Colour {
         Self(!cfg!(test) && AutoStream::choice(&io::stderr()) != ColorChoice::Never)
     }
 
+    /// The escape sequences that [`Self::paint`] makes.
+    pub(super) fn sequences(self) -> Vec<String> {
+        let styles = [GOOD, UNSURE, BAD, HINT].map(|style| self.paint(style, "")).concat();
+        styles.split_inclusive('m').map(str::to_owned).collect()
+    }
+
     pub(super) fn paint(self, style: Style, text: &str) -> String {
         if self.0 { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use anstream::adapter::strip_str;
 use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecStream};
 use raptor_model::Name;
 use serde_json::json;
 
 use crate::cli::error::ExitStatus;
+use crate::cli::output::clean;
 
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
@@ -197,7 +199,7 @@ impl ExecPrinter {
             if target.truncated {
                 object["truncated"] = true.into();
             }
-            printed.stdout.extend_from_slice(format!("{object}\n").as_bytes());
+            printed.stdout.extend_from_slice(clean(&format!("{object}\n")).as_bytes());
             return;
         }
         if !stdout.is_empty() {
@@ -218,7 +220,9 @@ impl ExecPrinter {
 
 fn push_line(output: &mut Vec<u8>, node: &Name, line: &[u8]) {
     output.extend_from_slice(format!("    {node}: ").as_bytes());
-    output.extend_from_slice(line);
+    // Colours would become clutter, and a carriage return could overwrite the name.
+    let line = strip_str(&String::from_utf8_lossy(line)).to_string().replace('\r', "");
+    output.extend_from_slice(clean(&line).as_bytes());
     output.push(b'\n');
 }
 

@@ -8,6 +8,7 @@ pub mod progress;
 mod table;
 pub mod transfer;
 
+use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -214,7 +215,7 @@ pub fn bytes(bytes: u64) -> String {
 
 /// Writes a line to standard error. Ignores errors, because nobody could read them.
 pub fn print_message(text: &str) {
-    let _ = writeln!(io::stderr(), "{}", Colour::of_stderr().labels(text));
+    let _ = writeln!(io::stderr(), "{}", Colour::of_stderr().labels(&clean(text)));
 }
 
 /// Ignores that the reader is gone, where the exit status says more than the output.
@@ -222,8 +223,13 @@ pub fn unless_closed(printed: Result<(), CliError>) -> Result<(), CliError> {
     printed.or_else(|error| if error.kind() == ErrorKind::ClosedPipe { Ok(()) } else { Err(error) })
 }
 
-/// Writes to standard output what has no other format, such as a script or a secret.
+/// Writes to standard output, without other escape sequences than raptor's own colours.
 pub fn print(text: &str) -> Result<(), CliError> {
+    print_raw(&escape(text, &Colour::of_stdout().sequences()))
+}
+
+/// Writes what must arrive as it is: raptor's own control of the terminal, or a secret for a program.
+pub fn print_raw(text: &str) -> Result<(), CliError> {
     let mut output = io::stdout().lock();
     output.write_all(text.as_bytes())?;
     output.flush()?;
@@ -254,13 +260,51 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Whether a character makes a terminal do something else than show it or go to the next line or column.
+fn is_unsafe(character: char) -> bool {
+    // Also separators of lines, and what changes the direction of the text (Unicode Standard Annex 9).
+    (character.is_control() && !matches!(character, '\n' | '\t'))
+        || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Shows unsafe characters as `\u001b`. All that raptor prints passes here, since any text may quote a member.
+/// JSON keeps its meaning.
+pub fn clean(text: &str) -> String {
+    escape(text, &[])
+}
+
+fn escape(text: &str, allowed: &[String]) -> String {
+    let mut cleaned = String::with_capacity(text.len());
+    for (index, character) in text.char_indices() {
+        let begins = |sequence: &str| text[index..].starts_with(sequence);
+        if is_unsafe(character) && !begins("\r\n") && !allowed.iter().any(|it| begins(it)) {
+            let _ = write!(cleaned, "\\u{:04x}", u32::from(character));
+        } else {
+            cleaned.push(character);
+        }
+    }
+    cleaned
+}
+
+/// Standard error for logs and questions, through [`clean`]. Each write must have whole characters.
+pub struct CleanStderr;
+
+impl Write for CleanStderr {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(clean(&String::from_utf8_lossy(bytes)).as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
 /// Text from another machine on one line, without control characters for the terminal.
 pub fn printable(text: &str) -> String {
     let shown = |character: char| match character {
         '\n' | '\t' => ' ',
-        // Separators of lines, and what changes the direction of the text (Unicode Standard Annex 9).
-        '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => '\u{fffd}',
-        character if character.is_control() => '\u{fffd}',
+        character if is_unsafe(character) => '\u{fffd}',
         character => character,
     };
     text.trim_end().replace('\r', "").chars().map(shown).collect()
@@ -269,6 +313,16 @@ pub fn printable(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn printed_text_has_no_escapes_but_own_colours() {
+        let foreign = "a\x1b]0;x\x07\u{9b}2J\rb\u{202e}\té\r\n";
+        assert_eq!(clean(foreign), "a\\u001b]0;x\\u0007\\u009b2J\\u000db\\u202e\té\r\n");
+        let json = clean(&serde_json::to_string(foreign).unwrap());
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), foreign);
+        let (own, allowed) = (Colour(true).labels("error: a\nhint: b"), Colour(true).sequences());
+        assert_eq!(escape(&format!("{own}\x1b[8m"), &allowed), format!("{own}\\u001b[8m"));
+    }
 
     #[test]
     fn foreign_text_cannot_break_or_reorder_a_line() {

@@ -53,6 +53,11 @@ impl Home {
         self.root.join("known_hosts")
     }
 
+    /// The digests of the document's settings that commands here may act on.
+    pub fn trusted_file(&self) -> PathBuf {
+        self.root.join("trusted")
+    }
+
     pub fn modules_folder(&self) -> PathBuf {
         self.root.join("modules")
     }

@@ -10,6 +10,7 @@ pub mod jsonc;
 pub mod load;
 pub mod module;
 pub mod schema;
+pub mod trust;
 pub mod usable;
 mod validate;
 

@@ -23,7 +23,8 @@ use crate::config::Home;
 use crate::executor::batch::{INTERRUPTED, MachineFailure, MachineOutcome, tombstone_changes};
 use crate::executor::{self, Interrupted, MachineExecutor, WithHint};
 use crate::provision::install;
-use crate::ssh::{Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget};
+use crate::machine_file::MachineFile;
+use crate::ssh::{Command, Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget};
 
 const DESTROYED: &str = "destroyed by a user";
 
@@ -300,7 +301,7 @@ impl MachineExecutor {
         let uninstalled = if options.is_own {
             uninstall_here().await
         } else {
-            self.uninstall(record, &addresses(client, job.evict).await).await
+            self.uninstall(options.cluster, record, &addresses(client, job.evict).await).await
         };
         let uninstalled = match (uninstalled, job.evict, client) {
             (Ok(()), _, _) => Ok("evicted, raptor uninstalled".to_owned()),
@@ -537,6 +538,7 @@ impl MachineExecutor {
     /// `addresses` are the current ones of the machine.
     pub(super) async fn uninstall(
         &self,
+        cluster: ClusterId,
         record: Option<(RequestId, &MachineRecord)>,
         addresses: &[IpAddr],
     ) -> Result<(), UninstallError> {
@@ -557,7 +559,7 @@ impl MachineExecutor {
             let title = record.name.to_string();
             let mut target = self.adopted_login(title, request_id, &place, via.as_ref(), host_keys);
             target.identity_file = identity_file.clone().or(target.identity_file);
-            match log_in_to(target, record.node, needs_sudo).await {
+            match log_in_to(target, cluster, record.node, needs_sudo).await {
                 Ok(host) => return uninstall_on(&host, needs_sudo).await,
                 Err(why) => remains = remains.or(Some(why)),
             }
@@ -583,6 +585,7 @@ fn places(destination: &SshDestination, addresses: &[IpAddr]) -> Vec<SshDestinat
 /// Logs in, and checks that the machine is the one of the member `node`.
 async fn log_in_to(
     target: SshTarget,
+    cluster: ClusterId,
     node: Option<NodeId>,
     needs_sudo: bool,
 ) -> Result<OpenSshHost, UninstallError> {
@@ -593,11 +596,23 @@ async fn log_in_to(
         cause => UninstallError::Raptor(chain(&cause)),
     })?;
     match node {
+        _ if is_of_another(&host, cluster, needs_sudo).await => Err(UninstallError::OtherMachine),
         Some(node) if runs_another(&host, node, needs_sudo).await => {
             Err(UninstallError::OtherMachine)
         }
         _ => Ok(host),
     }
+}
+
+/// Whether `host` belongs to another cluster. Any member can write its address into a record, and the user's
+/// keys may open it.
+async fn is_of_another(host: &dyn Host, cluster: ClusterId, needs_sudo: bool) -> bool {
+    let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
+    let mut command = Command::new(["cat", path.as_str()]);
+    command.sudo = needs_sudo;
+    let Ok(output) = host.run(command).await else { return false };
+    let file: Option<MachineFile> = serde_json::from_slice(&output.stdout).ok();
+    file.and_then(|file| file.genesis).is_some_and(|genesis| genesis.cluster_id() != cluster)
 }
 
 /// Returns true if `host` runs the agent of another member than `node`. Addresses change, and machines

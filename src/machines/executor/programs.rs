@@ -15,7 +15,8 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::config::artefact_store::digest_of;
-use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore};
+use crate::config::trust::{self, Setting};
+use crate::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
 use crate::executor::batch::write;
 use crate::executor::{MachineExecutor, WithHint};
 use crate::program::{self, own_architecture};
@@ -75,7 +76,7 @@ impl Programs {
     }
 
     /// Makes artefacts of the programs that only this computer has.
-    pub(super) async fn share(&self, client: &ApiClient) -> Result<()> {
+    pub(super) async fn share(&self, home: &Home, client: &ApiClient) -> Result<()> {
         for (architecture, found) in &self.0.lock().await.found {
             let Ok((program, false)) = found else { continue };
             let content = tokio::fs::read(&program.path).await.context("read the program")?;
@@ -89,9 +90,11 @@ impl Programs {
             let request = PutArtefact { digest: program.sha256.clone() };
             client.upload(&request, content).await.context("upload the program")?;
             let name = program::artefact_name(architecture);
+            let setting = Setting::new(&["artefacts", name.as_str()], json!(artefact));
+            trust::remember(home, [setting.digest()])?;
             let change = DocumentChange::Set {
                 path: format!("config.artefacts.{name}"),
-                value: json!(artefact),
+                value: setting.value,
             };
             write(client, &format!("add artefact {name}"), vec![change]).await?;
         }

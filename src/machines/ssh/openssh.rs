@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use openssh::Session;
+use raptor_sys::clock;
 use raptor_sys::sync::lock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe::Receiver;
@@ -433,7 +434,23 @@ fn folder_for(runtime: Option<PathBuf>) -> PathBuf {
             let runtime = folder.parent().and_then(|runtime| fs::metadata(runtime).ok());
             runtime.is_some_and(|runtime| runtime.is_dir() && runtime.uid() == user)
         })
-        .unwrap_or_else(|| PathBuf::from(format!("/tmp/raptor-{user}")))
+        .unwrap_or_else(|| folder_in(Path::new("/tmp"), user))
+}
+
+/// The folder of `user` in one that all users share. If another has taken its name, it gets a random end.
+fn folder_in(shared: &Path, user: u32) -> PathBuf {
+    let usual = shared.join(format!("raptor-{user}"));
+    let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|found| (found.uid(), found.is_dir()));
+    if owner(&usual).is_none_or(|found| found == (user, true)) {
+        return usual;
+    }
+    let prefix = format!("raptor-{user}-");
+    let mut entries = fs::read_dir(shared).into_iter().flatten().flatten();
+    let earlier = entries.find(|entry| {
+        entry.file_name().to_string_lossy().starts_with(&prefix) && owner(&entry.path()) == Some((user, true))
+    });
+    let random = || shared.join(format!("{prefix}{:x}", clock::random().map_or(0, u64::from_le_bytes)));
+    earlier.map_or_else(random, |entry| entry.path())
 }
 
 /// Creates the folder, or checks that the existing one is private to this user.
@@ -488,6 +505,19 @@ mod tests {
         prepare(&own).unwrap();
         assert_eq!(fs::metadata(&own).unwrap().mode() & 0o777, 0o700);
         prepare(&own).unwrap();
+    }
+
+    #[test]
+    fn control_folder_gets_another_name_if_its_own_is_taken() {
+        let shared = tempfile::tempdir().unwrap();
+        let (shared, user) = (shared.path(), rustix::process::geteuid().as_raw());
+        let taken = shared.join(format!("raptor-{}", user + 1));
+        fs::create_dir(&taken).unwrap();
+        assert_ne!(folder_in(shared, user + 1), taken);
+        std::os::unix::fs::symlink(&taken, folder_in(shared, user)).unwrap();
+        let folder = folder_in(shared, user);
+        prepare(&folder).unwrap();
+        assert_eq!(folder_in(shared, user), folder);
     }
 
     #[test]

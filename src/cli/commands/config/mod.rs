@@ -11,6 +11,7 @@ use raptor_agent::configuration_problems;
 use raptor_api::DocumentLogLine;
 use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
 use raptor_machines::config::jsonc::inexact;
+use raptor_machines::config::trust::DIGEST_LENGTH;
 use raptor_model::{FieldChange, FieldPath, Name, NodeId, Timestamp};
 use raptor_store::document::{CONFIG, HistoryEntry, RecordedValue};
 use serde::{Serialize, Serializer};
@@ -21,8 +22,9 @@ use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::trust;
 use crate::cli::input_file::InputFile;
-use crate::cli::outcome::CommandResult;
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Table, Text};
 
 /// Read and change the cluster's configuration
@@ -129,6 +131,18 @@ pub enum ConfigCommand {
         #[command(flatten)]
         note: NoteArguments,
     },
+    /// Let commands on this computer act on settings that were written elsewhere
+    ///
+    /// Hooks, compute types, modules, SSH options and backup targets can run programs here, or use your files
+    /// and credentials. A command that needs such a setting shows it and asks. Without a terminal it fails,
+    /// and prints the digests for this command. A digest stands for one value: a changed one needs new trust.
+    #[command(after_long_help = "Examples:
+  raptor config trust 5d41402abc4b2a76b9719d911017c592ae2b6f3c")]
+    Trust {
+        /// Digest of a setting, as the command that needs it prints it
+        #[arg(required = true, value_name = "DIGEST", value_parser = parse_digest)]
+        digests: Vec<String>,
+    },
     /// Check a file without applying it
     #[command(after_long_help = "Examples:
   raptor config check
@@ -194,8 +208,33 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             .into()),
         ConfigCommand::Diff { id } => Ok(difference(globals, id).await?.into()),
         ConfigCommand::Revert { id, note } => revert(globals, &id, note.note).await,
+        ConfigCommand::Trust { digests } => {
+            let plan = Trusted { trusted: digests };
+            Ok(Outcome::change(plan.clone(), async move {
+                trust::add(globals, plan.trusted.clone())?;
+                Ok(plan.into())
+            }))
+        }
         ConfigCommand::Check { file } => Ok(check(globals, file)?.into()),
         ConfigCommand::Schema => Ok(AlwaysJson(configuration::schema()).into()),
+    }
+}
+
+fn parse_digest(text: &str) -> Result<String, String> {
+    let is_digest = text.len() == DIGEST_LENGTH && text.bytes().all(|it| it.is_ascii_hexdigit());
+    is_digest
+        .then(|| text.to_ascii_lowercase())
+        .ok_or_else(|| format!("expected {DIGEST_LENGTH} hexadecimal digits"))
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct Trusted {
+    trusted: Vec<String>,
+}
+
+impl Report for Trusted {
+    fn text(&self, text: &mut Text) {
+        text.note(format!("this computer trusts: {}", self.trusted.join(" ")));
     }
 }
 
@@ -433,7 +472,7 @@ async fn revert<'a>(
             .with_hint(format!("`raptor config diff {id}` shows what it changed"))
     })?;
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
-    write::run(globals, changes, Some(note)).await
+    write::revert(globals, changes, note).await
 }
 
 async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CliError> {

@@ -18,6 +18,7 @@ use crate::cli::commands::config::{ConfigSource, at, in_document};
 use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::trust;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 
@@ -89,6 +90,26 @@ pub(in crate::cli::commands) fn with_plan(
     asked: Vec<FieldChange>,
     note: Option<String>,
 ) -> CommandResult<'_> {
+    write(globals, sources, lines, asked, note, true)
+}
+
+/// Like [`run`], for earlier values. They come from a member, so this computer does not trust them.
+pub(super) async fn revert(
+    globals: &GlobalOptions,
+    changes: Vec<FieldChange>,
+    note: String,
+) -> CommandResult<'_> {
+    write(globals, ConfigSource::of_cluster(globals).await?, describe(&changes), changes, Some(note), false)
+}
+
+fn write(
+    globals: &GlobalOptions,
+    sources: ConfigSource,
+    lines: Vec<String>,
+    asked: Vec<FieldChange>,
+    note: Option<String>,
+    is_own: bool,
+) -> CommandResult<'_> {
     let (Some(connection), Some(document)) = (sources.connection, sources.document) else {
         return write_file(globals, &configuration::file_text(globals)?, lines, &asked, note);
     };
@@ -97,6 +118,9 @@ pub(in crate::cli::commands) fn with_plan(
     let known = configuration::problems(globals, &document)?;
     let changes = unblocked(asked.clone(), layer, &known);
     let after = validate_document(globals, &document, &known, &changes)?;
+    if is_own {
+        trust::remember_changes(globals, layer, &changes)?;
+    }
     if after == document {
         return Ok(unchanged());
     }

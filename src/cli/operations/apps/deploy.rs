@@ -530,6 +530,10 @@ const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
 pub struct Project;
 
 impl ProjectFiles for Project {
+    fn check_links(&self, folder: &str, path: &str) -> Result<(), String> {
+        super::project_scan::check_links(folder.as_ref(), path.as_ref())
+    }
+
     fn read_secret(&self, path: &str) -> Result<Option<raptor_compose::SecretFile>, String> {
         super::secret_file::read(path).map_err(|error| error.to_string())
     }

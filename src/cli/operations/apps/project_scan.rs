@@ -140,6 +140,27 @@ impl Scan {
     }
 }
 
+/// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as those
+/// in `/etc`, are the computer's own.
+pub(super) fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
+    // Nothing can be read where there is nothing.
+    let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
+    let folder = fs::canonicalize(folder).map_err(|error| error.to_string())?;
+    let repository = folder.ancestors().find(|it| it.join(".git").exists()).unwrap_or(&folder);
+    let is_foreign = |link: &Path| {
+        let place = link.parent().and_then(|parent| fs::canonicalize(parent).ok());
+        link.is_symlink() && place.is_some_and(|place| place.starts_with(repository))
+    };
+    if real.starts_with(&folder) || !path.ancestors().any(is_foreign) {
+        return Ok(());
+    }
+    Err(format!(
+        "a link leads out of the project folder, to {}; if you mean that, name it in the Compose file, or \
+         with -f or --env-file",
+        real.display()
+    ))
+}
+
 fn text<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CliError> {
     name.to_str().ok_or_else(|| {
         let error = CliError::usage(format!("{} has a name that is not UTF-8", place.display()));

@@ -165,6 +165,54 @@ fn mounted_link_must_stay_in_the_project_folder() {
 }
 
 #[test]
+fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
+    let computer = Computer::new(&["repo/.git/config", "repo/app/real/Dockerfile", "private/Dockerfile"]);
+    computer.write("private/key", "#");
+    for (target, link) in [
+        ("private/key", "repo/app/key"),
+        ("private/key", "repo/key"),
+        ("private/key", "own"),
+        ("private", "repo/app/out"),
+        ("repo/app/real", "repo/app/in"),
+    ] {
+        symlink(computer.path(target), computer.path(link)).unwrap();
+    }
+    let folder = computer.path("repo/app").display().to_string();
+    let refusals = |(service, rest): (&str, &str), env_files: &[String]| {
+        computer.write("repo/app/compose.yaml", &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"));
+        let request = Request { folder: folder.clone(), env_files: env_files.to_vec(), ..Request::default() };
+        format!("{:?}", raptor_compose::read(&request, &Project).refusals)
+    };
+    for case in [
+        ("env_file: key", ""),
+        ("env_file: [{path: out/key, required: false}]", ""),
+        ("env_file: ../key", ""),
+        ("label_file: key", ""),
+        ("security_opt: ['seccomp=key']", ""),
+        ("extends: {file: key, service: b}", ""),
+        ("", "include: [key]"),
+        ("secrets: [s]", "secrets: {s: {file: key}}"),
+        ("build: out", ""),
+        ("build: {dockerfile: key}", ""),
+        ("build: {additional_contexts: {b: out}}", ""),
+        ("build: {ssh: [b=key]}", ""),
+        ("build: {secrets: [s]}", "secrets: {s: {file: key}}"),
+    ] {
+        assert!(refusals(case, &[]).contains("leads out"), "{case:?}: {}", refusals(case, &[]));
+    }
+    for service in ["build: in", "env_file: ../../private/key", "env_file: ../../own"] {
+        assert_eq!(refusals((service, ""), &[]), "[]");
+    }
+    for link in ["repo/app/Dockerfile", "repo/app/.env"] {
+        symlink(computer.path("private/key"), computer.path(link)).unwrap();
+    }
+    assert!(refusals(("", ""), &[]).contains("leads out"));
+    let named = [format!("{folder}/.env")];
+    assert_eq!(refusals(("", ""), &named), "[]");
+    assert!(refusals(("build: .", ""), &named).contains("leads out"));
+}
+
+#[test]
 fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
     let mut computer = Computer::new(&["data/a"]);
     let files = computer.deploy("'./data:/d'");

@@ -1,0 +1,164 @@
+//! Which settings of the document a command needs its user's trust for, and which of them this home trusts.
+//!
+//! Every full member can write the document, and a command runs with the keys and files of a person. So a
+//! setting needs trust unless it is listed here as harmless.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+
+use raptor_model::{FieldChange, FieldPath};
+use raptor_sys::files::{FileError, create_folder};
+use serde_json::{Value, json};
+
+use crate::config::artefact_store::digest_of;
+use crate::config::home::Home;
+
+/// Sections, and those of their keys that make no command run a program, read or delete a file, or send a
+/// credential. The document's `release` is never used.
+const HARMLESS: [(&str, &str); 12] = [
+    ("", "version user rules fleet release"),
+    ("cluster", "name"),
+    ("mesh", "listen rings ping_interval_ms link_timeout_ms mtu ipv4_range port_mapping"),
+    ("mesh", "engine network link_mode parent"),
+    ("mesh.interface", "name enabled check_firewall"),
+    ("dns", "enabled listen resolver"),
+    ("membership", "probe_period_ms probe_timeout_ms suspicion_ms"),
+    ("spawn", "concurrent timeout_ms"),
+    ("provision", "timeout_ms step_timeout_ms free_disk_mb clock_skew_ms"),
+    ("backup", "every_ms"),
+    ("certificates", "issuer directory directory_root contact http_port https_port"),
+    ("gateway", "trusted_proxies proxy_protocol_ports"),
+];
+
+/// Sections whose entries are trusted one by one. An entry is trusted as a whole: a hook without its
+/// predicate, or a token with another address, is something else.
+const COLLECTIONS: [&str; 7] = [
+    "artefacts",
+    "backup.targets",
+    "compute_types",
+    "hooks",
+    "modules",
+    "provision.variables",
+    "server_types",
+];
+
+/// Hexadecimal digits: too many to find two values with one digest.
+pub const DIGEST_LENGTH: usize = 40;
+
+/// A value that needs trust.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Setting {
+    pub path: FieldPath,
+    pub value: Value,
+}
+
+impl Setting {
+    pub fn new(keys: &[&str], value: Value) -> Self {
+        Self { path: keys.iter().fold(FieldPath::root(), |path, key| path.join(*key)), value }
+    }
+
+    pub fn section(&self) -> &str {
+        self.path.keys().first().map_or("", String::as_str)
+    }
+
+    /// The name of an entry in its section.
+    pub fn name(&self) -> Option<&str> {
+        self.path.keys().get(1).map(String::as_str)
+    }
+
+    pub fn digest(&self) -> String {
+        let mut digest = digest_of(json!([self.path.keys(), self.value]).to_string().as_bytes());
+        digest.truncate(DIGEST_LENGTH);
+        digest
+    }
+}
+
+/// All that needs trust in a layer of the configuration.
+pub fn settings(layer: &Value) -> Vec<Setting> {
+    let mut found = Vec::new();
+    collect(&FieldPath::root(), layer, &mut found);
+    found
+}
+
+fn collect(section: &FieldPath, value: &Value, found: &mut Vec<Setting>) {
+    let name = section.to_string();
+    for (key, value) in value.as_object().into_iter().flatten() {
+        let lists_key =
+            |(of, keys): &(&str, &str)| *of == name && keys.split(' ').any(|it| it == key);
+        // A drill turns this computer's hooks off in this way.
+        let removes_hook = name == "hooks" && value.is_null();
+        if key.starts_with("_comment") || removes_hook || HARMLESS.iter().any(lists_key) {
+            continue;
+        }
+        let path = section.join(key);
+        let inner = path.to_string();
+        let mut sections = HARMLESS.iter().map(|(section, _)| section).chain(&COLLECTIONS);
+        if value.is_object() && sections.any(|section| *section == inner) {
+            collect(&path, value, found);
+        } else {
+            found.push(Setting { path, value: value.clone() });
+        }
+    }
+}
+
+/// `layer` without these of its settings.
+pub fn without(layer: &Value, settings: &[Setting]) -> Value {
+    let mut layer = layer.clone();
+    for Setting { path, .. } in settings {
+        // Only the root cannot be removed.
+        let _ = FieldChange::Unset { path: path.clone() }.apply(&mut layer);
+    }
+    layer
+}
+
+/// The digests of what this home trusts. A file that cannot be read trusts nothing.
+pub fn trusted(home: &Home) -> BTreeSet<String> {
+    let text = fs::read_to_string(home.trusted_file()).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
+}
+
+pub fn remember(home: &Home, digests: impl IntoIterator<Item = String>) -> Result<(), FileError> {
+    let known = trusted(home);
+    let new: Vec<String> = digests.into_iter().filter(|it| !known.contains(it)).collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    create_folder(home.root())?;
+    let path = home.trusted_file();
+    // One write at the end, so that commands need no lock.
+    let file = File::options().append(true).create(true).mode(0o600).open(&path);
+    file.and_then(|mut file| file.write_all((new.join("\n") + "\n").as_bytes()))
+        .map_err(FileError::new("write", &path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    fn paths(layer: &Value) -> Vec<String> {
+        settings(layer).iter().map(|setting| setting.path.to_string()).collect()
+    }
+
+    #[test]
+    fn key_that_is_added_later_needs_trust() {
+        let layer = json!({"new": {"a": 1}, "spawn": {"concurrent": 2, "script": "x"}, "user": {"a": 1},
+            "mesh": {"interface": {"name": "m", "up": "x"}}, "mesh.interface": {"name": "x"}, "": {"user": 1}});
+        assert_eq!(paths(&layer), ["\"\"", "mesh.interface.up", "\"mesh.interface\"", "new", "spawn.script"]);
+        let rest = without(&layer, &settings(&layer));
+        assert_eq!(
+            rest,
+            json!({"spawn": {"concurrent": 2}, "user": {"a": 1}, "mesh": {"interface": {"name": "m"}}})
+        );
+    }
+
+    #[test]
+    fn default_settings_that_need_trust_are_those_that_commands_act_on() {
+        assert_eq!(
+            paths(&json!(Config::default())),
+            ["backup.keep", "default_compute_type", "default_server_type", "ssh"]
+        );
+    }
+}
