@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
-use raptor_machines::executor::machine_records::machines;
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
 use raptor_planner::machines::ADOPTED;
@@ -16,7 +15,7 @@ use raptor_store::document::{CONFIG, MEMBERS};
 use raptor_sys::wait::announced;
 use serde_json::Value;
 
-use crate::cli::configuration;
+use crate::cli::{configuration, trust};
 use crate::cli::connect::agent::Connection;
 use crate::cli::connect::contexts::Context;
 use crate::cli::connect::endpoint::{Endpoint, SshEndpoint};
@@ -123,7 +122,7 @@ pub async fn remember_endpoints(
     }
     let Ok(document) = connection.client.document().await else { return false };
     // Ids of machine requests are random, so the first machines are a random selection.
-    let machines = machines(&document);
+    let machines = trust::machine_records(globals, &document);
     let (mut accesses, mut ways) = (Vec::new(), Vec::new());
     for (request_id, record) in &machines {
         let member = record.node.and_then(|node| document[MEMBERS].get(node.to_string()));

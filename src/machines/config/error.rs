@@ -60,7 +60,7 @@ pub struct Problem {
 
 impl Problem {
     /// Whether the document's value is ignored.
-    pub(crate) fn is_fault(&self) -> bool {
+    pub fn is_fault(&self) -> bool {
         self.severity == Severity::Fault
     }
 }

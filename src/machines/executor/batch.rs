@@ -130,7 +130,7 @@ impl MachineExecutor {
         if let Err(error) = self.publish_proof(batch.cluster_id, client).await {
             notes.push(format!("members cannot sign backups: {}", executor::error_cause(&error)));
         }
-        if let Err(error) = batch.programs.share(client).await {
+        if let Err(error) = batch.programs.share(self.home(), client).await {
             let cause = executor::error_text(&error);
             notes.push(format!("the members did not get raptor for the other processor: {cause}"));
         }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, DocumentChange};
-use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId, Role};
+use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
 use raptor_store::document::THROWAWAY;
 use raptor_sys::files::{OWN_PROGRAM, rotate_log};
 use tokio::sync::OwnedMutexGuard;
