@@ -106,7 +106,8 @@ impl ArtefactFetcher {
 /// The other living full members, starting after this one, so that the load is spread.
 pub(crate) async fn other_members(handle: &AgentHandle) -> Vec<NodeId> {
     let Ok(fleet) = handle.ask(Command::Fleet).await else { return Vec::new() };
-    let living = fleet.members.iter().filter(|(_, it)| it.status == Status::Alive && !it.role.is_worker());
+    let living =
+        fleet.members.iter().filter(|(_, it)| it.status == Status::Alive && !it.role.is_worker());
     let (before, behind): (Vec<NodeId>, Vec<NodeId>) = living
         .map(|(node, _)| *node)
         .filter(|node| *node != fleet.me)

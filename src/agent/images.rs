@@ -613,7 +613,8 @@ impl Images {
     /// could give any program for an image's name.
     async fn others(&self) -> Vec<Member> {
         let members = self.shared.handle.ask(Command::Members).await.unwrap_or_default();
-        let living = members.into_iter().filter(|it| it.status == Status::Alive && !it.role.is_worker());
+        let living =
+            members.into_iter().filter(|it| it.status == Status::Alive && !it.role.is_worker());
         let (mut before, mut behind): (Vec<Member>, Vec<Member>) = living
             .filter(|member| member.id != self.shared.me)
             .partition(|member| member.id < self.shared.me);

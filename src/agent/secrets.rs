@@ -251,7 +251,7 @@ pub async fn keep_authorized(user: &str, line: &str) -> Result<(), String> {
 mod tests {
     use raptor_model::identity::testing::key;
     use raptor_model::secret::OWN_KEYS;
-use raptor_model::{SecretRecord, Timestamp};
+    use raptor_model::{SecretRecord, Timestamp};
     use raptor_planner::machines::EVICTED;
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};

@@ -62,7 +62,10 @@ pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<Loade
 }
 
 /// The configuration with all settings of the document: to show or validate it, and for agents.
-pub fn as_written(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
+pub fn as_written(
+    globals: &GlobalOptions,
+    document: Option<&Value>,
+) -> Result<LoadedConfig, CliError> {
     let home = Home::new(&globals.home);
     let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
     load::load(&home, globals.config_file.as_deref(), layer).map_err(|error| folded(&error))

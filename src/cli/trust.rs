@@ -80,21 +80,28 @@ pub async fn ask(globals: &GlobalOptions, settings: Vec<Setting>) -> Result<(), 
     let why = "this command would act on settings that were not written on this computer";
     let risk = "they can run programs here, or use your files and credentials";
     let digests: Vec<String> = settings.iter().map(Setting::digest).collect();
-    let refusal = "`raptor config log` says who wrote a setting, and `raptor config unset PATH` removes it";
+    let refusal =
+        "`raptor config log` says who wrote a setting, and `raptor config unset PATH` removes it";
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         let error = CliError::config(format!("{why}; {risk}"));
         let hint = format!(
             "if you trust them, run `raptor config trust {}`; --yes does not do that. {refusal}",
             digests.join(" ")
         );
-        return Err(settings.iter().map(shown).fold(error, CliError::with_detail).with_local_hint(hint));
+        return Err(settings
+            .iter()
+            .map(shown)
+            .fold(error, CliError::with_detail)
+            .with_local_hint(hint));
     }
     print_message(&format!("warning: {why}; {risk}:"));
     for setting in &settings {
         print_message(&format!("  {}", shown(setting)));
     }
     let asked = GlobalOptions { yes: false, ..globals.clone() };
-    confirm(&asked, "trust them on this computer").await.map_err(|it| it.with_local_hint(refusal))?;
+    confirm(&asked, "trust them on this computer")
+        .await
+        .map_err(|it| it.with_local_hint(refusal))?;
     add(globals, digests)
 }
 
@@ -114,7 +121,8 @@ pub fn add(globals: &GlobalOptions, digests: Vec<String>) -> Result<(), CliError
 pub fn remember(globals: &GlobalOptions, settings: &[Setting]) {
     let digests = settings.iter().filter(|_| !globals.dry_run).map(Setting::digest);
     if let Err(error) = trust::remember(&Home::new(&globals.home), digests) {
-        globals.note(&format!("warning: later commands will ask for trust: {}", with_causes(&error)));
+        globals
+            .note(&format!("warning: later commands will ask for trust: {}", with_causes(&error)));
     }
 }
 
@@ -154,7 +162,8 @@ pub fn is_for_machines(document: &Value, setting: &Setting) -> bool {
         // Vagrant also gets the settings of Docker.
         name == "docker" || machines(document).values().any(|it| it.compute_type == name)
     };
-    setting.section() == "ssh" || (is_for_drivers(setting) && setting.name().is_none_or(has_machines))
+    setting.section() == "ssh"
+        || (is_for_drivers(setting) && setting.name().is_none_or(has_machines))
 }
 
 /// Whether adding a machine may use the setting. That includes all that are added to raptor later.
@@ -241,7 +250,8 @@ mod tests {
     #[test]
     fn own_write_vouches_for_nothing_that_others_wrote() {
         let (_home, globals) = computer();
-        let is_trusted = |hook: &Value| untrusted(&globals, &json!({"hooks": {"x": hook}})).unwrap().is_empty();
+        let is_trusted =
+            |hook: &Value| untrusted(&globals, &json!({"hooks": {"x": hook}})).unwrap().is_empty();
         let mut hook = json!({"event": "after_slave", "command": "id"});
         let layer = json!({"hooks": {"x": hook}});
         remember_changes(&globals, &layer, &set("hooks.x.predicate", json!("false"))).unwrap();
@@ -254,7 +264,8 @@ mod tests {
         remember_changes(&globals, &layer, &set("hooks.x.command", json!("w"))).unwrap();
         hook["command"] = json!("w");
         assert!(is_trusted(&hook));
-        let defaults = json!({"default_server_type": "headless", "ssh": {"connect_timeout_ms": 10_000}});
+        let defaults =
+            json!({"default_server_type": "headless", "ssh": {"connect_timeout_ms": 10_000}});
         assert_eq!(untrusted(&globals, &defaults).unwrap(), []);
     }
 

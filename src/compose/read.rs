@@ -12,7 +12,8 @@ use crate::fields::{self, Notes};
 use crate::load::{Loader, join, locate};
 use crate::yaml::{Map, Node, Place};
 use crate::{
-    ProjectFiles, Reading, Request, SecretFile, config, differences, mounts, project_paths, resources, service,
+    ProjectFiles, Reading, Request, SecretFile, config, differences, mounts, project_paths,
+    resources, service,
 };
 
 /// How to start services that have a profile.
@@ -51,7 +52,11 @@ impl ProjectFiles for Confined<'_> {
     }
 
     fn check_links(&self, folder: &str, path: &str) -> Result<(), String> {
-        if self.named.iter().any(|it| it == path) { Ok(()) } else { self.files.check_links(folder, path) }
+        if self.named.iter().any(|it| it == path) {
+            Ok(())
+        } else {
+            self.files.check_links(folder, path)
+        }
     }
 }
 

@@ -507,7 +507,16 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             notes.warn(node.place, format!("`{key}` is ignored"), advice);
         }
     }
-    let known = ["balance", "exclusive", "hash_key", "health", "ingress_workers", "schedule", "timezone", "workers"];
+    let known = [
+        "balance",
+        "exclusive",
+        "hash_key",
+        "health",
+        "ingress_workers",
+        "schedule",
+        "timezone",
+        "workers",
+    ];
     let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
         return;
     };

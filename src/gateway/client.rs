@@ -160,7 +160,11 @@ impl GatewayClient {
 
     /// A connection on which another member's gateway talks to this one, about the tasks of `owner`. `worker` is
     /// that member, if it is one.
-    pub async fn connect_peer(&self, owner: String, worker: Option<NodeId>) -> io::Result<UnixStream> {
+    pub async fn connect_peer(
+        &self,
+        owner: String,
+        worker: Option<NodeId>,
+    ) -> io::Result<UnixStream> {
         let mut connection = GatewayConnection::open(&self.socket).await?;
         connection.send(&GatewayRequest::Peer { owner, worker }).await?;
         Ok(connection.stream.into_inner())

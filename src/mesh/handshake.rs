@@ -293,7 +293,11 @@ impl Mesh {
     }
 
     /// The current clock times of those neighbours that have reported one, and that `counts` accepts.
-    pub fn neighbours_clocks(&self, now: Moment, counts: impl Fn(Ipv6Addr) -> bool) -> Vec<Timestamp> {
+    pub fn neighbours_clocks(
+        &self,
+        now: Moment,
+        counts: impl Fn(Ipv6Addr) -> bool,
+    ) -> Vec<Timestamp> {
         let clock = |peer| {
             let (millis, at) = self.links.get(peer)?.clock?;
             Some(Timestamp::from_millis(millis).after(now.since(at)))

@@ -204,7 +204,9 @@ impl Placement {
                 ConstraintSubject::Architecture if architecture.is_empty() => return true,
                 ConstraintSubject::Architecture => architecture.to_owned(),
                 ConstraintSubject::OperatingSystem => "linux".to_owned(),
-                ConstraintSubject::Label(key) => member.labels.get(key).cloned().unwrap_or_default(),
+                ConstraintSubject::Label(key) => {
+                    member.labels.get(key).cloned().unwrap_or_default()
+                }
             };
             (value == constraint.value) != constraint.negated
         };
@@ -218,7 +220,10 @@ impl Placement {
     fn asks_for(&self, worker: &MemberAttributes) -> bool {
         use ConstraintSubject::{Id, Name, Role};
         !self.members.is_empty()
-            || self.constraints.iter().any(|it| !it.negated && matches!(it.subject, Name | Id | Role))
+            || self
+                .constraints
+                .iter()
+                .any(|it| !it.negated && matches!(it.subject, Name | Id | Role))
             || self.workers.as_ref().is_some_and(|workers| workers.matches(worker))
     }
 }

@@ -42,7 +42,8 @@ impl SshDestination {
 /// Whether `ssh` can take this name: it puts users and hosts into the shell commands of `ProxyCommand` and
 /// `Match exec`, and checks them itself only since OpenSSH 9.6. Windows has users like `DOMAIN\ann`.
 pub fn is_plain_word(name: &str) -> bool {
-    let is_special = |it: char| it.is_whitespace() || it.is_control() || "'`\";&<>|(){}".contains(it);
+    let is_special =
+        |it: char| it.is_whitespace() || it.is_control() || "'`\";&<>|(){}".contains(it);
     !name.starts_with('-') && !name.ends_with('\\') && !name.contains(is_special)
 }
 

@@ -323,7 +323,8 @@ mod tests {
     fn machine_whose_record_is_lost_cannot_read_secrets_for_long() {
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
         let names = [name("m-1")];
-        let member = RecipientCandidate { name: &names[0], role: Role::Full, granted: None, seen: None };
+        let member =
+            RecipientCandidate { name: &names[0], role: Role::Full, granted: None, seen: None };
         let mut recipients =
             Recipients { members: [(node(1), member)].into(), ..Recipients::default() };
         let mut shared = record("", &[1, 9]);

@@ -8,7 +8,9 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{Protocol, WorkerAccess, service_port};
 use raptor_model::secret::OWN_KEYS;
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
-use raptor_model::{AppRecord, AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, ServiceSpec};
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, ServiceSpec,
+};
 
 use crate::services::desired::owning_service;
 
@@ -137,7 +139,8 @@ mod tests {
 
     #[test]
     fn worker_runs_only_services_whose_file_asks_for_it() {
-        let equal = |subject: Value, value| json!({"constraints": [{"subject": subject, "value": value}]});
+        let equal =
+            |subject: Value, value| json!({"constraints": [{"subject": subject, "value": value}]});
         for (placement, runs) in [
             (json!({}), false),
             (json!({"members": ["vps", "nas"]}), true),

@@ -39,8 +39,8 @@ use crate::controller::ControllerHandle;
 use crate::handle::AgentHandle;
 use crate::secrets::Vault;
 
-pub use raptor_model::secret::ROOT_SECRET;
 pub(crate) use delivery::retire;
+pub use raptor_model::secret::ROOT_SECRET;
 
 /// Changes often come together.
 const BATCH_DELAY: Duration = Duration::from_millis(20);

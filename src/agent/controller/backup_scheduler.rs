@@ -164,7 +164,8 @@ impl BackupScheduler<'_> {
             .members
             .iter()
             .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-        let lowest = living.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min()?;
+        let lowest =
+            living.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min()?;
         (lowest == fleet.me && fleet.not_synced.is_none()).then_some(lowest)
     }
 

@@ -99,7 +99,13 @@ impl StepRunner {
             let node = runner.executor().settings().member;
             let payload =
                 json!({"event": event, "node": node, "machine": machine, "members": members});
-            hooks::run_all(&runner.executor().config().accepted_hooks(), event, &payload, &runner.own).await;
+            hooks::run_all(
+                &runner.executor().config().accepted_hooks(),
+                event,
+                &payload,
+                &runner.own,
+            )
+            .await;
             drop(slot);
         });
     }

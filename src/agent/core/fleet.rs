@@ -197,8 +197,7 @@ impl Core {
                 })
         };
         let forecast = |member: &Member| {
-            let mut own_rules =
-                rules.values().filter(|rule| rule.counts(member)).peekable();
+            let mut own_rules = rules.values().filter(|rule| rule.counts(member)).peekable();
             let has_rules = own_rules.peek().is_some();
             let is_replaced = has_rules && own_rules.all(|rule| has_replaced(rule, member));
             match self.parts.gossip.facts(member.id) {

@@ -295,13 +295,17 @@ impl Core {
             let _ = reply.send(Err(refusal));
             return;
         }
-        let (admissions, is_self_named) = (&self.document_members().members, !ticket_use.is_empty());
+        let (admissions, is_self_named) =
+            (&self.document_members().members, !ticket_use.is_empty());
         let name = match admissions.get(&request.node) {
             Some(known) => known.name.clone(),
             None => member_overview::free_name(&request.name, &|name| {
                 // Files may name a former full member, and must not give its apps to whoever has a ticket.
                 let is_reserved = |gone: &MemberRecord| {
-                    is_self_named && request.role.is_worker() && !gone.role.is_worker() && gone.name == *name
+                    is_self_named
+                        && request.role.is_worker()
+                        && !gone.role.is_worker()
+                        && gone.name == *name
                 };
                 admissions.values().any(|admission| admission.name == *name)
                     || self.document_members().evicted.values().any(is_reserved)

@@ -89,7 +89,10 @@ impl Core {
             let is_known = self.parts.gossip.facts(*node).is_some();
             let seen = members.get(node).filter(|_| is_known);
             let granted = grants.get(node).map(|grant| &grant.secrets);
-            (*node, RecipientCandidate { name: &admission.name, role: admission.role, granted, seen })
+            (
+                *node,
+                RecipientCandidate { name: &admission.name, role: admission.role, granted, seen },
+            )
         });
         let recipients = Recipients {
             members: candidates.collect(),
@@ -141,7 +144,10 @@ impl Core {
         let Some(user) = description.ssh_user.clone() else { return };
         // Agents with another home share the computer with somebody.
         let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
-        if !is_machine || !self.parts.controller.apps.accept.commands || description.compute_type == ADOPTED {
+        if !is_machine
+            || !self.parts.controller.apps.accept.commands
+            || description.compute_type == ADOPTED
+        {
             return;
         }
         let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);

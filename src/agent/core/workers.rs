@@ -93,8 +93,10 @@ impl Core {
                     || matches!(self.status_of(*node), Some(Status::Failed | Status::Left))
             });
         is_lost.then(|| {
-            let message = "no full member answers: tasks keep running, but none is moved or replaced";
-            let remedy = "start a full member; if all are lost, `raptor restore` needs the recovery key";
+            let message =
+                "no full member answers: tasks keep running, but none is moved or replaced";
+            let remedy =
+                "start a full member; if all are lost, `raptor restore` needs the recovery key";
             Problem::new(ProblemKind::Member, message, remedy)
         })
     }

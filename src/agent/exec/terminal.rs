@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
 use raptor_sys::files::OWN_PROGRAM;
-use tokio::io::{ReadHalf, WriteHalf, join, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
+};
 use tokio::process::ChildStdin;
 use tokio::sync::{Mutex, watch};
 
@@ -50,7 +52,11 @@ pub async fn refuse<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
     }
 }
 
-async fn end<S: AsyncRead + AsyncWrite>(mut reader: ReadHalf<S>, mut writer: WriteHalf<S>, status: i32) {
+async fn end<S: AsyncRead + AsyncWrite>(
+    mut reader: ReadHalf<S>,
+    mut writer: WriteHalf<S>,
+    status: i32,
+) {
     let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
     let _ = writer.shutdown().await;
     // A lingering close. If input that is still on its way met a closed stream, the agent that carries

@@ -83,7 +83,9 @@ pub(super) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result
         Caller::Owner => Ok(()),
         Caller::Worker(_) if has(OF_WORKERS) => Ok(()),
         Caller::Worker(_) => Err(worker_refusal(&"this machine")),
-        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && agent.apps().accept.tasks) => Ok(()),
+        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && agent.apps().accept.tasks) => {
+            Ok(())
+        }
         Caller::FullMember => {
             let reason = if has(FOR_TASKS) { REFUSES_TASKS } else { REFUSES_COMMANDS };
             Err(AgentError::Forbidden(reason.to_owned()))

@@ -175,7 +175,12 @@ fn routes(routes: Routes) -> Routes {
 }
 
 async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
-    match async { peers::check(&agent, &Method::GET, "/metrics")?; agent.metrics().await }.await {
+    match async {
+        peers::check(&agent, &Method::GET, "/metrics")?;
+        agent.metrics().await
+    }
+    .await
+    {
         Ok(families) => {
             ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&families)).into_response()
         }

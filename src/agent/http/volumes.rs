@@ -74,7 +74,8 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
         if let Some(grant) = grants.get(&node) {
             // `volume backup` and `restore` go to the member that is said to have the volume.
             reports.retain(|report| {
-                let mut users = placed.iter().filter(|volume| volume.name == report.name).peekable();
+                let mut users =
+                    placed.iter().filter(|volume| volume.name == report.name).peekable();
                 users.peek().is_none() || users.any(|volume| volume.node == Some(node))
             });
             for report in &mut reports {

@@ -20,7 +20,8 @@ use raptor_api::{
 };
 use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem, Revision, Status,
+    AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem,
+    Revision, Status,
 };
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
@@ -245,8 +246,8 @@ impl Coordinator {
             members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
         }
         let hangs = |known: &KnownReport| known.report.docker_problem == Some(DockerProblem::Hangs);
-        let awaits_engine =
-            term.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some() || reports.values().any(hangs);
+        let awaits_engine = term.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
+            || reports.values().any(hangs);
         let mut views = BTreeMap::new();
         for (name, app) in &term.known {
             let view = app.view(name, &reports, is_member_missing(app, seen));
@@ -298,7 +299,8 @@ impl Coordinator {
         if !strays.is_empty() && member.stopping.as_ref().is_none_or(AbortHandle::is_finished) {
             let actions = strays.into_iter().map(|task| TaskAction::Stop { task }).collect();
             let link = Arc::clone(&self.link);
-            let order = async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, actions)).await) };
+            let order =
+                async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, actions)).await) };
             member.stopping = Some(term.futures.spawn(order));
         }
     }
@@ -528,7 +530,16 @@ impl Term {
             if member.answers() && !self.members.contains_key(node) {
                 let watch =
                     self.futures.spawn(watch_member(Arc::clone(link), *node, self.news.clone()));
-                self.members.insert(*node, WatchedMember { report: None, since: now, watch, tasks: WorkerTasks::default(), stopping: None });
+                self.members.insert(
+                    *node,
+                    WatchedMember {
+                        report: None,
+                        since: now,
+                        watch,
+                        tasks: WorkerTasks::default(),
+                        stopping: None,
+                    },
+                );
             }
         }
     }

@@ -18,8 +18,9 @@ use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::{GatewayConfig, Home};
-use raptor_model::gateway::{WorkerAccess, 
+use raptor_model::gateway::{
     ContainerNames, GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport,
+    WorkerAccess,
 };
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::files::{OWN_PROGRAM, create_folder, installed_program};

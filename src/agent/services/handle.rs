@@ -12,6 +12,7 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
+use raptor_machines::config::AcceptConfig;
 use raptor_machines::config::GatewayConfig;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayMachine, GatewayStatus};
@@ -21,7 +22,6 @@ use raptor_model::{
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
 use raptor_planner::workers::Grants;
-use raptor_machines::config::AcceptConfig;
 use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{Notify, mpsc, oneshot, watch};

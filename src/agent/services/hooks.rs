@@ -53,7 +53,9 @@ async fn run(home: &Home, handle: &AgentHandle, event: HookEvent, payload: &Valu
     let (place, layer) = (sibling_home(home), Arc::clone(&inputs.config));
     let loaded = tokio::task::spawn_blocking(move || load::load(&place, None, Some(&layer))).await;
     match loaded {
-        Ok(Ok(loaded)) => drop(hooks::run_all(&loaded.config.accepted_hooks(), event, payload, home).await),
+        Ok(Ok(loaded)) => {
+            drop(hooks::run_all(&loaded.config.accepted_hooks(), event, payload, home).await)
+        }
         Ok(Err(error)) => tracing::warn!(%error, "hooks cannot run"),
         Err(error) => tracing::warn!(%error, "hooks cannot run"),
     }

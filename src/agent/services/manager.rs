@@ -13,8 +13,8 @@ use std::time::Duration;
 use raptor_api::TaskAction;
 use raptor_model::gateway::ContainerNames;
 use raptor_model::{
-    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec, TaskId, TaskPhase,
-    TaskStatus, Timestamp,
+    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec,
+    TaskId, TaskPhase, TaskStatus, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
@@ -172,7 +172,8 @@ impl TaskManager {
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
         let mut machine = self.apps.machine.subscribe();
-        let (mut network, mut grants) = (self.apps.network.subscribe(), self.apps.grants.subscribe());
+        let (mut network, mut grants) =
+            (self.apps.network.subscribe(), self.apps.grants.subscribe());
         // Without the document, all tasks would seem to belong to removed apps.
         if records.wait_for(Option::is_some).await.is_err() {
             return;
@@ -533,7 +534,13 @@ impl TaskManager {
         self.context.gateway.publish(Table {
             port_owners: port_owners.map(|(id, _)| id.clone()).collect(),
             listeners: table,
-            workers: self.apps.grants.borrow().iter().map(|(node, it)| (*node, it.access.clone())).collect(),
+            workers: self
+                .apps
+                .grants
+                .borrow()
+                .iter()
+                .map(|(node, it)| (*node, it.access.clone()))
+                .collect(),
             dead: self.apps.dead_members.borrow().clone(),
             machine: self.apps.machine.borrow().clone(),
             config: self.apps.gateway_config.borrow().clone(),

@@ -98,7 +98,8 @@ pub(super) struct Publisher<'a> {
 pub(super) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     let (app, mut listeners) = (publisher.app.name.as_str(), Vec::new());
     for (name, service) in &publisher.app.services {
-        let ports = service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
+        let ports =
+            service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
         listeners.extend(ports.filter_map(|port| publisher.published(name, port)));
         let nodes = publisher.record.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {

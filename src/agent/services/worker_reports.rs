@@ -92,5 +92,8 @@ pub(super) fn changed_slots(
     let gone = gone.map(|node| app_path(app, &["worker_slots", &node.to_string()]));
     let gone = gone.map(|path| DocumentChange::Unset { path });
     let new = wanted.iter().filter(|(node, slots)| record.worker_slots.get(node) != Some(slots));
-    gone.chain(new.map(|(node, slots)| set(app, &["worker_slots", &node.to_string()], json!(slots)))).collect()
+    gone.chain(
+        new.map(|(node, slots)| set(app, &["worker_slots", &node.to_string()], json!(slots))),
+    )
+    .collect()
 }

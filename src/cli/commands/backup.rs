@@ -9,21 +9,21 @@ use raptor_agent::backups;
 use raptor_api::AgentStatus;
 use raptor_api::error::chain;
 use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
-use raptor_machines::config::trust::Setting;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::trust;
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::{secrets, throwaway};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
+use crate::cli::trust;
 
 const CONCURRENT: usize = 4;
 

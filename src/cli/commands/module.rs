@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::{configuration, trust};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
+use crate::cli::{configuration, trust};
 
 /// Install, list and remove modules, and run hooks
 #[derive(Debug, Subcommand)]

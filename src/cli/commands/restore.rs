@@ -26,7 +26,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::commands::backup::{access, credentials};
-use crate::cli::{configuration, trust};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
@@ -37,6 +36,7 @@ use crate::cli::operations::survivors;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{self, Report, Text, print_message, print_report};
+use crate::cli::{configuration, trust};
 
 /// Create a cluster again from a backup and the recovery key
 ///
@@ -220,8 +220,10 @@ async fn confirm_backup(
     Archive { content, .. }: &Archive,
     adds_machine: bool,
 ) -> Result<(), CliError> {
-    trust::confirmed(globals, Some(&content.document), |it| adds_machine && trust::is_for_adding(it))
-        .await?;
+    trust::confirmed(globals, Some(&content.document), |it| {
+        adds_machine && trust::is_for_adding(it)
+    })
+    .await?;
     let folder = Home::new(&globals.home).modules_folder();
     let new = content.modules.iter().filter(|(name, _)| !folder.join(name).exists());
     let files = new.map(|(name, encoded)| {
@@ -445,7 +447,8 @@ async fn find_destination(
         });
     }
     let document = Some(&backup.archive.content.document);
-    trust::confirmed(globals, document, |it| trust::is_for_drivers(it) || it.section() == "ssh").await?;
+    trust::confirmed(globals, document, |it| trust::is_for_drivers(it) || it.section() == "ssh")
+        .await?;
     globals.detail("looking for machines of the old cluster");
     let survivors = survivors::find(globals, &backup.archive, &backup.key).await;
     let (cluster, made_at) = (&head.cluster, head.created_at);

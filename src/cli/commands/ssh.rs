@@ -22,13 +22,13 @@ use tokio::net::TcpStream;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::trust;
 use crate::cli::operations::journal::{AuditedSession, program_name};
 use crate::cli::operations::login::{check_user, split_user};
 use crate::cli::operations::{notes, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 use crate::cli::terminal::{self, SshResult};
+use crate::cli::trust;
 
 /// Time limit for an address to answer, before raptor connects through the members.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -197,7 +197,8 @@ impl Login {
             let words = self.prepare(globals, port)?;
             // The agent can open the session without a password, so ssh asks for one only once.
             let options = ["NumberOfPasswordPrompts=1"].into_iter().chain(NO_FORWARDING);
-            let mut options: Vec<String> = options.flat_map(|it| ["-o", it]).map(str::to_owned).collect();
+            let mut options: Vec<String> =
+                options.flat_map(|it| ["-o", it]).map(str::to_owned).collect();
             // The key file must exist as long as ssh runs.
             let key = cluster_key(globals, connection, info).await;
             if let Some(key) = &key {

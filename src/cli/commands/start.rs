@@ -22,7 +22,6 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::commands::clean;
-use crate::cli::{configuration, trust};
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
@@ -30,6 +29,7 @@ use crate::cli::operations::{addition, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, Text};
+use crate::cli::{configuration, trust};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -380,7 +380,8 @@ async fn stopped_machines(
         (records, document) = (Some(wanted), Some(current));
     }
     let loaded = trust::confirmed(globals, document.as_ref(), |it| {
-        trust::is_for_drivers(it) && document.as_ref().is_some_and(|all| trust::is_for_machines(all, it))
+        trust::is_for_drivers(it)
+            && document.as_ref().is_some_and(|all| trust::is_for_machines(all, it))
     });
     let loaded = loaded.await?;
     let is_meant = |compute_type: &String| {

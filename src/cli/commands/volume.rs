@@ -21,7 +21,6 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::backup;
-use crate::cli::trust;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
@@ -32,6 +31,7 @@ use crate::cli::operations::volumes::{
 use crate::cli::operations::{secrets, throwaway};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes};
+use crate::cli::trust;
 
 /// Manage volumes: data that outlives services
 #[derive(Debug, Subcommand)]
@@ -554,7 +554,8 @@ async fn open_target(
     document: &serde_json::Value,
     arguments: &CopyArguments,
 ) -> Result<BackupLocation, CliError> {
-    let config = trust::confirmed(globals, Some(document), |it| it.section() == "ssh").await?.config;
+    let config =
+        trust::confirmed(globals, Some(document), |it| it.section() == "ssh").await?.config;
     let credentials = match &arguments.secret {
         Some(name) => {
             let text =

@@ -247,7 +247,10 @@ async fn first_of(
             Err(why) => Err(FailureCause::from(why)),
         });
         match reached {
-            Ok(connection) if connection.status.document_updates == 0 || connection.status.role.is_worker() => {
+            Ok(connection)
+                if connection.status.document_updates == 0
+                    || connection.status.role.is_worker() =>
+            {
                 last_resort.get_or_insert(connection);
             }
             Ok(connection) => return Some(connection),

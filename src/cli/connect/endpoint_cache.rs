@@ -15,12 +15,12 @@ use raptor_store::document::{CONFIG, MEMBERS};
 use raptor_sys::wait::announced;
 use serde_json::Value;
 
-use crate::cli::{configuration, trust};
 use crate::cli::connect::agent::Connection;
 use crate::cli::connect::contexts::Context;
 use crate::cli::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::cli::error::with_causes;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::{configuration, trust};
 
 /// Maximum number of cached endpoints, besides those that have answered.
 const ENDPOINTS_MAX: usize = 64;

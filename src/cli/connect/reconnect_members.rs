@@ -46,8 +46,9 @@ pub async fn best_connected(
     let mut all: Vec<Connection> = std::iter::once(first).chain(others).collect();
     // The first one wins a tie.
     let best = (0..all.len()).rev().max_by_key(|place| {
- let status = &all[*place].status;
- (!status.role.is_worker(), status.members.alive) });
+        let status = &all[*place].status;
+        (!status.role.is_worker(), status.members.alive)
+    });
     let mut best = all.remove(best.unwrap_or_default());
     best.parted = all;
     best

@@ -39,12 +39,12 @@ use crate::cli::connect::{
 };
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::trust;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{self, ClusterSnapshot};
 use crate::cli::operations::expiry::{self, Expiry};
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
 use crate::cli::operations::{check_known, first_remote, initial_settings, needs, throwaway, user};
+use crate::cli::trust;
 
 const SPAWN_COUNT_MAX: usize = 1000;
 
@@ -94,7 +94,9 @@ impl Addition {
         founding: Option<FileLock>,
     ) -> Result<Self, CliError> {
         let known = match connection {
-            Some(connection) => ClusterSnapshot::ask(globals, connection, |_, it| trust::is_for_adding(it)).await?,
+            Some(connection) => {
+                ClusterSnapshot::ask(globals, connection, |_, it| trust::is_for_adding(it)).await?
+            }
             None => ClusterSnapshot::nothing(globals)?,
         };
         Ok(Self { settings: machines::settings(globals, &known), known, founding })
@@ -217,7 +219,11 @@ impl Addition {
         let expiry = prepare_lifetimes(globals, &known, &mut jobs).await?;
         let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
         let client = known.connection.as_ref().map(|connection| connection.client.clone());
-        let is_remote = |it: &MachineToAdd| it.join && !it.record.role.is_worker() && first_remote::is_remote(&it.record.compute_type);
+        let is_remote = |it: &MachineToAdd| {
+            it.join
+                && !it.record.role.is_worker()
+                && first_remote::is_remote(&it.record.compute_type)
+        };
         if let Some(client) = client.as_ref().filter(|_| jobs.iter().any(is_remote)) {
             first_remote::announce(globals, &client.members().await.unwrap_or_default());
         }

@@ -20,12 +20,12 @@ use raptor_planner::services::volumes::data_by_member;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
 
-use crate::cli::{configuration, trust};
 use crate::cli::connect::endpoint_cache::endpoint_for;
 use crate::cli::connect::{Connection, Context, Contexts, Endpoint, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::{expiry, join, secrets, throwaway};
+use crate::cli::{configuration, trust};
 
 pub struct ClusterSnapshot {
     /// An agent of the cluster that answers.
@@ -42,7 +42,11 @@ pub struct ClusterSnapshot {
 
 impl ClusterSnapshot {
     /// `is_used` gets the document, and says whether the command needs a setting of it.
-    pub async fn ask(globals: &GlobalOptions, connection: Connection, is_used: fn(&Value, &Setting) -> bool) -> Result<Self, CliError> {
+    pub async fn ask(
+        globals: &GlobalOptions,
+        connection: Connection,
+        is_used: fn(&Value, &Setting) -> bool,
+    ) -> Result<Self, CliError> {
         let document = connection.client.document().await?;
         let LoadedConfig { config, modules, .. } =
             trust::confirmed(globals, Some(&document), |it| is_used(&document, it)).await?;

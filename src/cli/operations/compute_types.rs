@@ -12,13 +12,13 @@ use raptor_model::Progress;
 use raptor_planner::machines::ClusterState;
 use serde::Serialize;
 
-use crate::cli::{configuration, trust};
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::confirm::{confirm, on_terminal};
 use crate::cli::operations::{check_known, needs, secrets, user};
+use crate::cli::{configuration, trust};
 
 #[derive(Debug, Serialize)]
 pub struct ComputeTypeSummary {
@@ -71,7 +71,8 @@ async fn open(
     compute_type: Option<String>,
 ) -> Result<Box<dyn Driver>, CliError> {
     let is_used = |it: &Setting| {
-        trust::is_for_drivers(it) || (compute_type.is_none() && it.section() == "default_compute_type")
+        trust::is_for_drivers(it)
+            || (compute_type.is_none() && it.section() == "default_compute_type")
     };
     let (LoadedConfig { config, .. }, secrets) = config_and_secrets(globals, is_used).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
@@ -113,7 +114,8 @@ impl ImageBuild {
         server_type: Option<String>,
         image: Option<String>,
     ) -> Result<Self, CliError> {
-        let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals, trust::is_for_adding).await?;
+        let (LoadedConfig { config, modules, .. }, secrets) =
+            config_and_secrets(globals, trust::is_for_adding).await?;
         let compute_type = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
         let server_type = server_type.unwrap_or_else(|| config.default_server_type.clone());
         check_known("compute type", &compute_type, config.compute_types.keys())?;
@@ -160,7 +162,8 @@ pub async fn destroy_leftovers(
     if !Home::new(&globals.home).temporary_machines_folder().exists() {
         return Ok(0);
     }
-    let (LoadedConfig { config, modules, .. }, secrets) = config_and_secrets(globals, trust::is_for_drivers).await?;
+    let (LoadedConfig { config, modules, .. }, secrets) =
+        config_and_secrets(globals, trust::is_for_drivers).await?;
     let executor = executor(globals, (config, modules), secrets, progress, interrupt);
     let count = executor.count_leftovers();
     if globals.dry_run || count == 0 {

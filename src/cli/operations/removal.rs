@@ -21,7 +21,6 @@ use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::{configuration, trust};
 use crate::cli::connect::reconnect_members::{others, warn_if_cut_off};
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, endpoint};
 use crate::cli::error::CliError;
@@ -34,6 +33,7 @@ use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::operations::{DESTROY_CONCURRENT, expiry, user};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
+use crate::cli::{configuration, trust};
 
 /// A machine that does not become a member within this time counts as failed.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -80,7 +80,9 @@ impl Removal {
         globals: &GlobalOptions,
         machines: &[RequestId],
     ) -> Result<(Self, Plan), CliError> {
-        let known = ClusterSnapshot::ask(globals, agent::open(globals).await?, trust::is_for_machines).await?;
+        let known =
+            ClusterSnapshot::ask(globals, agent::open(globals).await?, trust::is_for_machines)
+                .await?;
         let left = machines.iter().filter(|id| known.world.machines.contains_key(id));
         let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
         let plan = remove::plan_destroy(&request, &known.world).map_err(|error| user(&error))?;

@@ -9,8 +9,8 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::recovery_key;
 use raptor_model::{
-    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, SecretRecord,
-    SecretRecords, Selector,
+    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, SecretRecord, SecretRecords,
+    Selector,
 };
 use raptor_planner::machines::RecipientCandidate;
 use raptor_store::document::{CONFIG, SECRETS};

@@ -52,7 +52,8 @@ fn table(
     let rest: &[&str] = if wide { &["Compute", "Via", "RTT", "Age", "SSH"] } else { &[] };
     let shortened: &[&str] = if wide { &[] } else { &["Address"] };
     let role = members.iter().any(|member| member.role.is_worker()).then_some("Role");
-    let mut table = Table::new(narrow.into_iter().chain(role).chain(rest.iter().copied())).shortening(shortened);
+    let mut table = Table::new(narrow.into_iter().chain(role).chain(rest.iter().copied()))
+        .shortening(shortened);
     for member in members {
         let mut cells = narrow_cells(member);
         cells.extend(role.map(|_| member.role.to_string()));

@@ -430,8 +430,7 @@ mod tests {
             assert!(sent("127.0.0.1", request()).concat().contains("forged"), "{name}");
         }
         let address = IpAddr::from([1, 2, 3, 4]);
-        let visitor =
-            Visitor { address, scheme: Scheme::HTTP, is_trusted: false, caller: None };
+        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted: false, caller: None };
         let request = parts(Version::HTTP_11, "/", &[("x-forwarded-for", "9.9.9.9")]);
         assert_eq!(visitor.client(&request.headers, |_| false), address);
     }

@@ -115,7 +115,11 @@ impl PeerServer {
     }
 
     /// Serves a stream of the member's agent, which has checked who calls.
-    pub(crate) async fn serve_stream(&self, mut stream: BufReader<UnixStream>, worker: Option<NodeId>) -> io::Result<()> {
+    pub(crate) async fn serve_stream(
+        &self,
+        mut stream: BufReader<UnixStream>,
+        worker: Option<NodeId>,
+    ) -> io::Result<()> {
         let hello: Hello = timeout(HELLO_TIMEOUT, receive(&mut stream)).await??;
         // The buffer is empty: the caller waits for the greeting.
         self.answer(Stream::Unix(stream.into_inner()), hello.request, worker).await
@@ -125,7 +129,12 @@ impl PeerServer {
         send(stream, &Greeting { token: self.own_token, answer }).await
     }
 
-    async fn answer(&self, mut stream: Stream, request: PeerRequest, worker: Option<NodeId>) -> io::Result<()> {
+    async fn answer(
+        &self,
+        mut stream: Stream,
+        request: PeerRequest,
+        worker: Option<NodeId>,
+    ) -> io::Result<()> {
         let (port, client) = match request {
             PeerRequest::Ping => return self.greet(&mut stream, PeerAnswer::Ready).await,
             PeerRequest::Endpoints => {
@@ -189,7 +198,8 @@ impl PeerServer {
         }
         drop(backend);
         let address = client.source.ip();
-        let visitor = Visitor { address, scheme: Scheme::HTTP, is_trusted: true, caller: Some(caller) };
+        let visitor =
+            Visitor { address, scheme: Scheme::HTTP, is_trusted: true, caller: Some(caller) };
         let (guard, reserved) = (guard.clone(), Mutex::new(Some(lease)));
         Box::pin(http::serve(
             stream,

@@ -21,7 +21,8 @@ pub use identity_file::IdentityFileError;
 pub use load::{LayerName, LoadedConfig};
 pub use module::manifest::{ModuleStep, PlacedFile, Script};
 pub use module::{InlineModule, Modules, ProvisioningModule};
-pub use schema::{AcceptConfig, 
-    ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, Artefact, BackupConfig, BackupTarget, CertificateIssuer,
-    CertificatesConfig, Config, DnsMode, DnsResolver, GatewayConfig, InterfaceMode, MeshEngine,
+pub use schema::{
+    ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, AcceptConfig, Artefact, BackupConfig, BackupTarget,
+    CertificateIssuer, CertificatesConfig, Config, DnsMode, DnsResolver, GatewayConfig,
+    InterfaceMode, MeshEngine,
 };

@@ -146,7 +146,10 @@ mod tests {
     fn key_that_is_added_later_needs_trust() {
         let layer = json!({"new": {"a": 1}, "spawn": {"concurrent": 2, "script": "x"}, "user": {"a": 1},
             "mesh": {"interface": {"name": "m", "up": "x"}}, "mesh.interface": {"name": "x"}, "": {"user": 1}});
-        assert_eq!(paths(&layer), ["\"\"", "mesh.interface.up", "\"mesh.interface\"", "new", "spawn.script"]);
+        assert_eq!(
+            paths(&layer),
+            ["\"\"", "mesh.interface.up", "\"mesh.interface\"", "new", "spawn.script"]
+        );
         let rest = without(&layer, &settings(&layer));
         assert_eq!(
             rest,

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
-use raptor_model::{Role, 
+use raptor_model::{
     ClusterId, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord, MachineRecords, Member,
-    Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Timestamp, Tombstone,
+    Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Timestamp, Tombstone,
 };
 use raptor_planner::machines::ADOPTED;
 use serde_json::json;
@@ -492,7 +492,9 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
     match action {
         PlanAction::Create { request_id, name, compute_type, server_type, labels, ttl_ms } => {
             let slaved = plan.steps.iter().find_map(|step| match step.action {
-                PlanAction::Slave { request_id: of, role, provision, join, .. } if of == *request_id => {
+                PlanAction::Slave { request_id: of, role, provision, join, .. }
+                    if of == *request_id =>
+                {
                     Some((role, provision, join))
                 }
                 _ => None,

@@ -22,9 +22,11 @@ use crate::compute::{ComputeError, Driver};
 use crate::config::Home;
 use crate::executor::batch::{INTERRUPTED, MachineFailure, MachineOutcome, tombstone_changes};
 use crate::executor::{self, Interrupted, MachineExecutor, WithHint};
-use crate::provision::install;
 use crate::machine_file::MachineFile;
-use crate::ssh::{Command, Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget};
+use crate::provision::install;
+use crate::ssh::{
+    Command, Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget,
+};
 
 const DESTROYED: &str = "destroyed by a user";
 

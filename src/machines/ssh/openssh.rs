@@ -440,16 +440,19 @@ fn folder_for(runtime: Option<PathBuf>) -> PathBuf {
 /// The folder of `user` in one that all users share. If another has taken its name, it gets a random end.
 fn folder_in(shared: &Path, user: u32) -> PathBuf {
     let usual = shared.join(format!("raptor-{user}"));
-    let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|found| (found.uid(), found.is_dir()));
+    let owner =
+        |path: &Path| fs::symlink_metadata(path).ok().map(|found| (found.uid(), found.is_dir()));
     if owner(&usual).is_none_or(|found| found == (user, true)) {
         return usual;
     }
     let prefix = format!("raptor-{user}-");
     let mut entries = fs::read_dir(shared).into_iter().flatten().flatten();
     let earlier = entries.find(|entry| {
-        entry.file_name().to_string_lossy().starts_with(&prefix) && owner(&entry.path()) == Some((user, true))
+        entry.file_name().to_string_lossy().starts_with(&prefix)
+            && owner(&entry.path()) == Some((user, true))
     });
-    let random = || shared.join(format!("{prefix}{:x}", clock::random().map_or(0, u64::from_le_bytes)));
+    let random =
+        || shared.join(format!("{prefix}{:x}", clock::random().map_or(0, u64::from_le_bytes)));
     earlier.map_or_else(random, |entry| entry.path())
 }
 

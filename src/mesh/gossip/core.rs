@@ -211,7 +211,9 @@ impl Gossip {
                 GossipTimer::Notice { identity, incarnation, repeats } => {
                     self.give_notice(now, identity, incarnation, repeats);
                 }
-                GossipTimer::Verify { identity, greetings } => self.verify(now, identity, greetings),
+                GossipTimer::Verify { identity, greetings } => {
+                    self.verify(now, identity, greetings)
+                }
             }
             self.settle(now);
         }
@@ -560,7 +562,9 @@ impl Timers {
 
     pub(super) fn verifies(&self, address: Ipv6Addr) -> bool {
         let mut timers = self.queue.values();
-        timers.any(|it| matches!(it, GossipTimer::Verify { identity, .. } if identity.address == address))
+        timers.any(
+            |it| matches!(it, GossipTimer::Verify { identity, .. } if identity.address == address),
+        )
     }
 
     /// When the next timer is due. Sending updates only counts if there are any.

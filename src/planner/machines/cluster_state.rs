@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::{Role, 
-    MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction, RequestId, Status,
+use raptor_model::{
+    MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction, RequestId, Role, Status,
 };
 
 /// Compute type of machines that were taken over.

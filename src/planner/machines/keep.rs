@@ -31,7 +31,8 @@ pub fn plan_keep(
     let SpawnRequest { compute_type, server_type, labels, role, .. } = request;
     let mut terms: Vec<String> =
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let mut rule = ScalingRule { min, role: *role, note: NOTE.to_owned(), ..ScalingRule::default() };
+    let mut rule =
+        ScalingRule { min, role: *role, note: NOTE.to_owned(), ..ScalingRule::default() };
     if is_nested {
         rule.compute_types.push(INNER_COMPUTE_TYPE.to_owned());
     } else {
@@ -62,7 +63,8 @@ pub fn plan_keep(
         other.note == NOTE && (&other.select, other.role) == (&rule.select, rule.role) && !would_end
     });
     let numbered = (1..=rules.len() + 1).map(|number| format!("keep-{number}"));
-    let mut names = (!role.is_worker()).then(|| DEFAULT_RULE.to_owned()).into_iter().chain(numbered);
+    let mut names =
+        (!role.is_worker()).then(|| DEFAULT_RULE.to_owned()).into_iter().chain(numbered);
     let free = names.find(|name| !rules.contains_key(name));
     let name = earlier.map(|(name, _)| name.clone()).or(free).unwrap_or_default();
     Ok(KeepPlan { name, rule, count })

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::{Role, 
-    DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, ScalingRules, Selectable, Status,
-    Timestamp, is_mass_failure,
+use raptor_model::{
+    DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, Role, ScalingRules, Selectable,
+    Status, Timestamp, is_mass_failure,
 };
 
 use crate::machines::cluster_state::{

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use raptor_model::{Role, 
-    JumpHosts, Labels, MachineAccess, MachineRecord, Name, Plan, PlanAction, RequestId,
+use raptor_model::{
+    JumpHosts, Labels, MachineAccess, MachineRecord, Name, Plan, PlanAction, RequestId, Role,
     SshDestination,
 };
 

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::manifest::{ProjectPath, project_paths};
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, paths_overlap};
-use raptor_model::{MemberAttributes, Role, 
-    AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, Name, NodeId, ServiceSpec, Takeover,
-    UnnamedVolume,
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, HostPathRecord, Labels, MemberAttributes, Name, NodeId, Role,
+    ServiceSpec, Takeover, UnnamedVolume,
 };
 use serde::{Deserialize, Serialize};
 

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use data_encoding::HEXLOWER;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
-use raptor_model::{ClusterId, 
-    AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, ServiceSpec, TaskSpec, UnnamedVolume,
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, ClusterId, MachineRecords, NodeId, ServiceSpec, TaskSpec,
+    UnnamedVolume,
 };
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -226,8 +227,8 @@ fn new_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::identity::testing::key;
     use raptor_model::Timestamp;
+    use raptor_model::identity::testing::key;
 
     use super::*;
 

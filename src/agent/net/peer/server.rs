@@ -204,14 +204,12 @@ impl PeerServer {
                 terminal::serve(join(receive, send), request).await;
                 Ok(())
             }
-            PeerRequest::Artefact { sha256, offset, compressed } => {
-                match worker {
-                    Some(node) if !peers::may_download(&self.agent, node, &sha256).await => {
-                        write(&mut send, &[]).await
-                    }
-                    _ => self.artefact(&sha256, offset, compressed, &mut send).await,
+            PeerRequest::Artefact { sha256, offset, compressed } => match worker {
+                Some(node) if !peers::may_download(&self.agent, node, &sha256).await => {
+                    write(&mut send, &[]).await
                 }
-            }
+                _ => self.artefact(&sha256, offset, compressed, &mut send).await,
+            },
             PeerRequest::Api => self.serve_api(worker, send, receive).await,
             PeerRequest::Connect { port } => {
                 let stream = join(receive, send);
@@ -239,7 +237,8 @@ impl PeerServer {
                 write(&mut send, &encode_event(&ProcessEvent::Failed(reason.to_owned()))).await
             }
             PeerRequest::Connect { .. } => {
-                write(&mut send, &ConnectResult::Failed { reason: reason.to_owned() }.encode()).await
+                write(&mut send, &ConnectResult::Failed { reason: reason.to_owned() }.encode())
+                    .await
             }
             PeerRequest::Terminal(_) => {
                 let _ = timeout(SHORT_TIMEOUT, terminal::refuse(join(receive, send), reason)).await;
@@ -265,12 +264,19 @@ impl PeerServer {
         }
         let socket = SocketPath::new(&self.api).map_err(|error| unavailable(&error))?;
         let api = UnixStream::connect(socket.as_path()).await;
-        carry(stream, api.map_err(|error| unavailable(&error))?).await.map_err(|it| unavailable(&it))
+        carry(stream, api.map_err(|error| unavailable(&error))?)
+            .await
+            .map_err(|it| unavailable(&it))
     }
 
     /// Begins to carry a stream to the gateway. The request ends here, and leaves its place to others: the
     /// gateway limits its connections itself.
-    async fn serve_gateway(&self, worker: Option<NodeId>, send: SendStream, receive: RecvStream) -> Result<(), AgentError> {
+    async fn serve_gateway(
+        &self,
+        worker: Option<NodeId>,
+        send: SendStream,
+        receive: RecvStream,
+    ) -> Result<(), AgentError> {
         let gateway = self.gateway.connect_peer(self.me.to_string(), worker).await;
         let gateway = gateway.map_err(|error| unavailable(&error))?;
         // Either end may close at any time.
@@ -368,7 +374,8 @@ impl PeerServer {
         compressed: bool,
         send: &mut SendStream,
     ) -> Result<(), AgentError> {
-        let stores = [self.agent.artefacts(), self.agent.images().store(), self.agent.project_files()];
+        let stores =
+            [self.agent.artefacts(), self.agent.images().store(), self.agent.project_files()];
         let path = stores.iter().find_map(|store| store.find(sha256));
         let Some(path) = path else { return write(send, &[]).await };
         let mut file = tokio::fs::File::open(path).await.map_err(|error| unavailable(&error))?;

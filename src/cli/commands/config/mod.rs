@@ -22,10 +22,10 @@ use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::trust;
 use crate::cli::input_file::InputFile;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Table, Text};
+use crate::cli::trust;
 
 /// Read and change the cluster's configuration
 ///

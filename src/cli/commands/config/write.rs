@@ -18,9 +18,9 @@ use crate::cli::commands::config::{ConfigSource, at, in_document};
 use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::trust;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
+use crate::cli::trust;
 
 /// Number of problems in the document that a write reports; `raptor status` lists all.
 const FAULTS_SHOWN: usize = 5;
@@ -99,7 +99,14 @@ pub(super) async fn revert(
     changes: Vec<FieldChange>,
     note: String,
 ) -> CommandResult<'_> {
-    write(globals, ConfigSource::of_cluster(globals).await?, describe(&changes), changes, Some(note), false)
+    write(
+        globals,
+        ConfigSource::of_cluster(globals).await?,
+        describe(&changes),
+        changes,
+        Some(note),
+        false,
+    )
 }
 
 fn write(

@@ -26,8 +26,8 @@ use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ServiceChange, Step, changes_with_order};
 use raptor_planner::workers::Grant;
-use raptor_sys::clock::wall_clock;
 use raptor_planner::workers::Grant;
+use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -254,7 +254,8 @@ impl Deployment {
         let mut grants = BTreeMap::new();
         for worker in self.networks.values().filter_map(|network| network.worker.as_ref()) {
             let grant = Grant::in_revisions(worker, &[&self.spec]);
-            let mut items: Vec<String> = grant.services.iter().map(|it| format!("tasks of {it}")).collect();
+            let mut items: Vec<String> =
+                grant.services.iter().map(|it| format!("tasks of {it}")).collect();
             items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
             items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
             let secrets = grant.secrets.iter().filter(|name| self.secrets.contains(*name));

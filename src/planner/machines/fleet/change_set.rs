@@ -1,8 +1,8 @@
 //! Changes to the document about the fleet.
 
-use raptor_model::{Role, 
+use raptor_model::{
     CreationLease, Labels, Lifecycle, MachineRecord, Name, PlanAction, RemovalMark, RequestId,
-    Timestamp,
+    Role, Timestamp,
 };
 use serde_json::{Value, json};
 

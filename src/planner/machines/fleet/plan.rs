@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raptor_model::{Role, Labels, Name, NodeId, PlanAction, RequestId, ScalingRule, Timestamp};
+use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::{EligibleMembers, choose, choose_staying};

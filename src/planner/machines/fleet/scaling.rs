@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use raptor_model::time::backoff;
-use raptor_model::{Role, Name, RequestId, ScalingRule, Selectable, Timestamp};
+use raptor_model::{Name, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
 use crate::machines::fleet::leases;

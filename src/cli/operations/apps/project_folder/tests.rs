@@ -166,7 +166,8 @@ fn mounted_link_must_stay_in_the_project_folder() {
 
 #[test]
 fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
-    let computer = Computer::new(&["repo/.git/config", "repo/app/real/Dockerfile", "private/Dockerfile"]);
+    let computer =
+        Computer::new(&["repo/.git/config", "repo/app/real/Dockerfile", "private/Dockerfile"]);
     computer.write("private/key", "#");
     for (target, link) in [
         ("private/key", "repo/app/key"),
@@ -179,8 +180,12 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
     }
     let folder = computer.path("repo/app").display().to_string();
     let refusals = |(service, rest): (&str, &str), env_files: &[String]| {
-        computer.write("repo/app/compose.yaml", &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"));
-        let request = Request { folder: folder.clone(), env_files: env_files.to_vec(), ..Request::default() };
+        computer.write(
+            "repo/app/compose.yaml",
+            &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
+        );
+        let request =
+            Request { folder: folder.clone(), env_files: env_files.to_vec(), ..Request::default() };
         format!("{:?}", raptor_compose::read(&request, &Project).refusals)
     };
     for case in [
