@@ -108,6 +108,11 @@ impl AgentContext {
         Self { caller, ..self.clone() }
     }
 
+    #[cfg(test)]
+    pub(crate) fn peers(&self) -> &PeerClient {
+        &self.client
+    }
+
     pub(crate) fn caller(&self) -> Caller {
         self.caller
     }

@@ -250,7 +250,6 @@ pub async fn keep_authorized(user: &str, line: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::secret::OWN_KEYS;
     use raptor_model::{SecretRecord, Timestamp};
     use raptor_planner::machines::EVICTED;
     use raptor_store::document::Document;

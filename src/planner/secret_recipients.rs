@@ -234,7 +234,7 @@ mod tests {
         let home = member(2, "home");
         let away = member(3, "away");
         let candidate =
-            |number: usize, role, seen| RecipientCandidate { name: &names[number], role, seen };
+            |number: usize, role, seen| RecipientCandidate { granted: None, name: &names[number], role, seen };
         let recipients = Recipients {
             members: [
                 (node(1), candidate(1, Role::Full, None)),

@@ -16,10 +16,11 @@ use raptor_model::gateway::{
     BackendAddress, BackendCounts, BackendState, ContainerNetwork, GatewayStatus, ListenerReport,
 };
 use raptor_model::identity::testing::key;
-use raptor_model::{
+use raptor_model::{MemberAttributes, Role, 
     AppRecord, AppSpec, ClusterId, EventKind, Health, Labels, LogLine, LogQuery, LogStream, NodeId,
     ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
+use raptor_planner::workers::Grant;
 use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::sync::lock;
@@ -338,6 +339,9 @@ pub(super) struct Member {
     /// While it is set, the coordinator gets no report of the member.
     pub(super) withholds_reports: AtomicBool,
     pub(super) is_full: AtomicBool,
+    is_worker: AtomicBool,
+    /// What it makes of its reports.
+    pub(super) lie: Mutex<fn(&mut MemberReport)>,
     /// Whether it can get images; with none, each prefetch hangs.
     pub(super) gets_images: Mutex<Option<bool>>,
     folder: TempDir,
@@ -382,6 +386,8 @@ impl Cluster {
             ignores_orders: AtomicBool::new(false),
             withholds_reports: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
+            is_worker: AtomicBool::new(false),
+            lie: Mutex::new(|_| {}),
             gets_images: Mutex::default(),
             folder: tempfile::tempdir().unwrap(),
             agent: Mutex::default(),
@@ -444,7 +450,7 @@ impl Cluster {
         let mut futures = JoinSet::new();
         futures.spawn(TaskManager::new(parts, local).run(queue));
         futures
-            .spawn(Coordinator { me, link: self.clone(), apps: apps.clone(), hooks, vault }.run());
+            .spawn(Coordinator { me, cluster: cluster(), link: self.clone(), apps: apps.clone(), hooks, vault }.run());
         *lock(&member.agent) = Some((apps, futures));
         self.edit(|_| {});
     }
@@ -459,10 +465,24 @@ impl Cluster {
         let mut document = lock(&self.document);
         change(&mut document["apps"]);
         for apps in self.members.iter().filter_map(|member| member.link().ok()) {
-            apps.records.send_replace(Some(Arc::new(
-                serde_json::from_value(document["apps"].clone()).unwrap(),
-            )));
+            let records = serde_json::from_value(document["apps"].clone()).unwrap();
+            let all = (0..self.members.len()).map(|index| self.attributes(index));
+            let workers = all.filter(|member| member.role.is_worker());
+            let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
+            apps.grants.send_replace(Arc::new(grants.collect()));
+            apps.records.send_replace(Some(Arc::new(records)));
         }
+    }
+
+    pub(super) fn make_worker(&self, index: usize) {
+        self.members[index].is_worker.store(true, Ordering::Relaxed);
+        self.edit(|_| {});
+    }
+
+    fn attributes(&self, index: usize) -> MemberAttributes {
+        let Member { id, is_worker, .. } = &self.members[index];
+        let role = if is_worker.load(Ordering::Relaxed) { Role::Worker } else { Role::Full };
+        MemberAttributes { id: *id, name: format!("m{index}").parse().unwrap(), role, labels: Labels::new() }
     }
 
     pub(super) fn deploy(&self, app: &str, service: ServiceSpec) {
@@ -499,9 +519,12 @@ impl MemberLink for Cluster {
         for (index, member) in self.members.iter().enumerate() {
             let is_alive = member.link().is_ok();
             seen.coordinator = seen.coordinator.or(is_alive.then_some(member.id));
+            let MemberAttributes { name, role, labels, .. } = self.attributes(index);
             let state = ClusterMember {
-                name: format!("m{index}").parse().unwrap(),
-                labels: Labels::new(),
+                name,
+                labels,
+                role,
+                refuses_tasks: false,
                 status: if is_alive { Status::Alive } else { Status::Failed },
                 status_for: Duration::ZERO,
                 is_drained: false,
@@ -543,7 +566,9 @@ impl MemberLink for Cluster {
         while member.withholds_reports.load(Ordering::Relaxed) {
             pass(1).await;
         }
-        Ok(member.link()?.own_report(after).await)
+        let mut report = member.link()?.own_report(after).await;
+        lock(&member.lie)(&mut report);
+        Ok(report)
     }
 
     async fn order(

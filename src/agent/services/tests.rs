@@ -19,6 +19,7 @@ use crate::services::handle::Orders;
 use crate::services::testing::{Call, Cluster, pass};
 
 mod problems;
+mod workers;
 
 const NONE: [&str; 0] = [];
 

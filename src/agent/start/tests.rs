@@ -18,6 +18,8 @@ use crate::handle::Command;
 use crate::http::server;
 use crate::join::{Ticket, check_ticket, join_with_ticket};
 
+mod workers;
+
 /// Much longer than anything here takes.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -98,15 +100,20 @@ impl Machine {
     }
 
     async fn join_through(&self, other: &Self, name: &str) {
+        self.join_as(Role::Full, other, name).await.unwrap();
+    }
+
+    async fn join_as(&self, role: Role, other: &Self, name: &str) -> Result<(), AgentError> {
         let request = AdmitRequest {
             node: self.node,
             name: name.parse().unwrap(),
-            role: Role::Full,
+            role,
             endpoints: Vec::new(),
             request_id: None,
         };
-        let admitted = other.handle().ask(|reply| Command::Admit(request, reply)).await.unwrap();
+        let admitted = other.handle().ask(|reply| Command::Admit(request, reply)).await?;
         initialise::adopt(&self.home(), &admitted, false).unwrap();
+        Ok(())
     }
 
     async fn set(&self, path: &str, value: impl Into<Value>) -> Result<(), AgentError> {
@@ -293,7 +300,7 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
     let machines = cluster(1).await;
-    let request = TicketRequest { ttl_ms: 3_600_000, uses: 1 };
+    let request = TicketRequest { ttl_ms: 3_600_000, uses: 1, role: Role::Full };
     let again = request.clone();
     let made = machines[0].handle().ask(|reply| Command::CreateTicket(request, reply)).await;
     let ticket: Ticket = made.unwrap().ticket.parse().unwrap();

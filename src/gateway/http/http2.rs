@@ -96,7 +96,7 @@ pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     connection: Arc<HttpConnection>,
 ) -> hyper::Result<()> {
-    let (guard, is_shared) = (connection.guard.clone(), connection.visitor.is_direct);
+    let (guard, is_shared) = (connection.guard.clone(), connection.visitor.caller.is_some());
     let service = service_fn(move |request: Request<Incoming>| {
         let connection = Arc::clone(&connection);
         async move { Ok::<_, Infallible>(forward::answer(&connection, request).await) }

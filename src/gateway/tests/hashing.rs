@@ -256,7 +256,7 @@ async fn member_that_said_ready_takes_one_request_and_then_sends_the_others_away
     let mut internal = part(Protocol::Http, None, &[task.ready()]);
     internal.listeners[0].is_internal = true;
     gateway.put("member", internal.clone()).await;
-    let mut stream = gateway.client.connect_peer("member".to_owned()).await.unwrap();
+    let mut stream = gateway.client.connect_peer("member".to_owned(), None).await.unwrap();
     let request = PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
     peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
     assert_eq!(peer::receive::<Greeting>(&mut stream).await.unwrap().answer, PeerAnswer::Ready);

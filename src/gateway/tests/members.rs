@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use raptor_model::gateway::{
-    Backend, BackendAddress, BackendState, GatewayPart, MemberPort, Protocol,
+    Backend, BackendAddress, BackendState, GatewayPart, MemberPort, Protocol, WorkerAccess,
 };
 use raptor_model::identity::testing::key;
 use tempfile::TempDir;
@@ -104,7 +104,7 @@ pub(super) async fn pass_on(
             line.clear();
             near.read_line(&mut line).await?;
         }
-        let mut far = gateway.connect_peer("member".to_owned()).await?;
+        let mut far = gateway.connect_peer("member".to_owned(), None).await?;
         near.write_all(b"HTTP/1.1 101 Switching Protocols\r\n\r\n").await?;
         copy_bidirectional(&mut near, &mut far).await?;
         io::Result::Ok(())
@@ -191,7 +191,7 @@ async fn connections_over_the_mesh_need_no_agent_and_find_a_newer_gateway() {
 async fn program_on_the_mesh_reaches_no_task_without_the_token() {
     let task = task("far").await;
     let far = Member::start(Protocol::Tcp, &[task.ready()]).await;
-    let mut stream = far.gateway.client.connect_peer("member".to_owned()).await.unwrap();
+    let mut stream = far.gateway.client.connect_peer("member".to_owned(), None).await.unwrap();
     peer::send(&mut stream, &Hello { token: None, request: PeerRequest::Endpoints }).await.unwrap();
     let Greeting { token: wrong, answer } = peer::receive(&mut stream).await.unwrap();
     let PeerAnswer::Endpoints { addresses, token } = answer else { panic!("{answer:?}") };
@@ -202,6 +202,42 @@ async fn program_on_the_mesh_reaches_no_task_without_the_token() {
         peer::send(&mut stream, &Hello { token, request }).await.unwrap();
         assert_eq!(peer::receive::<Greeting>(&mut stream).await.is_ok(), is_answered);
     }
+}
+
+#[tokio::test]
+async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
+    let headers = |request: Request<Incoming>| async move {
+        Response::new(format!("{:?}\n", request.headers()))
+    };
+    let (task, gateway) = (Task::http("far", headers).await, Fixture::start().await);
+    let (allowed, other) = (key(1).node_id(), key(2).node_id());
+    let mut part = part_on_mesh(Protocol::Http, &[task.ready()]);
+    part.listeners[0].is_internal = true;
+    let access = WorkerAccess { ports: ["shop/web:80".to_owned()].into(), ..WorkerAccess::default() };
+    part.workers = [(allowed, access), (other, WorkerAccess::default())].into();
+    gateway.put("member", part).await;
+    let ask = async |worker, request| {
+        let mut stream = gateway.client.connect_peer("member".to_owned(), worker).await.unwrap();
+        peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
+        (peer::receive::<Greeting>(&mut stream).await.unwrap().answer, stream)
+    };
+    let connect = || PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
+    assert!(matches!(ask(Some(other), connect()).await.0, PeerAnswer::NotReady));
+
+    let (_, mut stream) = ask(Some(allowed), connect()).await;
+    let request = "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\nx-real-ip: 10.0.0.1\r\n\
+                   x-forwarded-for: 127.0.0.1, 9.9.9.9, 10.0.0.1\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut seen = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut seen)).await.unwrap().unwrap();
+    assert!(seen.contains("9.9.9.9") && !seen.contains("127.0.0.1") && !seen.contains("10.0.0.1"), "{seen}");
+
+    // Its token does not count from another address, where it would pass for a full member.
+    let (answer, _) = ask(Some(allowed), PeerRequest::Endpoints).await;
+    let PeerAnswer::Endpoints { addresses, token } = answer else { panic!("{answer:?}") };
+    let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
+    peer::send(&mut stream, &Hello { token: Some(token), request: connect() }).await.unwrap();
+    assert!(peer::receive::<Greeting>(&mut stream).await.is_err());
 }
 
 #[tokio::test]

@@ -212,7 +212,7 @@ impl Gossip {
                     self.give_notice(now, identity, incarnation, repeats);
                 }
                 GossipTimer::Verify { identity, greetings } => {
-                    self.verify(now, identity, greetings)
+                    self.verify(now, identity, greetings);
                 }
             }
             self.settle(now);

@@ -65,6 +65,7 @@ pub fn choose(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Role;
     use raptor_model::identity::testing::key;
 
     use super::*;
@@ -72,7 +73,7 @@ mod tests {
 
     /// An empty architecture stands for a member without Docker.
     fn members(architectures: &[&str]) -> Vec<MemberInventory> {
-        let member = |(number, architecture): (u8, &&str)| MemberInventory {
+        let member = |(number, architecture): (u8, &&str)| MemberInventory { role: Role::Full,
             node: key(number.into()).node_id(),
             name: format!("m{number}").parse().unwrap(),
             labels: raptor_model::Labels::new(),

@@ -38,6 +38,7 @@ mod secrets;
 pub(crate) mod services;
 mod terminal;
 pub(crate) mod tickets;
+mod trust;
 mod ui;
 mod volumes;
 

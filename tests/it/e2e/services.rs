@@ -11,6 +11,7 @@ mod readiness;
 mod routes;
 mod stopping;
 mod volumes;
+mod workers;
 
 use std::collections::BTreeSet;
 use std::fs;

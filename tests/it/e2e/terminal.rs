@@ -9,7 +9,7 @@ use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
 
 /// Runs `raptor WORDS` in a terminal (created by script(1)).
-fn on_a_terminal(sandbox: &Sandbox, words: &str) -> Invocation {
+pub(super) fn on_a_terminal(sandbox: &Sandbox, words: &str) -> Invocation {
     let line = format!("{} {words}", env!("CARGO_BIN_EXE_raptor"));
     sandbox.program("script").args(["-qec", &line, "/dev/null"])
 }

@@ -26,7 +26,6 @@ use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ServiceChange, Step, changes_with_order};
 use raptor_planner::workers::Grant;
-use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;

@@ -10,7 +10,7 @@ use crate::support::load::free_port;
 use crate::support::wait::wait_until;
 
 /// Writes a certificate and its key for these hosts.
-fn write_certificate(shop: &Shop, hosts: &[&str]) {
+pub(super) fn write_certificate(shop: &Shop, hosts: &[&str]) {
     let key = KeyPair::generate().unwrap();
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let certificate = CertificateParams::new(hosts).unwrap().self_signed(&key).unwrap();
@@ -33,7 +33,7 @@ secrets: {{cert: {{file: cert.pem}}, key: {{file: key.pem}}, users: {{file: user
 }
 
 /// Waits until `curl`, which trusts only the certificate of the file, prints what is expected.
-fn expect(shop: &Shop, arguments: &[&str], expected: &str) {
+pub(super) fn expect(shop: &Shop, arguments: &[&str], expected: &str) {
     wait_until(LIMIT, expected, || {
         let curl = shop.sandbox.program("curl").args(["-sSi", "--noproxy", "*", "--cacert"]);
         let run = curl.arg(shop.sandbox.path().join("shop/cert.pem")).args(arguments).run();
