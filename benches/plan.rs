@@ -55,6 +55,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         let mut bytes = [0; 10];
         bytes[..4].copy_from_slice(&number.to_le_bytes());
         let record = MachineRecord {
+            role: Role::Full,
             name: format!("cloud-{number}").parse().unwrap(),
             compute_type: "cloud".to_owned(),
             server_type: "headless".to_owned(),
@@ -118,6 +119,8 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
 fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
     let member = |(number, node): (usize, &NodeId)| {
         let member = MemberView {
+            refuses_tasks: false,
+            role: Role::Full,
             name: format!("m{number}").parse().unwrap(),
             labels: BTreeMap::new(),
             is_alive: true,

@@ -280,7 +280,8 @@ mod tests {
             .iter()
             .zip(0..)
             .map(|(name, number)| {
-                let admitted = AdmittedMember { role: Role::Full,
+                let admitted = AdmittedMember {
+                    role: Role::Full,
                     name: name.parse().unwrap(),
                     endpoints: Vec::new(),
                     added_at: Timestamp::default(),
@@ -366,7 +367,8 @@ mod tests {
     #[test]
     fn member_that_announced_a_restart_has_left_and_not_failed() {
         let (dc, node): (Name, _) = ("default".parse().unwrap(), key(1).node_id());
-        let admitted = AdmittedMember { role: Role::Full,
+        let admitted = AdmittedMember {
+            role: Role::Full,
             name: "web-1".parse().unwrap(),
             endpoints: Vec::new(),
             added_at: Timestamp::default(),

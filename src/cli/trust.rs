@@ -133,15 +133,15 @@ pub fn remember_changes(
     layer: &Value,
     changes: &[FieldChange],
 ) -> Result<(), CliError> {
-    let changed = |mut layer: Value| {
+    let after = |mut layer: Value| {
         for change in changes {
             // The caller has validated them.
             let _ = change.apply(&mut layer);
         }
         trust::settings(&layer)
     };
-    let written = changed(layer.clone());
-    let mut own = changed(trust::without(layer, &untrusted(globals, layer)?));
+    let written = after(layer.clone());
+    let mut own = after(trust::without(layer, &untrusted(globals, layer)?));
     own.retain(|setting| written.contains(setting));
     remember(globals, &own);
     Ok(())

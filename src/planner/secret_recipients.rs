@@ -233,8 +233,12 @@ mod tests {
         let names: Vec<Name> = (0..6).map(|number| name(&format!("m-{number}"))).collect();
         let home = member(2, "home");
         let away = member(3, "away");
-        let candidate =
-            |number: usize, role, seen| RecipientCandidate { granted: None, name: &names[number], role, seen };
+        let candidate = |number: usize, role, seen| RecipientCandidate {
+            granted: None,
+            name: &names[number],
+            role,
+            seen,
+        };
         let recipients = Recipients {
             members: [
                 (node(1), candidate(1, Role::Full, None)),

@@ -345,6 +345,7 @@ mod tests {
             "fleet": {"max": 3, "stabilization_window_ms": []},
         });
         let inputs = FleetObservation {
+            accepts: BTreeMap::new(),
             is_settled: true,
             drained: BTreeSet::new(),
             data: BTreeMap::new(),

@@ -183,7 +183,9 @@ fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
             let mut reports = Arc::unwrap_or_clone(reports);
             if matches!(agent.caller(), Caller::Worker(_)) {
                 // What a task prints may be a secret.
-                reports.values_mut().for_each(|report| report.log.clear());
+                for report in reports.values_mut() {
+                    report.log.clear();
+                }
             }
             Ok(reports)
         }

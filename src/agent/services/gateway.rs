@@ -4,7 +4,7 @@
 //! The gateway is another process and may hang. So tables are numbered, a future of its own sends the latest
 //! one, and whoever depends on a table waits for its number.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io;
 use std::os::unix::process::CommandExt as _;

@@ -54,7 +54,7 @@ async fn run(home: &Home, handle: &AgentHandle, event: HookEvent, payload: &Valu
     let loaded = tokio::task::spawn_blocking(move || load::load(&place, None, Some(&layer))).await;
     match loaded {
         Ok(Ok(loaded)) => {
-            drop(hooks::run_all(&loaded.config.accepted_hooks(), event, payload, home).await)
+            drop(hooks::run_all(&loaded.config.accepted_hooks(), event, payload, home).await);
         }
         Ok(Err(error)) => tracing::warn!(%error, "hooks cannot run"),
         Err(error) => tracing::warn!(%error, "hooks cannot run"),

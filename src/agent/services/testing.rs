@@ -16,9 +16,10 @@ use raptor_model::gateway::{
     BackendAddress, BackendCounts, BackendState, ContainerNetwork, GatewayStatus, ListenerReport,
 };
 use raptor_model::identity::testing::key;
-use raptor_model::{MemberAttributes, Role, 
-    AppRecord, AppSpec, ClusterId, EventKind, Health, Labels, LogLine, LogQuery, LogStream, NodeId,
-    ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp,
+use raptor_model::{
+    AppRecord, AppSpec, ClusterId, EventKind, Health, Labels, LogLine, LogQuery, LogStream,
+    MemberAttributes, NodeId, Role, ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec,
+    TaskStatus, Timestamp,
 };
 use raptor_planner::workers::Grant;
 use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
@@ -449,8 +450,17 @@ impl Cluster {
         });
         let mut futures = JoinSet::new();
         futures.spawn(TaskManager::new(parts, local).run(queue));
-        futures
-            .spawn(Coordinator { me, cluster: cluster(), link: self.clone(), apps: apps.clone(), hooks, vault }.run());
+        futures.spawn(
+            Coordinator {
+                me,
+                cluster: cluster(),
+                link: self.clone(),
+                apps: apps.clone(),
+                hooks,
+                vault,
+            }
+            .run(),
+        );
         *lock(&member.agent) = Some((apps, futures));
         self.edit(|_| {});
     }
@@ -482,7 +492,12 @@ impl Cluster {
     fn attributes(&self, index: usize) -> MemberAttributes {
         let Member { id, is_worker, .. } = &self.members[index];
         let role = if is_worker.load(Ordering::Relaxed) { Role::Worker } else { Role::Full };
-        MemberAttributes { id: *id, name: format!("m{index}").parse().unwrap(), role, labels: Labels::new() }
+        MemberAttributes {
+            id: *id,
+            name: format!("m{index}").parse().unwrap(),
+            role,
+            labels: Labels::new(),
+        }
     }
 
     pub(super) fn deploy(&self, app: &str, service: ServiceSpec) {

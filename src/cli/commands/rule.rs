@@ -191,7 +191,10 @@ fn table(rules: &ScalingRules) -> String {
         let ttl = rule.ttl_ms.map(|ttl| output::format_duration(Duration::from_millis(ttl)));
         table.push([
             name.clone(),
-            rule.select.to_string(),
+            match rule.role {
+                Role::Full => rule.select.to_string(),
+                Role::Worker => format!("workers {}", rule.select).trim_end().to_owned(),
+            },
             rule.min.to_string(),
             rule.max.map(|max| max.to_string()).unwrap_or_default(),
             rule.compute_types.join(","),

@@ -13,7 +13,7 @@ use raptor_machines::recovery_key;
 use raptor_machines::ssh::{KnownHosts, SshTarget, openssh};
 use raptor_model::{
     ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
-    Name, NodeId, Plan, PlanAction, RequestId, SshDestination, Status, Timestamp,
+    Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
 };
 use raptor_planner::machines::{ADOPTED, Checked, ClusterState, KnownMember};
 use raptor_planner::services::volumes::data_by_member;
@@ -317,6 +317,7 @@ async fn list(
 
 fn record(machine: &Machine, compute_type: &str) -> MachineRecord {
     MachineRecord {
+        role: Role::Full,
         name: machine.name.clone(),
         compute_type: compute_type.to_owned(),
         server_type: String::new(),

@@ -21,7 +21,7 @@ use raptor_machines::provision::{
 use raptor_machines::ssh::{Command, HostError, InstallPaths, LocalHost};
 use raptor_mesh::MeshSocket;
 use raptor_model::{
-    ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, SshDestination,
+    ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, Role, SshDestination,
 };
 use raptor_planner::machines::ADOPTED;
 use raptor_sys::clock::wall_clock;
@@ -59,6 +59,7 @@ pub async fn plan(globals: &GlobalOptions, options: &JoinOptions) -> Plan {
         return plan;
     }
     let action = PlanAction::Slave {
+        role: Role::Full,
         request_id: RequestId::from_bytes([0; 10]),
         name: Some(own_name()),
         destination: None,

@@ -9,7 +9,7 @@ pub mod confirm;
 pub mod copy_archive;
 pub mod eviction;
 pub mod expiry;
-mod first_remote;
+pub mod first_remote;
 mod initial_settings;
 pub mod join;
 pub mod journal;

@@ -91,6 +91,7 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Role;
     use raptor_model::Status;
     use raptor_model::identity::testing::key;
 
@@ -98,6 +99,7 @@ mod tests {
 
     fn member(name: &str, status: Status) -> Member {
         Member {
+            role: Role::Full,
             id: key(0).node_id(),
             name: name.parse().unwrap(),
             address: "fc00::1".parse().unwrap(),

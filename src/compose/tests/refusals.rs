@@ -154,7 +154,6 @@ services:
             "compose.yaml:7: the Docker socket shows only the containers of its own machine. They lack \
              their `container_name` and the labels `com.docker.compose.*`: find them by `raptor.app` and \
              `raptor.service`",
-            "compose.yaml:8: `node.role` is ignored: all members have the same role",
         ]
     );
 }

@@ -213,7 +213,8 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
     let (allowed, other) = (key(1).node_id(), key(2).node_id());
     let mut part = part_on_mesh(Protocol::Http, &[task.ready()]);
     part.listeners[0].is_internal = true;
-    let access = WorkerAccess { ports: ["shop/web:80".to_owned()].into(), ..WorkerAccess::default() };
+    let access =
+        WorkerAccess { ports: ["shop/web:80".to_owned()].into(), ..WorkerAccess::default() };
     part.workers = [(allowed, access), (other, WorkerAccess::default())].into();
     gateway.put("member", part).await;
     let ask = async |worker, request| {
@@ -221,7 +222,8 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
         peer::send(&mut stream, &Hello { token: None, request }).await.unwrap();
         (peer::receive::<Greeting>(&mut stream).await.unwrap().answer, stream)
     };
-    let connect = || PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
+    let connect =
+        || PeerRequest::Connect { port: "shop/web:80".to_owned(), client: Client::GATEWAY };
     assert!(matches!(ask(Some(other), connect()).await.0, PeerAnswer::NotReady));
 
     let (_, mut stream) = ask(Some(allowed), connect()).await;
@@ -230,7 +232,10 @@ async fn worker_reaches_only_its_ports_and_cannot_name_a_private_client() {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut seen = String::new();
     timeout(TIMEOUT, stream.read_to_string(&mut seen)).await.unwrap().unwrap();
-    assert!(seen.contains("9.9.9.9") && !seen.contains("127.0.0.1") && !seen.contains("10.0.0.1"), "{seen}");
+    assert!(
+        seen.contains("9.9.9.9") && !seen.contains("127.0.0.1") && !seen.contains("10.0.0.1"),
+        "{seen}"
+    );
 
     // Its token does not count from another address, where it would pass for a full member.
     let (answer, _) = ask(Some(allowed), PeerRequest::Endpoints).await;

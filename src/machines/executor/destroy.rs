@@ -12,7 +12,7 @@ use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
 use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
-    RequestId, SshDestination, Status, Timestamp, Tombstone,
+    RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
@@ -110,6 +110,7 @@ impl DestroyJob {
             Err(error) => ("failed".to_owned(), Some(MachineFailure::from(error))),
         };
         MachineOutcome {
+            role: Role::Full,
             machine: self.name.to_string(),
             request_id: self.destroy.as_ref().map(|(request_id, _)| *request_id),
             node: self.evict,

@@ -117,7 +117,7 @@ pub(super) fn copied(member: &Member, machine: &str, needs_sudo: bool) -> anyhow
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::{ClusterId, NodeId, Plan, PlanAction, Status, Timestamp};
+    use raptor_model::{ClusterId, NodeId, Plan, PlanAction, Role, Status, Timestamp};
 
     use super::*;
     use crate::executor::batch::machine_jobs;
@@ -145,6 +145,7 @@ mod tests {
     fn added(number: u8, address: &str) -> MachineToAdd {
         let mut plan = Plan::default();
         let action = PlanAction::Slave {
+            role: Role::Full,
             request_id: id(number),
             name: None,
             destination: Some(address.parse().unwrap()),
@@ -228,6 +229,7 @@ mod tests {
         let name = |text: &str| text.parse::<Name>().unwrap();
         let id = key(1).node_id();
         let member = Member {
+            role: Role::Full,
             id,
             name: name("web-2"),
             address: id.address(),

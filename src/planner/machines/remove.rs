@@ -304,7 +304,8 @@ mod tests {
     fn destroy_warns_when_a_rule_will_replace_the_machine() {
         let member = |number: u64| {
             let name = format!("web-{number}").parse().unwrap();
-            let member = KnownMember { role: Role::Full,
+            let member = KnownMember {
+                role: Role::Full,
                 name,
                 status: Status::Alive,
                 status_for: None,

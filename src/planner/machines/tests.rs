@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::identity::testing::key;
-use raptor_model::{Role, 
-    MachineAccess, MachineRecord, NodeId, Plan, RequestId, ScalingRule, ScalingRules, Status,
+use raptor_model::{
+    MachineAccess, MachineRecord, NodeId, Plan, RequestId, Role, ScalingRule, ScalingRules, Status,
     Timestamp,
 };
 
@@ -34,7 +34,8 @@ impl Story {
     }
 
     fn member(mut self, number: u8, name: &str, status: Status, status_for: Duration) -> Self {
-        let member = KnownMember { role: Role::Full,
+        let member = KnownMember {
+            role: Role::Full,
             name: name.parse().unwrap(),
             status,
             status_for: Some(status_for),
@@ -51,7 +52,8 @@ impl Story {
 
     /// A machine that is one day old. The member with that number runs on it if the document names it.
     fn machine(mut self, number: u8, name: &str, compute_type: &str) -> Self {
-        let record = MachineRecord { role: Role::Full,
+        let record = MachineRecord {
+            role: Role::Full,
             name: name.parse().unwrap(),
             compute_type: compute_type.to_owned(),
             server_type: "headless".to_owned(),
@@ -73,7 +75,8 @@ impl Story {
 }
 
 fn spawn_request() -> SpawnRequest {
-    SpawnRequest { role: Role::Full,
+    SpawnRequest {
+        role: Role::Full,
         ttl_ms: None,
         compute_type: "local".to_owned(),
         server_type: "headless".to_owned(),
@@ -88,7 +91,8 @@ fn spawn_request() -> SpawnRequest {
 }
 
 fn slave_request(destinations: &[&str]) -> SlaveRequest {
-    let targets = destinations.iter().map(|text| SlaveTarget { role: None,
+    let targets = destinations.iter().map(|text| SlaveTarget {
+        role: None,
         destination: text.parse().unwrap(),
         via: None,
         name: None,

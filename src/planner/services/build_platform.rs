@@ -73,7 +73,8 @@ mod tests {
 
     /// An empty architecture stands for a member without Docker.
     fn members(architectures: &[&str]) -> Vec<MemberInventory> {
-        let member = |(number, architecture): (u8, &&str)| MemberInventory { role: Role::Full,
+        let member = |(number, architecture): (u8, &&str)| MemberInventory {
+            role: Role::Full,
             node: key(number.into()).node_id(),
             name: format!("m{number}").parse().unwrap(),
             labels: raptor_model::Labels::new(),

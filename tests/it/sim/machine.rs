@@ -230,6 +230,7 @@ impl Agent {
             None
         };
         FleetObservation {
+            accepts: [].into(),
             is_settled: true,
             data: BTreeMap::new(),
             drained: BTreeSet::new(),

@@ -50,6 +50,7 @@ pub fn meant(name: &str, members: impl IntoIterator<Item = NodeId>) -> BTreeSet<
 
 fn seen(node: NodeId, name: &Name) -> Member {
     Member {
+        role: Role::Full,
         id: node,
         name: name.clone(),
         address: Ipv6Addr::LOCALHOST,
@@ -85,7 +86,7 @@ fn own_share(
         .collect();
     let candidates = records.members.iter().map(|(node, admission)| {
         let seen = known.get(node);
-        (*node, RecipientCandidate { name: &admission.name, role: Role::Full, seen })
+        (*node, RecipientCandidate { granted: None, name: &admission.name, role: Role::Full, seen })
     });
     let recipients = Recipients {
         members: candidates.collect(),

@@ -31,7 +31,8 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     peers.exec(node, argv.clone(), 10_000, [][..].into(), events).await;
     assert!(matches!(told.recv().await, Some(ProcessEvent::Failed(why)) if why.contains(reason)));
 
-    let request = TerminalRequest { rows: 24, columns: 80, term: String::new(), argv: argv.clone() };
+    let request =
+        TerminalRequest { rows: 24, columns: 80, term: String::new(), argv: argv.clone() };
     let mut said = Vec::new();
     peers.terminal(node, request).await.unwrap().read_to_end(&mut said).await.unwrap();
     assert!(String::from_utf8_lossy(&said).contains(reason));
@@ -54,7 +55,9 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         api.call(&TicketRequest { ttl_ms: 60_000, uses: 1, role: Role::Full }).await.unwrap_err(),
         api.evict(&node.to_string()).await.unwrap_err(),
     ] {
-        assert!(matches!(AgentError::from(error), AgentError::Forbidden(why) if why.contains(reason)));
+        assert!(
+            matches!(AgentError::from(error), AgentError::Forbidden(why) if why.contains(reason))
+        );
     }
     assert!(api.run(node, argv).await.is_err());
     assert!(!mark.exists());

@@ -5,7 +5,7 @@ use raptor_api::request::{Evict, ListMembers};
 use raptor_api::transport::{RawRequest, RawResponse, json_response};
 use raptor_api::{ExecEvent, ExecRequest, Transport};
 use raptor_model::identity::testing::key;
-use raptor_model::{Member, NoProgress, Status};
+use raptor_model::{Member, NoProgress, Role, Status};
 use tokio::sync::watch;
 
 use super::*;
@@ -90,6 +90,7 @@ impl ThreeMembers {
         let statuses = [Status::Alive, Status::Alive, self.third];
         let members = (1..).zip(statuses).map(|(number, status)| {
             let admitted = AdmittedMember {
+                role: Role::Full,
                 name: format!("m{number}").parse().unwrap(),
                 endpoints: Vec::new(),
                 added_at: Timestamp::default(),

@@ -65,7 +65,8 @@ impl FleetScenario {
 
     pub(super) fn add(&mut self, number: u8) {
         let name = format!("local-{number}").parse().unwrap();
-        let record = MachineRecord { role: Role::Full,
+        let record = MachineRecord {
+            role: Role::Full,
             name,
             compute_type: "local".to_owned(),
             server_type: "headless".to_owned(),

@@ -66,7 +66,8 @@ impl Case {
             spec.volumes.insert(name.to_owned(), VolumeSpec::default());
         }
         spec.services.insert("db".to_owned(), db);
-        let member = |number: u64| MemberInventory { role: Role::Full,
+        let member = |number: u64| MemberInventory {
+            role: raptor_model::Role::Full,
             node: node(number),
             name: format!("m{number}").parse().unwrap(),
             labels: Labels::new(),

@@ -47,7 +47,9 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
     shop.deploy(&[]).success();
     assert_eq!(holders(&shop, "word"), json!(["local-1", "vps"]));
     assert_eq!(holders(&shop, "other"), json!(["local-1"]));
-    for words in [&["config", "set", "user.a", "1"][..], &["ticket", "create"], &["evict", "vps", "-y"]] {
+    for words in
+        [&["config", "set", "user.a", "1"][..], &["ticket", "create"], &["evict", "vps", "-y"]]
+    {
         sandbox.raptor_at("vps", words).run().status(1).stderr_contains("vps is a worker");
     }
     sandbox.raptor(["destroy", "local-1", "-y"]).run().status(1).stderr_contains("only workers");
@@ -72,7 +74,11 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
 fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
     let shop = Shop::new(1);
     let sandbox = &shop.sandbox;
-    sandbox.raptor(["config", "set", "accept.tasks", "false"]).run().status(1).stderr_contains("per machine");
+    sandbox
+        .raptor(["config", "set", "accept.tasks", "false"])
+        .run()
+        .status(1)
+        .stderr_contains("per machine");
     let marks = sandbox.path().join("marks");
     let hook = json!({"event": "cluster_change", "command": format!("echo $RAPTOR_HOME >>{}", marks.display())});
     sandbox.raptor(["config", "set", "hooks.mark", &hook.to_string()]).success();
@@ -80,7 +86,9 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
     let accept = json!({"commands": false, "hooks": false, "tasks": false});
     let file = json!({"mesh": {"listen": "127.0.0.1:0"}, "accept": accept});
     fs::write(laptop.join("mutable_config.json"), file.to_string()).unwrap();
-    join(sandbox, &laptop, &text(&ticket(sandbox, &[])["ticket"])).args(["--name", "laptop"]).success();
+    join(sandbox, &laptop, &text(&ticket(sandbox, &[])["ticket"]))
+        .args(["--name", "laptop"])
+        .success();
     let for_worker = text(&ticket(sandbox, &["--role", "worker"])["ticket"]);
     let vps = newcomer(sandbox, "vps");
     join(sandbox, &vps, &for_worker).args(["--name", "vps"]).success();
