@@ -9,6 +9,7 @@ use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
 use crate::support::load::free_port;
+use crate::support::process::Process;
 use crate::support::wait::wait_until;
 
 fn holders(shop: &Shop, secret: &str) -> Value {
@@ -57,7 +58,7 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
     sandbox.kill_machine("local-1");
     sandbox.kill_machine("vps");
     for program in ["server.pl", "agent gateway"] {
-        sandbox.processes_with(&[program]).iter().for_each(|process| process.kill());
+        sandbox.processes_with(&[program]).iter().for_each(Process::kill);
     }
     let home = sandbox.machine("vps");
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
