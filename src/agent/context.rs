@@ -443,7 +443,6 @@ fn exec_event(member: &Member, event: ProcessEvent) -> ExecEvent {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Role;
     use std::collections::BTreeMap;
 
     use raptor_api::member_overview::{AdmittedMember, ObservedMember};
@@ -456,7 +455,7 @@ mod tests {
     fn members_that_do_not_answer_are_skipped_unless_the_user_names_them() {
         let runs = |on: &str, status| {
             let admitted = AdmittedMember {
-                role: Role::Full,
+                role: raptor_model::Role::Full,
                 name: "web-1".parse().unwrap(),
                 endpoints: Vec::new(),
                 added_at: Timestamp::default(),

@@ -52,7 +52,8 @@ impl ShownLayer {
 }
 
 /// The merged, validated configuration that a command may act on. `document` is the whole replicated
-/// document, if a cluster was reached. Its untrusted settings are left out: [`trust::confirmed`] asks for them.
+/// document, if a cluster was reached. Its untrusted settings are left out: [`trust::confirmed`] asks for
+/// them.
 pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
     let Some(layer) = document.and_then(|document| document.get(DOCUMENT_KEY)) else {
         return as_written(globals, None);

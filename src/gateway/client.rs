@@ -158,8 +158,8 @@ impl GatewayClient {
         }
     }
 
-    /// A connection on which another member's gateway talks to this one, about the tasks of `owner`. `worker` is
-    /// that member, if it is one.
+    /// A connection on which another member's gateway talks to this one, about the tasks of `owner`. `worker`
+    /// is that member, if it is one.
     pub async fn connect_peer(
         &self,
         owner: String,

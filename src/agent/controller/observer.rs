@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_machines::config::AcceptConfig;
-use raptor_machines::config::Config;
 use raptor_machines::config::usable::of_document;
+use raptor_machines::config::{AcceptConfig, Config};
 use raptor_model::{
     CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
     RemovalMark, RequestId, ScalingRules, Status, Timestamp, Tombstones,

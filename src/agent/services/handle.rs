@@ -12,8 +12,7 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
-use raptor_machines::config::AcceptConfig;
-use raptor_machines::config::GatewayConfig;
+use raptor_machines::config::{AcceptConfig, GatewayConfig};
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayMachine, GatewayStatus};
 use raptor_model::{

@@ -151,7 +151,10 @@ fn is_worker(record: &Value) -> bool {
 
 /// False if the machine may be a worker, which need not admit that it is one.
 fn may_be_asked(context: &Context, machine: RequestId) -> bool {
-    let is_it = |known: &Endpoint| matches!(known, Endpoint::Spawned { request_id, .. } if *request_id == machine);
+    let is_it = |known: &Endpoint| match known {
+        Endpoint::Spawned { request_id, .. } => *request_id == machine,
+        _ => false,
+    };
     !context.has_workers || context.endpoints.iter().any(is_it)
 }
 

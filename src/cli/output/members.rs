@@ -91,9 +91,8 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Role;
-    use raptor_model::Status;
     use raptor_model::identity::testing::key;
+    use raptor_model::{Role, Status};
 
     use super::*;
 

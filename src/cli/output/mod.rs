@@ -267,8 +267,8 @@ fn is_unsafe(character: char) -> bool {
         || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Shows unsafe characters as `\u001b`. All that raptor prints passes here, since any text may quote a member.
-/// JSON keeps its meaning.
+/// Shows unsafe characters as `\u001b`. All that raptor prints passes here, since any text may quote a
+/// member. JSON keeps its meaning.
 pub fn clean(text: &str) -> String {
     escape(text, &[])
 }

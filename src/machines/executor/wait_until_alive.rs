@@ -226,7 +226,6 @@ async fn wait_until_ready(
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Role;
     use std::path::Path;
     use std::sync::{Arc, Mutex};
 
@@ -258,7 +257,7 @@ mod tests {
         fn member(&self, number: u8) -> Member {
             let is_seen = self.began.elapsed() > self.pause * u32::from(number + 1);
             Member {
-                role: Role::Full,
+                role: raptor_model::Role::Full,
                 id: node(number),
                 name: format!("m{number}").parse().unwrap(),
                 address: node(number).address(),

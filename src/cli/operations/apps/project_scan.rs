@@ -140,8 +140,8 @@ impl Scan {
     }
 }
 
-/// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as those
-/// in `/etc`, are the computer's own.
+/// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as
+/// those in `/etc`, are the computer's own.
 pub(super) fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
     // Nothing can be read where there is nothing.
     let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
