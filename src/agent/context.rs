@@ -36,6 +36,7 @@ use crate::net::tcp_forward::dial;
 use crate::net::{ConnectResult, DialError, PeerClient};
 use crate::presence::Leases;
 use crate::ring::RingState;
+use crate::secrets::Vault;
 use crate::services::AppsHandle;
 use crate::services::data_guard::DataGuard;
 
@@ -131,6 +132,10 @@ impl AgentContext {
 
     pub fn images(&self) -> &Images {
         &self.images
+    }
+
+    pub(crate) fn vault(&self) -> &Arc<Vault> {
+        &self.controller.vault
     }
 
     pub fn me(&self) -> NodeId {

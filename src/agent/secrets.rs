@@ -12,22 +12,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::DocumentChange;
+use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
-use raptor_model::secret::OWN_KEYS;
+use raptor_model::secret::{OWN_KEYS, refusal};
 use raptor_model::{
-    FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
+    AppSpec, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
 };
 use raptor_planner::machines::Rewrap;
 use raptor_store::document::SECRETS;
-use raptor_store::secrets::{AgeRecipient, Decryptor, PROOF_SECRET, SealError, seal, seal_key};
+use raptor_store::secrets::{AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key};
 use raptor_sys::clock;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::exec::process;
+
+/// How long a member that has just joined may take to get its keys.
+const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct Vault {
@@ -78,6 +82,43 @@ impl Vault {
             }
         }
         Err(refused)
+    }
+
+    /// Refuses what `app` may not have. The error is for people.
+    pub fn open_for(&self, app: &str, name: &str) -> Result<Zeroizing<String>, String> {
+        let refusal = refusal(&self.records.borrow(), name, app);
+        refusal.map_or_else(|| self.open(name).map_err(|error| format!("secret {name}: {error}")), Err)
+    }
+
+    /// `app` with the sealed values of one service in their places, if this member can read them.
+    pub fn open_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
+        let (mut app, name) = (Arc::clone(app), app.services.get(service).and_then(|it| it.sealed.as_ref()));
+        if let Some(Ok(text)) = name.map(|name| self.open_for(&app.name, name)) {
+            Arc::make_mut(&mut app).open(service, &text);
+        }
+        app
+    }
+
+    /// What a deploy of `app` needs to find out which values are new. Many who deploy have no key.
+    pub async fn of_app(&self, app: &str) -> Result<StoredSecrets, clock::RandomError> {
+        let names = || -> Vec<String> {
+            let records = self.records.borrow();
+            let own = records.iter().filter(|(_, record)| record.app() == Some(app));
+            own.map(|(name, _)| name.to_string()).collect()
+        };
+        let mut changes = self.subscribe();
+        let arrival = async {
+            while names().iter().any(|name| self.is_awaited(name)) && changes.changed().await.is_ok() {}
+        };
+        // Without the old values, the deploy replaces tasks that it could keep.
+        let _ = tokio::time::timeout(KEY_ARRIVAL_TIMEOUT, arrival).await;
+        let value = |name: String| self.open(&name).ok().map(|text| (name, text.to_string()));
+        let key = match self.open(PROOF_SECRET) {
+            Ok(secret) => AppKey::new(secret.as_bytes(), app),
+            Err(_) => AppKey::new(&clock::random::<32>()?, app),
+        };
+        let values = names().into_iter().filter_map(value).collect();
+        Ok(StoredSecrets { key: key.to_text().to_string(), values })
     }
 
     /// True if the secret is for all members, and its key for this one is still on its way.

@@ -122,6 +122,7 @@ routes! {
     GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
     GET    "/v1/apps/watch"                   WatchApps => Versioned<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
+    GET    "/v1/apps/{app}/secrets"           GetAppSecrets => StoredSecrets, SLOW;
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
     POST   "/v1/apps/{app}/run"               RunRequest => JsonLines<RunUpdate>, UNLIMITED;
     GET    "/v1/apps/{app}/logs"              LogsRequest => JsonLines<LogRecord>, UNLIMITED;
@@ -251,6 +252,21 @@ pub struct PutArtefact {
 /// The SHA-256 of all manifests and packs of project folders that the member has.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
+
+/// The secrets that deploys of an app have stored.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetAppSecrets {
+    pub app: String,
+}
+
+/// It has no `Debug`, so that no log gets it.
+#[derive(Serialize, Deserialize)]
+pub struct StoredSecrets {
+    /// For the ids of new values.
+    pub key: String,
+    /// By name, those that the member can read.
+    pub values: BTreeMap<String, String>,
+}
 
 /// Downloads a manifest or a pack.
 #[derive(Debug, Serialize, Deserialize)]

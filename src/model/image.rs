@@ -41,12 +41,13 @@ impl<'a> ImageReference<'a> {
         }
     }
 
-    /// The secret with the login of the registry, as `USER:PASSWORD`.
+    /// The secret with the login of the registry, as `USER:PASSWORD`. A `-` is doubled, or whoever owns
+    /// `hub-example.org` would get the login of `hub.example.org`.
     pub fn login_secret(&self) -> String {
         let plain = |character: char| {
             if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' }
         };
-        LOGIN_PREFIX.chars().chain(self.registry().chars().map(plain)).collect()
+        LOGIN_PREFIX.chars().chain(self.registry().replace('-', "--").chars().map(plain)).collect()
     }
 
     /// The repository, as engines write it.
@@ -112,6 +113,7 @@ mod tests {
         }
         let login = ImageReference::parse("reg.example:5000/a").login_secret();
         assert_eq!(login, "registry-reg-example-5000");
+        assert_eq!(ImageReference::parse("reg-example:5000/a").login_secret(), "registry-reg--example-5000");
         assert_eq!(
             ImageReference::parse("docker.io/library/nginx:1").familiar_repository(),
             "nginx"

@@ -30,6 +30,7 @@ pub mod root_cause;
 pub mod route_options;
 pub mod scaling_rule;
 pub mod schedule;
+pub mod sealed;
 pub mod secret;
 pub mod service;
 pub mod ssh;

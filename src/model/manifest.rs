@@ -20,6 +20,9 @@ pub type Tree = BTreeMap<String, Entry>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Manifest {
+    /// The key of the sealed pieces. The manifest is stored encrypted.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub key: String,
     /// The size of each pack.
     pub packs: BTreeMap<String, u64>,
     /// Where the content of each file is, by its SHA-256.
@@ -34,6 +37,8 @@ pub struct Manifest {
 pub struct Piece {
     pub pack: String,
     pub offset: u64,
+    #[serde(default)]
+    pub is_sealed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +97,7 @@ impl Manifest {
 
     /// Equal but for times and packs.
     pub fn is_same(&self, other: &Self) -> bool {
-        self.copies.keys().eq(other.copies.keys())
+        self.key == other.key && self.copies.keys().eq(other.copies.keys())
             && self.written.keys().eq(other.written.keys())
             && self.written.values().zip(other.written.values()).all(|(a, b)| a.is_same(b))
     }

@@ -79,7 +79,31 @@ pub struct SecretExposure {
 
 pub type SecretRecords = BTreeMap<Name, SecretRecord>;
 
+/// Begins the note of a secret that a deploy has stored. The app's name follows.
+pub const APP_NOTE: &str = "of the app ";
+/// Ends the note of a secret that the members make and replace themselves.
+pub const MANAGED_NOTE: &str = "; managed by the members";
+
+/// Why `app` may not use the secret `name`; none if it may.
+pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<String> {
+    let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);
+    if OWN_KEYS.contains(&name) || record.is_some_and(SecretRecord::is_managed) {
+        return Some(format!("the secret {name} is one of raptor's own keys"));
+    }
+    let owner = record?.app().filter(|owner| *owner != app)?;
+    Some(format!("the secret {name} belongs to the app {owner}"))
+}
+
 impl SecretRecord {
+    /// The app that owns it; none for a secret of a person, or of raptor.
+    pub fn app(&self) -> Option<&str> {
+        self.note.strip_prefix(APP_NOTE)
+    }
+
+    pub fn is_managed(&self) -> bool {
+        self.note.ends_with(MANAGED_NOTE)
+    }
+
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
         let latest = self.values.iter().max_by_key(|(id, value)| (value.set_at, id.as_str()));
         latest.map(|(id, value)| (id.as_str(), value))

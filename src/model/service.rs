@@ -92,6 +92,9 @@ pub struct ServiceSpec {
     /// Secrets of the cluster, as files.
     #[serde(skip_serializing_if = "is_default")]
     pub secrets: Vec<SecretMount>,
+    /// The secret with its [sealed values](crate::sealed). None once they are in their places.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sealed: Option<String>,
 
     /// What must run first, by the name of the service.
     #[serde(skip_serializing_if = "is_default")]
@@ -329,7 +332,7 @@ impl ServiceSpec {
         let hooks = self.pre_start.iter().flat_map(|command| command.environment.values());
         let variables = self.environment.values().chain(hooks);
         let files = self.secrets.iter().map(|mount| mount.secret.as_str());
-        files.chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
+        files.chain(self.sealed.as_deref()).chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
     }
 
     /// Its own image, and those of its `pre_start` commands.
@@ -658,6 +661,9 @@ pub struct AppSpec {
     /// The SHA-256 of the manifest of its project folder; none if it mounts nothing of it.
     #[serde(skip_serializing_if = "is_default")]
     pub manifest: Option<String>,
+    /// The secret with the key of that manifest and its packs; none if they are from before they were sealed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub files_key: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -716,6 +722,7 @@ impl AppSpec {
             .flat_map(|service| {
                 service.task_secrets().chain(service.http_routes().flat_map(HttpRoute::secrets))
             })
+            .chain(self.files_key.as_deref())
             .collect()
     }
 }

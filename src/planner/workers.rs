@@ -77,6 +77,7 @@ impl Grant {
         }
         if service.mounts.iter().any(Mount::is_of_project) {
             self.manifests.extend(app.manifest.clone());
+            self.secrets.extend(app.files_key.clone());
         }
     }
 

@@ -35,6 +35,9 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Where a container mounts the file without which the engine cannot start it after a boot.
 pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
 
+/// In the path of each secret's file. They are in memory, so the engine misses them after a boot, too.
+const SECRETS_PATH: &str = "/services/memory/";
+
 /// Lines that wait for a slow reader.
 const LOG_QUEUE: usize = 256;
 

@@ -7,6 +7,7 @@ use raptor_api::error::chain;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig};
 use raptor_model::certificate::secret_name;
+use raptor_model::secret::MANAGED_NOTE;
 use raptor_model::{
     CertificateRecord, FieldPath, Member, Name, NodeId, Role, SecretRecords, Status, Timestamp,
 };
@@ -290,7 +291,7 @@ impl Orders {
     ) -> Result<DocumentChange, String> {
         let document =
             self.handle.ask(Command::Document).await.map_err(|error| error.to_string())?;
-        let note = format!("{note}; managed by the members");
+        let note = format!("{note}{MANAGED_NOTE}");
         let made = secrets::change(&document, name, &note, key, public, now);
         made.map_err(|error| chain(&error))
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use raptor_api::request::{
-    GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListApps,
+    GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListApps,
     ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
 };
 use raptor_api::{
@@ -57,6 +57,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(survey::ask_all)
         .json(survey::answer)
         .json(command)
+        .json(|agent, GetAppSecrets { app }| async move {
+            agent.vault().of_app(&app).await.map_err(|error| AgentError::Unavailable(error.to_string()))
+        })
         .lines(one_off::run)
         .json(one_off::place)
         .lines(one_off::start)

@@ -26,7 +26,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn own(agent: &AgentContext) -> Result<OwnVolumes, AgentError> {
     let apps = agent.handle().ask(Command::Apps).await?;
     let (folder, guard) = (agent.volumes_folder().to_owned(), agent.data_guard().clone());
-    Ok(OwnVolumes { folder, guard, me: agent.me(), apps })
+    Ok(OwnVolumes { folder, guard, me: agent.me(), apps, vault: Arc::clone(agent.vault()) })
 }
 
 async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {

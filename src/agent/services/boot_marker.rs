@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use raptor_model::TaskSpec;
 use raptor_model::service::{RestartCondition, Runtime};
 use raptor_runtime::BOOT_MARKER;
+use raptor_sys::memory_folder::is_tmpfs;
 use rustix::process::geteuid;
 
 use crate::exec::is_systemd_unit;
@@ -57,8 +58,3 @@ pub(super) fn create() -> Option<PathBuf> {
     })
 }
 
-fn is_tmpfs(folder: &Path) -> bool {
-    /// `TMPFS_MAGIC` of statfs(2).
-    const TMPFS: i128 = 0x0102_1994;
-    rustix::fs::statfs(folder).is_ok_and(|found| i128::from(found.f_type) == TMPFS)
-}

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use raptor_api::TaskAction;
 use raptor_model::gateway::ContainerNames;
+use raptor_model::service::Mount;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec,
     TaskId, TaskPhase, TaskStatus, Timestamp,
@@ -25,6 +26,7 @@ use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use crate::core::send_if_changed;
+use crate::secrets::Vault;
 use crate::services::app::{KnownApp, KnownApps};
 use crate::services::data_guard::DataGuard;
 use crate::services::firewall::Firewall;
@@ -255,7 +257,7 @@ impl TaskManager {
             }
         }
         for task in self.tasks.values() {
-            task.known.send_modify(|task| describe(task, &self.known));
+            task.known.send_modify(|task| describe(task, &self.known, &self.context.preparer.vault));
         }
         self.names.check_networks();
         for (kind, runtime) in &self.runtimes {
@@ -319,7 +321,7 @@ impl TaskManager {
 
     fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
         let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
-        describe(&mut task, &self.known);
+        describe(&mut task, &self.known, &self.context.preparer.vault);
         if task.id.is_one_off() {
             // Its client was connected to the agent before.
             task.stop();
@@ -390,7 +392,8 @@ impl TaskManager {
         let _ = done.send(());
     }
 
-    fn start_one_off(&mut self, order: OneOff) {
+    fn start_one_off(&mut self, mut order: OneOff) {
+        order.app = self.context.preparer.vault.open_service(&order.app, &order.service);
         // No coordinator counts these tasks. The time keeps them apart over restarts of the agent.
         let id = self.serials.next_id(&order.app.name, &order.service, 0, wall_clock().as_millis());
         let kind = order.app.services.get(&order.service).map(RuntimeKind::of);
@@ -430,11 +433,13 @@ impl TaskManager {
             return None;
         }
         let spec = known.specs.get(revision).filter(|_| self.apps.accept.tasks)?;
-        let (service, vault) = (spec.services.get(service)?, &self.context.preparer.vault);
+        let (name, vault) = (service, &self.context.preparer.vault);
+        let service = spec.services.get(name)?;
+        let files_key = spec.files_key.as_deref().filter(|_| service.mounts.iter().any(Mount::is_of_project));
         let mut logins = service.images().map(|image| ImageReference::parse(image).login_secret());
-        let is_awaited = service.task_secrets().any(|name| vault.is_awaited(name))
+        let is_awaited = service.task_secrets().chain(files_key).any(|name| vault.is_awaited(name))
             || logins.any(|name| vault.is_awaited(&name));
-        (!is_awaited).then(|| Arc::clone(spec))
+        (!is_awaited).then(|| vault.open_service(spec, name))
     }
 
     fn start(
@@ -683,11 +688,11 @@ fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &str) -> bool {
 }
 
 /// Gives an adopted task its app, as soon as the document has it.
-fn describe(task: &mut KnownTask, known: &KnownApps) {
-    if task.service().is_none()
+fn describe(task: &mut KnownTask, known: &KnownApps, vault: &Vault) {
+    if task.service().is_none_or(|service| service.sealed.is_some())
         && let Some(app) = known.get(task.id.app())
         && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))
     {
-        task.set_app(spec, app.is_job(app.revision_of_task(&task.revision), task.id.service()));
+        task.set_app(&vault.open_service(spec, task.id.service()), app.is_job(app.revision_of_task(&task.revision), task.id.service()));
     }
 }

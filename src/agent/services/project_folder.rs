@@ -21,6 +21,7 @@ use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppSpec, TaskSpec};
 use raptor_planner::services::volumes::project_volume;
 use raptor_runtime::NamedLocks;
+use raptor_store::secrets::AppKey;
 use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
 use crate::services::handle::AppsHandle;
 use crate::services::project_merge::{Changes, Merge, changes, set_attributes};
@@ -88,6 +90,7 @@ impl ProjectFolders {
         &self,
         app: &AppSpec,
         service: &str,
+        vault: &Vault,
         stage: &(dyn Fn(&str) + Sync),
     ) -> Result<Manifest, String> {
         let mounts: Vec<ProjectPath<'_>> =
@@ -96,10 +99,13 @@ impl ProjectFolders {
             return Ok(Manifest::default());
         };
         let path = self.arrival(digest, "waits for its files", stage).await?;
+        let key = app.files_key.as_deref().map(|name| vault.open_for(&app.name, name)).transpose()?;
         let read = spawn_blocking(move || {
-            Manifest::parse(
-                &read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?,
-            )
+            let bytes = read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?;
+            match key.and_then(|text| AppKey::from_text(&text)) {
+                Some(key) => key.open_manifest(&bytes),
+                None => Manifest::parse(&bytes),
+            }
         });
         let read = read.await.unwrap_or_else(|error| Err(error.to_string()));
         let manifest =

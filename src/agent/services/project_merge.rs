@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use raptor_machines::config::ArtefactStore;
 use raptor_model::manifest::{Content, Entry, Manifest, Tree, subtree};
+use raptor_store::secrets::AppKey;
 use raptor_sys::files::{FileError, sha256, sha256_of_copy};
 use raptor_sys::os::{O_PATH, syncfs};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, openat, readlinkat, utimensat};
@@ -162,7 +163,12 @@ impl<'m> Merge<'m> {
                 let mut pack = File::open(self.store.find(&piece.pack).ok_or_else(missing)?)?;
                 pack.seek(SeekFrom::Start(piece.offset))?;
                 let mut file = File::create_new(staged)?;
-                if sha256_of_copy(pack.take(*size), |bytes| file.write_all(bytes))? != *sha256 {
+                let write = |bytes: &[u8]| file.write_all(bytes);
+                if let Some(key) = AppKey::from_text(&self.manifest.key).filter(|_| piece.is_sealed) {
+                    let mut opener = key.opener(sha256, write);
+                    sha256_of_copy(pack.take(AppKey::sealed_size(*size)), |bytes| opener.push(bytes))?;
+                    opener.finish()?;
+                } else if sha256_of_copy(pack.take(*size), write)? != *sha256 {
                     return Err(io::Error::other(format!("the pack {} is damaged", piece.pack)));
                 }
                 if sync {

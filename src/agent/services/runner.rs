@@ -119,7 +119,7 @@ impl TaskRunner {
         let (takeovers, revision) = (&self.context.takeovers, Arc::clone(&app));
         let preparer = self.context.preparer.clone();
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
-        let arrival = preparer.projects.wait_for_files(&app, self.id.service(), &stage);
+        let arrival = preparer.projects.wait_for_files(&app, self.id.service(), &preparer.vault, &stage);
         let manifest = self.unless_stopped(arrival).await?.map_err(StepAbort::Failed)?;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
         let task = self.task.borrow().clone();
@@ -203,16 +203,27 @@ impl TaskRunner {
 
     /// Starts the program again each time that the coordinator says so.
     async fn resume(&self) {
+        self.wait_for(|task| (task.must_resume || task.service().is_some()).then_some(())).await;
+        if let Err(reason) = self.restore_secrets().await {
+            self.update(|task| task.start_error = Some(reason));
+        }
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
             boot_marker::ensure().await;
-            let resumed = self.watch.runtime.resume(&self.id).await;
+            let error = match self.restore_secrets().await {
+                Ok(()) => self.watch.runtime.resume(&self.id).await.err().map(|error| explain(&error)),
+                Err(reason) => Some(reason),
+            };
             self.watch.status(&self.id).await;
-            let error = resumed.err().map(|error| explain(&error));
             self.update(|task| {
                 (task.must_resume, task.may_resume, task.start_error) = (false, false, error);
             });
         }
+    }
+
+    async fn restore_secrets(&self) -> Result<(), String> {
+        let service = self.task.borrow().service().cloned().unwrap_or_default();
+        self.context.preparer.restore_secrets(&self.id, &service).await
     }
 
     /// Returns when it is time for another try. What the runtime has kept of the task, such as a container

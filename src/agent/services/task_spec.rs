@@ -5,19 +5,24 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use raptor_api::error::chain;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
 use raptor_sys::files::{FileError, create_folder};
+use raptor_sys::memory_folder;
+use raptor_sys::sync::lock;
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
 use crate::services::known_task::KnownTask;
 use crate::services::project_folder::ProjectFolders;
+
+/// The last task removes the folder in memory, and must not do so while another one comes.
+static MEMORY: Mutex<()> = Mutex::new(());
 
 #[derive(Clone)]
 pub(super) struct TaskPreparer {
@@ -33,6 +38,10 @@ impl TaskPreparer {
     /// The error is for people.
     pub(super) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
         let service = app.services.get(task.id.service()).cloned().unwrap_or_default();
+        if let Some(name) = &service.sealed {
+            self.vault.open_for(&app.name, name)?;
+            return Err(format!("the secret {name} lacks values of the service; deploy it again"));
+        }
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,
@@ -42,8 +51,8 @@ impl TaskPreparer {
             unnamed_volumes: BTreeMap::new(),
             networks: app.networks.clone(),
             carried: BTreeMap::new(),
-            environment: self.environment(&service)?,
-            secrets: self.secrets(&task.id, &service)?,
+            environment: self.environment(&app.name, &service)?,
+            secrets: self.secrets(&task.id, &service, self.secrets_folder(&task.id))?,
             registry_logins: self.registry_logins(&task.id, &service)?,
             hosts: BTreeMap::new(),
             service,
@@ -51,10 +60,7 @@ impl TaskPreparer {
     }
 
     pub(super) async fn forget(&self, id: &TaskId) {
-        for folder in [self.secrets_folder(id), self.logins_folder(id)] {
-            // Most tasks have none.
-            let _ = fs::remove_dir_all(folder);
-        }
+        self.remove_secrets(id);
         let remains = TaskFolder::of(&self.folder.join("tasks"), id).remains();
         if remains.exists()
             && let Err(error) = FileWork::RemoveFolder(remains).run::<bool>().await
@@ -63,23 +69,54 @@ impl TaskPreparer {
         }
     }
 
+    /// Writes the secrets of a task again if a boot has removed them. The error is for people.
+    pub(super) async fn restore_secrets(&self, id: &TaskId, service: &ServiceSpec) -> Result<(), String> {
+        let folder = self.secrets_folder(id);
+        let is_there = |name| memory_folder::find(&self.memory()).is_some() && folder.join(name).exists();
+        if service.secret_files().into_iter().all(|(name, _)| is_there(name)) {
+            return Ok(());
+        }
+        // A process starts as soon as the folder is there.
+        let Some(new) = self.secrets(id, service, self.in_memory("new", id))? else { return Ok(()) };
+        protect_folder(new.clone(), service).await?;
+        let _ = fs::remove_dir_all(&folder);
+        fs::rename(new, &folder).map_err(|error| format!("{}: {error}", folder.display()))
+    }
+
+    fn remove_secrets(&self, id: &TaskId) {
+        let _alone = lock(&MEMORY);
+        // Most tasks have none. Earlier versions had them on the disk.
+        for kind in ["secrets", "logins", "new"] {
+            let _ = fs::remove_dir_all(self.folder.join(kind).join(id.to_string()));
+            if memory_folder::find(&self.memory()).is_some() {
+                let _ = fs::remove_dir_all(self.in_memory(kind, id));
+            }
+        }
+        if fs::read_dir(self.memory()).is_ok_and(|mut entries| entries.next().is_none()) {
+            memory_folder::remove(&self.memory());
+        }
+    }
+
+    fn memory(&self) -> PathBuf {
+        self.folder.join("memory")
+    }
+
+    fn in_memory(&self, kind: &str, id: &TaskId) -> PathBuf {
+        self.memory().join(format!("{kind}.{id}"))
+    }
+
     fn secrets_folder(&self, id: &TaskId) -> PathBuf {
-        self.folder.join("secrets").join(id.to_string())
+        self.in_memory("secrets", id)
     }
 
-    fn logins_folder(&self, id: &TaskId) -> PathBuf {
-        self.folder.join("logins").join(id.to_string())
+    fn secret(&self, app: &str, name: &str) -> Result<String, String> {
+        self.vault.open_for(app, name).map(|text| text.to_string())
     }
 
-    fn secret(&self, name: &str) -> Result<String, String> {
-        let value = self.vault.open(name);
-        value.map(|text| text.to_string()).map_err(|error| format!("secret {name}: {error}"))
-    }
-
-    fn environment(&self, service: &ServiceSpec) -> Result<BTreeMap<String, String>, String> {
+    fn environment(&self, app: &str, service: &ServiceSpec) -> Result<BTreeMap<String, String>, String> {
         let resolve = |(key, value): (&String, &String)| {
             let value = match value.strip_prefix(SECRET_REFERENCE) {
-                Some(secret) => self.secret(secret)?,
+                Some(secret) => self.secret(app, secret)?,
                 None => value.clone(),
             };
             Ok((key.clone(), value))
@@ -87,14 +124,13 @@ impl TaskPreparer {
         service.environment.iter().map(resolve).collect()
     }
 
-    fn secrets(&self, id: &TaskId, service: &ServiceSpec) -> Result<Option<PathBuf>, String> {
+    fn secrets(&self, id: &TaskId, service: &ServiceSpec, folder: PathBuf) -> Result<Option<PathBuf>, String> {
         if service.secrets.is_empty() {
             return Ok(None);
         }
-        let folder = self.secrets_folder(id);
         self.new_folder(&folder)?;
         for (name, mount) in service.secret_files() {
-            let mut content = self.secret(&mount.secret)?.into_bytes();
+            let mut content = self.secret(id.app(), &mount.secret)?.into_bytes();
             if mount.is_base64 {
                 let decoded = data_encoding::BASE64.decode(&content);
                 content =
@@ -115,7 +151,7 @@ impl TaskPreparer {
     ) -> Result<Option<PathBuf>, String> {
         let Runtime::Docker { image, .. } = &service.runtime else { return Ok(None) };
         let Some(login) = RegistryLogin::of(&self.vault, image) else { return Ok(None) };
-        let folder = self.logins_folder(id);
+        let folder = self.in_memory("logins", id);
         self.new_folder(&folder)?;
         let path = folder.join("config.json");
         let written = fs::write(&path, login.client_config().as_bytes())
@@ -126,26 +162,28 @@ impl TaskPreparer {
 
     /// An empty folder that only this user can open.
     fn new_folder(&self, folder: &Path) -> Result<(), String> {
+        let _alone = lock(&MEMORY);
+        create_folder(&self.folder).map_err(|error| chain(&error))?;
+        let created = memory_folder::create(&self.memory());
+        created.map_err(|error| format!("no folder in memory takes its secrets: {error}"))?;
         let _ = fs::remove_dir_all(folder);
-        let parent = folder.parent().unwrap_or(&self.folder);
-        for folder in [parent, folder] {
-            create_folder(folder).map_err(|error| chain(&error))?;
-            let closed = fs::set_permissions(folder, Permissions::from_mode(0o700));
-            closed.map_err(|error| format!("{}: {error}", folder.display()))?;
-        }
-        Ok(())
+        create_folder(folder).map_err(|error| chain(&error))
     }
 }
 
 /// Gives the secrets of a prepared task their owners and modes. The error is for people.
 pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), String> {
     let Some(folder) = spec.secrets.clone() else { return Ok(()) };
-    let (user, group) = user_of(&spec.service);
-    let needs_rights = spec.service.secrets.iter().any(|mount| {
+    protect_folder(folder, &spec.service).await
+}
+
+async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), String> {
+    let (user, group) = user_of(service);
+    let needs_rights = service.secrets.iter().any(|mount| {
         let owners = [mount.uid.or(user), mount.gid.or(group)];
         mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
     });
-    let service = Box::new(spec.service.clone());
+    let service = Box::new(service.clone());
     FileWork::GiveSecrets { folder, service }.run_with_rights(needs_rights).await
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use raptor_api::error::chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
+use raptor_model::sealed::SEALED_REFERENCE;
 use raptor_model::{AppRecords, ClusterId, NodeId};
 use raptor_planner::services::volumes::{AppVolume, app_volumes, restore_marker};
 use raptor_sys::docker::{DockerClient, DockerError};
@@ -22,6 +23,7 @@ use rustix::io::Errno;
 use serde::Deserialize;
 use tokio::time::timeout;
 
+use crate::secrets::Vault;
 use crate::services::DOCKER;
 use crate::services::data_guard::DataGuard;
 use crate::services::file_work::FileWork;
@@ -39,6 +41,7 @@ pub(crate) struct OwnVolumes {
     pub(crate) guard: DataGuard,
     pub(crate) me: NodeId,
     pub(crate) apps: Arc<AppRecords>,
+    pub(crate) vault: Arc<Vault>,
 }
 
 #[derive(Deserialize)]
@@ -124,9 +127,17 @@ impl OwnVolumes {
                 self.apps
                     .get(&volume.app)?
                     .current_specs()
-                    .find_map(|spec| spec.volumes.get(&volume.key))
+                    .find(|spec| spec.volumes.contains_key(&volume.key))
+                    .map(|spec| {
+                        let open = |app, service: &String| self.vault.open_service(&app, service);
+                        spec.services.keys().fold(Arc::new(spec.clone()), open).volumes[&volume.key].clone()
+                    })
             });
-            let declared = declared.cloned().unwrap_or_default();
+            let declared = declared.unwrap_or_default();
+            if declared.driver_options.values().any(|value| value.starts_with(SEALED_REFERENCE)) {
+                let why = format!("this member cannot read the options of the volume {name}");
+                return Err(AgentError::Unavailable(why));
+            }
             let mut options = vec!["--label=raptor.volume=true".to_owned()];
             options.extend(declared.driver.map(|driver| format!("--driver={driver}")));
             options.extend(
@@ -331,6 +342,7 @@ mod tests {
             guard: DataGuard::new(&home),
             me,
             apps: Arc::default(),
+            vault: Arc::new(Vault::new(Vec::new())),
         };
         for word in ["old", "new"] {
             own.create(VolumeDriver::Folder, "next").await.unwrap();

@@ -8,6 +8,7 @@ use raptor_api::{DocumentChange, deploy};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::recovery_key;
+use raptor_model::secret::APP_NOTE;
 use raptor_model::{
     AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, SecretRecord, SecretRecords,
     Selector,
@@ -85,14 +86,9 @@ pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
     users
 }
 
-/// The note of the secrets that a deploy of `app` stores.
-pub fn note_of_app(app: &str) -> String {
-    format!("of the app {app}")
-}
-
 /// The paths of the secrets that deploys of `app` have stored, and that nothing else needs.
 pub fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
-    let (note, user) = (note_of_app(app), format!("the app {app}"));
+    let (note, user) = (format!("{APP_NOTE}{app}"), format!("the app {app}"));
     let secrets = document.get(SECRETS).and_then(Value::as_object).into_iter().flatten();
     let own = secrets.filter(|(_, record)| record["note"] == note);
     own.filter_map(|(name, _)| name.parse::<Name>().ok())

@@ -58,6 +58,11 @@ impl Home {
         self.root.join("trusted")
     }
 
+    /// Leads to the secrets of the tasks, which are in memory.
+    pub fn memory_link(&self) -> PathBuf {
+        self.services_folder().join("memory")
+    }
+
     pub fn modules_folder(&self) -> PathBuf {
         self.root.join("modules")
     }

@@ -98,7 +98,8 @@ fn what_runs(service: &ServiceSpec) -> String {
             format!("image {}", ImageReference::parse(image).short())
         }
         Runtime::Process => {
-            format!("process {}", service.command.clone().unwrap_or_default().join(" "))
+            let words = service.command.iter().flatten().filter(|_| service.sealed.is_none());
+            words.fold("process".to_owned(), |text, word| format!("{text} {word}"))
         }
     }
 }
@@ -119,7 +120,7 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
         return details;
     };
     let names: BTreeSet<&String> = old_fields.keys().chain(new_fields.keys()).collect();
-    for name in names.into_iter().filter(|name| *name != "runtime") {
+    for name in names.into_iter().filter(|name| !["runtime", "sealed"].contains(&name.as_str())) {
         if old_fields.get(name) == new_fields.get(name) {
             continue;
         }

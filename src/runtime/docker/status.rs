@@ -8,7 +8,7 @@ use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
 
-use crate::BOOT_MARKER;
+use crate::{BOOT_MARKER, SECRETS_PATH};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
@@ -221,7 +221,8 @@ impl Container {
     fn exit(&self) -> TaskExit {
         let State { exit_code, out_of_memory, error, finished_at, .. } = &self.state;
         let at = time(finished_at);
-        if self.state.status == "exited" && (self.is_cut_off || error.contains(BOOT_MARKER)) {
+        let lacks_file = [BOOT_MARKER, SECRETS_PATH].iter().any(|path| error.contains(path));
+        if self.state.status == "exited" && (self.is_cut_off || lacks_file) {
             let reason = Some("its machine has rebooted".to_owned());
             return TaskExit { code: None, reason, is_stopped: false, at };
         }

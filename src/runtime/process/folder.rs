@@ -180,6 +180,12 @@ impl TaskFolder {
         self.read("task.json")
     }
 
+    /// True after a boot, until the agent has written the task's secrets again.
+    pub(super) fn awaits_secrets(&self) -> bool {
+        let secrets = self.spec().ok().and_then(|spec| spec.secrets);
+        secrets.is_some_and(|folder| !folder.exists()) && self.stop_request().is_none()
+    }
+
     /// The state that the last supervisor wrote; that of a new task if there is none.
     pub(super) fn state(&self) -> ProcessState {
         self.read("state.json").unwrap_or_default()

@@ -150,6 +150,9 @@ impl Shared {
                 let pid = pid.as_raw_nonzero().get();
                 let start_ticks = ProcessStat::read(pid).map_or(0, |process| process.start_ticks);
                 program::wait_for_end(pid, start_ticks).await;
+            } else if folder.awaits_secrets() {
+                sleep(PAUSE_MIN).await;
+                continue;
             } else if let Err(error) = self.start_supervisor(folder).await {
                 let folder = folder.path().display();
                 tracing::warn!(%error, %folder, "cannot supervise a task; trying again");

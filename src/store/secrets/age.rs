@@ -178,8 +178,8 @@ fn payload_cipher(file_key: &[u8; 16], nonce: &[u8]) -> Option<Cipher> {
     Cipher::new(&hkdf(file_key, nonce, b"payload"))
 }
 
-const CHUNK_SIZE: usize = 64 * 1024;
-const TAG: usize = 16;
+pub(super) const CHUNK_SIZE: usize = 64 * 1024;
+pub(super) const TAG: usize = 16;
 
 pub(super) struct Cipher(aead::LessSafeKey);
 
@@ -209,7 +209,7 @@ impl Cipher {
 }
 
 /// The number of a chunk, 11 bytes, and whether it is the last.
-fn nonce(number: u64, is_last: bool) -> [u8; 12] {
+pub(super) fn nonce(number: u64, is_last: bool) -> [u8; 12] {
     let mut nonce = [0; 12];
     nonce[3..11].copy_from_slice(&number.to_be_bytes());
     nonce[11] = u8::from(is_last);

@@ -8,6 +8,7 @@
 //! that key for each reader.
 
 pub mod age;
+mod app_key;
 mod backup_mac;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::secrets::age::SeededBytes;
 
+pub use app_key::{AppKey, FileCipher};
 pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
 
 /// Why encryption or decryption failed. Contains nothing of the content.

@@ -12,29 +12,25 @@ use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
 use raptor_compose::{ProjectFiles, Reading};
-use raptor_gateway::check_certificate;
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
-use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
-use raptor_model::route_options::BasicAuth;
-use raptor_model::service::HttpRoute;
 use raptor_model::{
-    AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, SecretRecord,
-    ServiceSpec, Timestamp,
+    AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, Timestamp,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
-use raptor_planner::services::{ServiceChange, Step, changes_with_order};
+use raptor_planner::services::{ChangeKind, ServiceChange, Step, changes, changes_with_order};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::app_secrets::AppSecrets;
 use crate::cli::operations::apps::effects::Effects;
 use crate::cli::operations::apps::exposure::{self, Networks};
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
@@ -42,10 +38,6 @@ use crate::cli::operations::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
-use crate::cli::operations::secrets;
-
-/// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
-const VERSIONS_MAX: u32 = 100;
 
 /// A revision that is ready to be deployed. Nothing of it is in the cluster yet.
 pub struct Deployment {
@@ -64,7 +56,10 @@ pub struct Deployment {
     is_same: bool,
     pub data: DataPlan,
     networks: Networks,
+    /// The names of the secrets that people know.
     secrets: BTreeSet<String>,
+    /// The plan for a new app, from before its values were sealed.
+    added: Vec<ServiceChange>,
     pub exposure: ExposurePlan,
     pub warnings: Vec<String>,
 }
@@ -142,8 +137,8 @@ impl Deployment {
         let apps = deploy::records(&document);
         let record = apps.get(&reading.app.name).cloned();
         let old = record.as_ref().and_then(deploy::running_spec);
-        let mut writes =
-            file_secrets(globals, &connection, &document, record.as_ref(), &mut reading).await?;
+        let mut secrets = AppSecrets::ask(globals, &connection, &document, &reading.app.name).await?;
+        secrets.name_files(&mut reading)?;
         let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
             let known = reading.app.services.keys().map(String::as_str);
             CliError::unknown("service", name, known, "the file lists them")
@@ -155,9 +150,12 @@ impl Deployment {
         let mut surveyed = record.clone().unwrap_or_default();
         data.add_to(&mut surveyed);
         let files =
-            ProjectFolder::prepare(client, &reading.folder, &surveyed, &mut spec, only).await?;
+            ProjectFolder::prepare(client, &reading.folder, &surveyed, &mut spec, only, &mut secrets).await?;
         warnings.extend(files.warnings.iter().cloned());
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
+        let added = changes(None, &spec);
+        secrets.seal(&mut spec, only)?;
+        let mut writes = secrets.changes(globals, &connection, &document, &spec).await?;
 
         // Folders of the machine are on the member that the first deploy talked to.
         let members = client.members().await?;
@@ -178,8 +176,8 @@ impl Deployment {
             && files.upload.is_empty()
             && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
         writes.extend(own);
-        let stored = secrets::records(&document).into_keys().map(|name| name.to_string());
-        let secrets = stored.chain(spec.secrets().into_iter().map(str::to_owned)).collect();
+        writes.extend(secrets.unused(&spec));
+        let secrets = secrets.shown(&spec);
         Ok(Self {
             connection,
             started,
@@ -195,6 +193,7 @@ impl Deployment {
             data,
             networks: members.iter().map(|it| (it.id, MemberNetwork::of(it, &machines))).collect(),
             secrets,
+            added,
             exposure: ExposurePlan::default(),
             warnings,
         })
@@ -233,6 +232,10 @@ impl Deployment {
         let record = self.record.clone().unwrap_or_default();
         let (old, jobs) = (deploy::running_spec(&record), &self.jobs.0);
         let mut changes = changes_with_order(&record, old, &self.spec, jobs);
+        for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Add) {
+            let clear = self.added.iter().find(|clear| clear.service == change.service);
+            change.details = clear.map(|clear| clear.details.clone()).unwrap_or_default();
+        }
         for job in changes.iter_mut().filter(|change| jobs.contains(&change.service)) {
             job.details.push("runs once".to_owned());
         }
@@ -382,85 +385,6 @@ impl Deployment {
             running,
         }
     }
-}
-
-/// The changes for values that the cluster does not have. Gives the app in `reading` the names that hold its
-/// values.
-///
-/// A new value gets a name that no revision of the app uses: `APP-NAME`, `APP-NAME-v2` and so on. So it makes
-/// a new revision, and a rollback finds the old value.
-async fn file_secrets(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    document: &Value,
-    record: Option<&AppRecord>,
-    reading: &mut Reading,
-) -> Result<Vec<DocumentChange>, CliError> {
-    let mut changes = Vec::new();
-    if reading.secrets.is_empty() {
-        return Ok(changes);
-    }
-    check_route_secrets(reading)?;
-    let open = secrets::open(globals, document, connection.status.cluster_id)?;
-    let kept = record.into_iter().flat_map(AppRecord::all_specs);
-    let in_use: BTreeSet<&str> = kept.flat_map(AppSpec::secrets).collect();
-    for new in &reading.secrets {
-        let first = new.name.parse::<Name>().map_err(|error| CliError::usage(error.to_string()))?;
-        // A name that is as long as names can be has no other form.
-        let later = (2..=VERSIONS_MAX)
-            .filter_map(|number| format!("{first}-v{number}").parse::<Name>().ok());
-        let later =
-            later.filter(|name| reading.secrets.iter().all(|other| other.name != name.as_str()));
-        let names: Vec<Name> = std::iter::once(first.clone()).chain(later).collect();
-        let has_value = |name: &&Name| open(name.as_str()).is_ok_and(|value| value == new.value);
-        let stored = names.iter().find(has_value);
-        let name = stored
-            .or_else(|| names.iter().find(|name| !in_use.contains(name.as_str())))
-            .unwrap_or(&first);
-        let mounts = reading.app.services.values_mut().flat_map(|service| &mut service.secrets);
-        for mount in mounts.filter(|mount| mount.secret == new.name) {
-            mount.secret = name.to_string();
-        }
-        let ports = reading.app.services.values_mut().flat_map(|service| &mut service.ports);
-        let used = ports.filter_map(|port| port.http.as_mut()).flat_map(HttpRoute::secrets_mut);
-        for secret in used.filter(|secret| **secret == new.name) {
-            *secret = name.to_string();
-        }
-        if stored.is_none() {
-            let note = secrets::note_of_app(&reading.app.name);
-            let record = SecretRecord { note, ..SecretRecord::default() };
-            let value = || Ok(new.value.clone());
-            changes
-                .push(secrets::sealed(globals, connection, document, name, record, value).await?);
-        }
-    }
-    super::secret_file::check_total(&changes)?;
-    Ok(changes)
-}
-
-/// Refuses passwords and certificates from the person's files that no gateway could use.
-fn check_route_secrets(reading: &Reading) -> Result<(), CliError> {
-    let value = |name: &str| reading.secrets.iter().find(|it| it.name == name).map(|it| &it.value);
-    for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
-        if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
-            && let Some(Err(why)) = value(secret).map(|text| BasicAuth::logins(text))
-        {
-            let error =
-                CliError::user(format!("the secret {secret} is no use for basic_auth: {why}"));
-            return Err(
-                error.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
-            );
-        }
-        if let Some(own) = &route.certificate
-            && let (Some(chain), Some(key)) = (value(&own.chain), value(&own.key))
-        {
-            let (host, key) = (&route.host, PrivateKeyPem::new(key.to_string()));
-            check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
-                |why| CliError::user(format!("the certificate for {host} is no use: {why}")),
-            )?;
-        }
-    }
-    Ok(())
 }
 
 /// How long the agent may be away, such as during its upgrade.

@@ -3,6 +3,7 @@
 //! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique. A service of
 //! the current folder's app goes before all others.
 
+mod app_secrets;
 pub mod change;
 pub mod current;
 pub mod deploy;

@@ -12,9 +12,11 @@ use raptor_model::manifest::{
 };
 use raptor_model::service::{MountSource, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, Revision};
+use raptor_store::secrets::AppKey;
 use serde::Serialize;
 
 use crate::cli::error::CliError;
+use crate::cli::operations::apps::app_secrets::AppSecrets;
 use crate::cli::operations::apps::project_scan::Scan;
 use crate::cli::operations::apps::project_upload::{Upload, pack};
 
@@ -74,19 +76,23 @@ impl ProjectFolder {
         record: &AppRecord,
         spec: &mut AppSpec,
         only: &[String],
+        secrets: &mut AppSecrets,
     ) -> Result<Self, CliError> {
-        spec.manifest = None;
+        (spec.manifest, spec.files_key) = (None, None);
         if spec.services.values().flat_map(project_paths).next().is_none() {
             return Ok(Self::default());
         }
-        let mut earlier = Earlier::of(record);
+        let mut earlier = Earlier::of(record, secrets.files_key(spec));
         earlier.stored = client.call(&ListProjectFiles).await?;
-        for digest in earlier.specs.iter().filter_map(|spec| spec.manifest.as_ref()) {
+        for old in &earlier.specs {
+            let Some(digest) = &old.manifest else { continue };
             if earlier.stored.contains(digest) && !earlier.manifests.contains_key(digest) {
                 let bytes = client.download(&GetProjectFile { digest: digest.clone() }).await?;
-                earlier
-                    .manifests
-                    .extend(Manifest::parse(&bytes).map(|found| (digest.clone(), found)));
+                let found = match old.files_key {
+                    Some(_) => earlier.key.open_manifest(&bytes),
+                    None => Manifest::parse(&bytes),
+                };
+                earlier.manifests.extend(found.map(|found| (digest.clone(), found)));
             }
         }
         let (folder, mut new, only) = (PathBuf::from(folder), spec.clone(), only.to_vec());
@@ -117,7 +123,7 @@ impl ProjectFolder {
             mark_written(service, &written);
         }
         let before = earlier.written();
-        let mut manifest = Manifest::default();
+        let mut manifest = Manifest { key: earlier.key.to_text().to_string(), ..Manifest::default() };
         keep_others(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
         let mut warnings =
             take_scanned(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);
@@ -125,14 +131,14 @@ impl ProjectFolder {
             let MountSource::Project { path, digest, is_written } = source else { continue };
             let top = location(path);
             *digest =
-                subtree_digest(if *is_written { &manifest.written } else { &scan.tree }, &top);
+                earlier.digest(if *is_written { &manifest.written } else { &scan.tree }, &top);
             if !*is_written {
                 let copy = subtree(&scan.tree, &top)
                     .map(|(path, entry)| (path.replacen(&top, COPY_ROOT, 1), entry.clone()));
                 manifest.copies.insert(digest.clone(), copy.collect());
             }
         }
-        warnings.extend(follow_files(spec, &is_chosen, &before, &manifest.written));
+        warnings.extend(follow_files(spec, &is_chosen, earlier, &before, &manifest.written));
         let changes = compare(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
         let (digest, upload) = store(manifest, &scan, earlier)?;
         spec.manifest = Some(digest);
@@ -141,8 +147,10 @@ impl ProjectFolder {
 }
 
 /// What the cluster has of the app.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Earlier {
+    /// Of the app's files.
+    key: AppKey,
     /// The kept revisions. The later one is, the likelier its files are those on the disk.
     specs: Vec<AppSpec>,
     /// Those of their manifests that the member has.
@@ -154,7 +162,7 @@ struct Earlier {
 }
 
 impl Earlier {
-    fn of(record: &AppRecord) -> Self {
+    fn of(record: &AppRecord, key: AppKey) -> Self {
         let is_desired = |revision: &Revision| {
             revision == record.desired.revision() && !record.failed.contains_key(&record.desired)
         };
@@ -171,8 +179,15 @@ impl Earlier {
                 .filter_map(|revision| record.spec(revision).cloned())
                 .collect(),
             data_paths: record.volumes.keys().filter(|key| key.starts_with('.')).cloned().collect(),
-            ..Self::default()
+            manifests: BTreeMap::new(),
+            stored: BTreeSet::new(),
+            key,
         }
+    }
+
+    /// The digest of a mount. It is keyed: the document has it, and a small file could be guessed.
+    fn digest(&self, tree: &Tree, top: &str) -> String {
+        self.key.id::<32>(subtree_digest(tree, top).as_bytes())
     }
 
     /// The written mounts of all kept revisions, each with its manifest if that is known.
@@ -280,6 +295,7 @@ fn take_scanned(
 fn follow_files(
     spec: &mut AppSpec,
     is_chosen: &dyn Fn(&String) -> bool,
+    earlier: &Earlier,
     before: &Tree,
     new: &Tree,
 ) -> Vec<String> {
@@ -292,7 +308,7 @@ fn follow_files(
             let top = location(path);
             let is_file = before.get(&top).or(new.get(&top)).is_some_and(|it| !it.is_folder());
             if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
-                *digest = subtree_digest(new, &top);
+                *digest = earlier.digest(new, &top);
                 warnings.push(format!(
                     "{name} is replaced, too: it mounts the file {path}, which changes"
                 ));
@@ -350,8 +366,8 @@ fn store(
         files.map(|(sha256, size)| (sha256.to_owned(), size)).collect();
     let mut used: BTreeMap<&str, u64> = BTreeMap::new();
     for (sha256, size) in &sizes {
-        if let Some((piece, _)) = earlier.piece(sha256) {
-            *used.entry(piece.pack.as_str()).or_default() += size;
+        if let Some((piece, _)) = earlier.piece(sha256).filter(|(piece, _)| piece.is_sealed) {
+            *used.entry(piece.pack.as_str()).or_default() += AppKey::sealed_size(*size);
         }
     }
     // One small file must not keep a large pack on all members for ever.
@@ -370,8 +386,9 @@ fn store(
     }
     let reused =
         manifest.packs.keys().filter(|pack| earlier.stored.contains(*pack)).cloned().collect();
-    let packs = pack(new, &mut manifest)?;
-    let bytes = serde_json::to_vec(&manifest).map_err(|error| CliError::bug(error.to_string()))?;
+    let packs = pack(new, &mut manifest, &earlier.key)?;
+    let bytes = earlier.key.seal_manifest(&manifest);
+    let bytes = bytes.ok_or_else(|| CliError::bug("a manifest cannot be encrypted"))?;
     if bytes.len() as u64 > MANIFEST_BYTES_MAX {
         let error = CliError::usage("the list of the mounted files is larger than 512 MiB");
         return Err(error.with_hint("copy them to a member, and write their absolute path there"));

@@ -12,6 +12,7 @@ use raptor_api::request::{ListProjectFiles, PutProjectFile};
 use raptor_api::transport::Body;
 use raptor_model::manifest::{Manifest, Piece};
 use raptor_model::{NoProgress, Progress};
+use raptor_store::secrets::AppKey;
 use raptor_sys::files::sha256_of_copy;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
@@ -44,8 +45,9 @@ pub struct Upload {
     pub(super) reused: Vec<String>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Pack {
+    key: AppKey,
     digest: String,
     size: u64,
     pub(super) files: Vec<LocalFile>,
@@ -55,22 +57,24 @@ pub(super) struct Pack {
 pub(super) fn pack(
     mut files: Vec<LocalFile>,
     manifest: &mut Manifest,
+    key: &AppKey,
 ) -> Result<Vec<Pack>, CliError> {
     // A task waits only for the packs with its own files.
     files.sort_by(|one, other| one.path.cmp(&other.path));
     let mut packs: Vec<Pack> = Vec::new();
     for file in files {
+        let size = AppKey::sealed_size(file.size);
         match packs.last_mut() {
-            Some(pack) if pack.size + file.size <= PACK_BYTES => {
-                pack.size += file.size;
+            Some(pack) if pack.size + size <= PACK_BYTES => {
+                pack.size += size;
                 pack.files.push(file);
             }
-            _ => packs.push(Pack { digest: String::new(), size: file.size, files: vec![file] }),
+            _ => packs.push(Pack { key: key.clone(), digest: String::new(), size, files: vec![file] }),
         }
     }
     for pack in &mut packs {
         let mut hash = Sha256::new();
-        read_files(&pack.files, |bytes| {
+        read_files(&pack.files, key, |bytes| {
             hash.update(bytes);
             Ok(())
         })?;
@@ -80,24 +84,27 @@ pub(super) fn pack(
         for file in &pack.files {
             manifest
                 .pieces
-                .insert(file.sha256.clone(), Piece { pack: pack.digest.clone(), offset });
-            offset += file.size;
+                .insert(file.sha256.clone(), Piece { pack: pack.digest.clone(), offset, is_sealed: true });
+            offset += AppKey::sealed_size(file.size);
         }
     }
     Ok(packs)
 }
 
-/// Fails for a file that is not what the scan has seen.
+/// Gives `write` the files encrypted. Fails for one that is not what the scan has seen.
 pub(super) fn read_files(
     files: &[LocalFile],
+    key: &AppKey,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), CliError> {
     for LocalFile { path, sha256, size } in files {
-        let found = File::open(path).and_then(|file| sha256_of_copy(file.take(*size), &mut write));
+        let mut sealer = key.sealer(sha256, &mut write);
+        let found = File::open(path).and_then(|it| sha256_of_copy(it.take(*size), |bytes| sealer.push(bytes)));
         if found.map_err(|error| unreadable(path, &error))? != *sha256 {
             let error = CliError::user(format!("{} has changed during the deploy", path.display()));
             return Err(error.with_hint("stop the program that writes it, and deploy again"));
         }
+        sealer.finish().map_err(|error| unreadable(path, &error))?;
     }
     Ok(())
 }
@@ -143,9 +150,9 @@ impl Pack {
     /// If a file has changed, the member finds another digest and stores nothing.
     async fn send(&self, client: &ApiClient, transfer: &Transfer) -> Result<(), CliError> {
         let (sender, mut chunks) = mpsc::channel::<io::Result<Vec<u8>>>(CHUNK_QUEUE);
-        let (files, count) = (self.files.clone(), transfer.counter());
+        let (files, key, count) = (self.files.clone(), self.key.clone(), transfer.counter());
         let reading = tokio::task::spawn_blocking(move || {
-            let read = read_files(&files, |bytes| {
+            let read = read_files(&files, &key, |bytes| {
                 count(bytes);
                 sender.blocking_send(Ok(bytes.to_vec())).map_err(|_| ErrorKind::BrokenPipe.into())
             });

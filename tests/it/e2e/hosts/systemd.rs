@@ -103,7 +103,7 @@ fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Containe
     };
     deploy();
     assert_eq!(
-        in_task("stat -L -c %u:%a data/a site/a new ../../../secrets/*/* && cat photos/a"),
+        in_task("stat -L -c %u:%a data/a site/a new ../../../memory/secrets.*/* && cat photos/a"),
         format!("{owner}:640\n{owner}:640\n0:755\n70:440\ncat\n")
     );
 

@@ -21,7 +21,7 @@ struct Computer {
 
 impl Computer {
     fn new(files: &[&str]) -> Self {
-        let computer = Self { folder: tempfile::tempdir().unwrap(), earlier: Earlier::default() };
+        let computer = Self { folder: tempfile::tempdir().unwrap(), earlier: Earlier::of(&AppRecord::default(), AppKey::new(b"a", "shop")) };
         for name in files {
             computer.write(name, name);
         }
@@ -50,7 +50,7 @@ impl Computer {
         let mut spec = raptor_api::deploy::choose_services(old, &reading.app, only).unwrap();
         let files = ProjectFolder::read(self.folder.path(), &mut spec, only, &self.earlier)?;
         if let Some((digest, bytes)) = &files.upload.manifest {
-            let manifest = Manifest::parse(bytes).unwrap();
+            let manifest = self.earlier.key.open_manifest(bytes).unwrap();
             self.earlier.stored.extend(manifest.packs.keys().chain([digest]).cloned());
             self.earlier.manifests.insert(digest.clone(), manifest);
         }
@@ -222,7 +222,7 @@ fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
     let mut computer = Computer::new(&["data/a"]);
     let files = computer.deploy("'./data:/d'");
     computer.write("data/a", "data/b");
-    let error = read_files(&files.upload.packs[0].files, |_| Ok(())).unwrap_err();
+    let error = read_files(&files.upload.packs[0].files, &computer.earlier.key, |_| Ok(())).unwrap_err();
     assert!(error.message().contains("has changed"));
     // Root can read any file, but none below a file.
     let error = computer.try_deploy("'./data/a/b:/d'", &[]).unwrap_err();

@@ -1,0 +1,223 @@
+//! What a deploy stores encrypted: the file's secrets, the values of each service, and the key of its files.
+//!
+//! A new value gets a name that no kept revision uses. So it makes a new revision, and a rollback finds the old
+//! value.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_api::request::GetAppSecrets;
+use raptor_api::{DocumentChange, deploy};
+use raptor_compose::Reading;
+use raptor_gateway::check_certificate;
+use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
+use raptor_model::route_options::BasicAuth;
+use raptor_model::sealed::SealedValues;
+use raptor_model::secret::{APP_NOTE, refusal};
+use raptor_model::service::HttpRoute;
+use raptor_model::{AppRecord, AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::AppKey;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::cli::connect::Connection;
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::secrets;
+
+/// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
+const VERSIONS_MAX: u32 = 100;
+
+/// Bytes of the id of a sealed value, and of the end of a secret's name.
+const ID_SIZE: usize = 8;
+
+/// What remains of a name's 63 characters beside that end.
+const STEM_LENGTH_MAX: usize = 46;
+
+pub(super) struct AppSecrets {
+    app: String,
+    key: AppKey,
+    /// Of all owners.
+    records: SecretRecords,
+    /// The revisions that the document keeps, the current ones first.
+    kept: Vec<AppSpec>,
+    /// The app's own, as far as they can be read.
+    stored: BTreeMap<String, Zeroizing<String>>,
+    new: BTreeMap<Name, Zeroizing<String>>,
+}
+
+impl AppSecrets {
+    pub(super) async fn ask(
+        globals: &GlobalOptions,
+        connection: &Connection,
+        document: &Value,
+        app: &str,
+    ) -> Result<Self, CliError> {
+        if connection.status.role.is_worker() {
+            let error = CliError::user(format!("{} is a worker, and cannot deploy", connection.status.name));
+            return Err(error.with_hint("run this where a full member answers"));
+        }
+        let answer = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
+        let key = AppKey::from_text(&answer.key).ok_or_else(|| CliError::bug("the app has no key"))?;
+        let mut stored: BTreeMap<_, _> =
+            answer.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
+        let (records, open) = (secrets::records(document), secrets::open(globals, document, connection.status.cluster_id)?);
+        for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
+            if !stored.contains_key(name.as_str()) {
+                stored.extend(open(name.as_str()).ok().map(|text| (name.to_string(), text)));
+            }
+        }
+        let record: AppRecord = deploy::records(document).remove(app).unwrap_or_default();
+        let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
+        Ok(Self { app: app.to_owned(), key, records, kept, stored, new: BTreeMap::new() })
+    }
+
+    /// Gives the app in `reading` the names that hold the values of its secrets: `APP-NAME`, `APP-NAME-v2` and
+    /// so on, but none that has another owner.
+    pub(super) fn name_files(&mut self, reading: &mut Reading) -> Result<(), CliError> {
+        check_route_secrets(reading)?;
+        let in_use: BTreeSet<&str> = self.kept.iter().flat_map(AppSpec::secrets).collect();
+        let mut chosen = BTreeMap::new();
+        for new in &reading.secrets {
+            let stem = stem(&new.name, STEM_LENGTH_MAX + ID_SIZE);
+            let later = (2..=VERSIONS_MAX).map(|number| format!("{stem}-v{number}"));
+            let later = later.filter(|name| reading.secrets.iter().all(|other| other.name != *name));
+            let names = std::iter::once(new.name.clone()).chain(later).filter_map(|it| it.parse().ok());
+            let names: Vec<Name> =
+                names.filter(|name| self.may_write(name) && !self.new.contains_key(name)).collect();
+            let stored = names.iter().find(|name| self.stored.get(name.as_str()) == Some(&new.value));
+            let name = stored.or_else(|| names.iter().find(|name| !in_use.contains(name.as_str())));
+            let name = name.ok_or_else(|| {
+                CliError::user(format!("all names for the secret {} are taken", new.name))
+                    .with_hint("rename it in the file")
+            })?;
+            self.new.insert(name.clone(), new.value.clone());
+            chosen.insert(new.name.clone(), name.to_string());
+        }
+        for service in reading.app.services.values_mut() {
+            let routes = service.ports.iter_mut().filter_map(|port| port.http.as_mut());
+            let files = service.secrets.iter_mut().map(|mount| &mut mount.secret);
+            for secret in files.chain(routes.flat_map(HttpRoute::secrets_mut)) {
+                if let Some(name) = chosen.get(secret) {
+                    secret.clone_from(name);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn may_write(&self, name: &Name) -> bool {
+        match self.records.get(name) {
+            Some(record) => record.app() == Some(&self.app),
+            None => refusal(&self.records, name.as_str(), &self.app).is_none(),
+        }
+    }
+
+    /// The key of the app's files, which `spec` then names. It stays, so that unchanged files do.
+    pub(super) fn files_key(&mut self, spec: &mut AppSpec) -> AppKey {
+        let mut kept = self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
+        let key = kept.find_map(|text| AppKey::from_text(text)).unwrap_or_else(|| self.key.derive("files"));
+        spec.files_key = Some(self.add("files", &key.id::<ID_SIZE>(b"name"), key.to_text()));
+        key
+    }
+
+    /// Seals the services in `only`; all if it is empty. A value that a kept revision has keeps its id, also
+    /// after the key has changed: its tasks must stay.
+    pub(super) fn seal(&mut self, spec: &mut AppSpec, only: &[String]) -> Result<(), CliError> {
+        let mut ids = BTreeMap::new();
+        let services = self.kept.iter().flat_map(|spec| spec.services.values());
+        for text in services.filter_map(|service| self.stored.get(service.sealed.as_ref()?)) {
+            for (id, value) in serde_json::from_str::<SealedValues>(text).unwrap_or_default() {
+                ids.entry(value).or_insert(id);
+            }
+        }
+        let id_of = |place: &str, text: &str| {
+            let known = ids.get(&(place.to_owned(), text.to_owned())).cloned();
+            known.unwrap_or_else(|| self.key.id::<ID_SIZE>(json!([place, text]).to_string().as_bytes()))
+        };
+        for (service, values) in spec.seal(|name| only.is_empty() || only.contains(name), id_of) {
+            // The ids are in the document anyway, so their hash needs no key.
+            let id = AppKey::new(&[], "").id::<ID_SIZE>(json!([service, Vec::from_iter(values.keys())]).to_string().as_bytes());
+            let name = self.add(&service, &id, Zeroizing::new(json!(values).to_string()));
+            spec.services.entry(service).or_default().sealed = Some(name);
+        }
+        match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
+            Some(why) => Err(CliError::user(format!("{} cannot be deployed: {why}", self.app))
+                .with_hint("store a value that apps share with `raptor secret set NAME`")),
+            None => Ok(()),
+        }
+    }
+
+    fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
+        let stem = stem(&format!("{}-{part}", self.app), STEM_LENGTH_MAX);
+        let name = Name::from_hostname(&format!("{stem}-{id}"));
+        self.new.insert(name.clone(), text);
+        name.to_string()
+    }
+
+    /// The changes that store what `spec` needs and the cluster lacks.
+    pub(super) async fn changes(
+        &self,
+        globals: &GlobalOptions,
+        connection: &Connection,
+        document: &Value,
+        spec: &AppSpec,
+    ) -> Result<Vec<DocumentChange>, CliError> {
+        let (needed, mut changes) = (spec.secrets(), Vec::new());
+        for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
+            if self.stored.get(name.as_str()) != Some(text) {
+                let record = SecretRecord { note: format!("{APP_NOTE}{}", self.app), ..SecretRecord::default() };
+                let value = || Ok(text.clone());
+                changes.push(secrets::sealed(globals, connection, document, name, record, value).await?);
+            }
+        }
+        super::secret_file::check_total(&changes)?;
+        Ok(changes)
+    }
+
+    /// The changes that delete the values of revisions which are gone.
+    pub(super) fn unused(&self, spec: &AppSpec) -> Vec<DocumentChange> {
+        let needed: BTreeSet<&str> = self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
+        let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
+        let unused = own.filter(|(name, _)| !needed.contains(name.as_str()));
+        unused.map(|(name, _)| DocumentChange::Unset { path: format!("{SECRETS}.{name}") }).collect()
+    }
+
+    /// The secrets that exist or will, without those that no person has named.
+    pub(super) fn shown(&self, spec: &AppSpec) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> = self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
+        for name in spec.services.values().filter_map(|it| it.sealed.as_ref()).chain(&spec.files_key) {
+            names.remove(name);
+        }
+        names
+    }
+}
+
+fn stem(text: &str, length: usize) -> String {
+    text.replace('.', "-").chars().take(length).collect()
+}
+
+/// Refuses passwords and certificates from the person's files that no gateway could use.
+fn check_route_secrets(reading: &Reading) -> Result<(), CliError> {
+    let value = |name: &str| reading.secrets.iter().find(|it| it.name == name).map(|it| &it.value);
+    for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
+        if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
+            && let Some(Err(why)) = value(secret).map(|text| BasicAuth::logins(text))
+        {
+            let error =
+                CliError::user(format!("the secret {secret} is no use for basic_auth: {why}"));
+            return Err(
+                error.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
+            );
+        }
+        if let Some(own) = &route.certificate
+            && let (Some(chain), Some(key)) = (value(&own.chain), value(&own.key))
+        {
+            let (host, key) = (&route.host, PrivateKeyPem::new(key.to_string()));
+            check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
+                |why| CliError::user(format!("the certificate for {host} is no use: {why}")),
+            )?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,186 @@
+//! The values of a revision that only those may read who run it (decision 35).
+//!
+//! `deploy` replaces each by `sealed://ID`, and stores those of one service together as one secret. Plans and
+//! fingerprints go by the ids, so they need no key.
+
+use std::collections::BTreeMap;
+
+use crate::service::{
+    AppSpec, HealthTest, Mount, MountSource, PORT_VARIABLE, Runtime, SECRET_REFERENCE, ServiceSpec,
+};
+
+pub const SEALED_REFERENCE: &str = "sealed://";
+
+/// The flags among the engine's options that take free text, such as the token of a log server.
+const FREE_TEXT_FLAGS: [&str; 2] = ["--log-opt=", "--annotation="];
+
+/// By id: where in the app a value is, and its text.
+pub type SealedValues = BTreeMap<String, (String, String)>;
+
+impl AppSpec {
+    /// Replaces the values of the services that `is_meant` accepts, and returns those that each needs.
+    /// `id_of` gets a value's place and text; nobody without a key must be able to compute it.
+    pub fn seal(
+        &mut self,
+        is_meant: impl Fn(&String) -> bool,
+        id_of: impl Fn(&str, &str) -> String,
+    ) -> BTreeMap<String, SealedValues> {
+        let seal = |place: String, text: &mut String, values: &mut SealedValues| {
+            let id = id_of(&place, text);
+            let reference = format!("{SEALED_REFERENCE}{id}");
+            values.insert(id, (place, std::mem::replace(text, reference)));
+        };
+        let mut of_volumes: BTreeMap<&str, SealedValues> = BTreeMap::new();
+        for (key, volume) in &mut self.volumes {
+            let options = volume.driver_options.iter_mut();
+            for (name, text) in options.filter(|(_, text)| !text.starts_with(SEALED_REFERENCE)) {
+                seal(format!("volume {key} {name}"), text, of_volumes.entry(key).or_default());
+            }
+        }
+        let mut all = BTreeMap::new();
+        for (name, service) in self.services.iter_mut().filter(|(name, _)| is_meant(name)) {
+            let mounted = service.mounts.iter().filter_map(|mount| of_volumes.get(mount.volume()?));
+            let mut values: SealedValues = mounted.flat_map(Clone::clone).collect();
+            let is_process = service.runtime == Runtime::Process;
+            for (place, text) in private_texts(service) {
+                // The planner must know whether a process takes any port.
+                let has_port = is_process && text.contains(PORT_VARIABLE);
+                seal(format!("service {name} {place}"), text, &mut values);
+                if has_port {
+                    text.extend([" ", PORT_VARIABLE]);
+                }
+            }
+            all.extend((!values.is_empty()).then(|| (name.clone(), values)));
+        }
+        all
+    }
+
+    /// Puts the values of one service back. `secret` is the text of [`ServiceSpec::sealed`]; if it is not
+    /// what `deploy` has stored, the service stays sealed.
+    pub fn open(&mut self, service: &str, secret: &str) {
+        let values = serde_json::from_str::<SealedValues>(secret).ok();
+        let Some((service, values)) = self.services.get_mut(service).zip(values) else { return };
+        let open = |text: &mut String| {
+            let Some(rest) = text.strip_prefix(SEALED_REFERENCE) else { return true };
+            let value = rest.split(' ').next().and_then(|id| values.get(id));
+            value.inspect(|(_, value)| text.clone_from(value)).is_some()
+        };
+        let mut is_whole = true;
+        let mounted: Vec<&str> = service.mounts.iter().filter_map(Mount::volume).collect();
+        for (_, volume) in self.volumes.iter_mut().filter(|(key, _)| mounted.contains(&key.as_str())) {
+            for text in volume.driver_options.values_mut() {
+                is_whole &= open(text);
+            }
+        }
+        for (_, text) in private_texts(service) {
+            is_whole &= open(text);
+        }
+        service.sealed.take_if(|_| is_whole);
+    }
+}
+
+/// Every text that only the task needs, with its place. Which of them variables have filled in does not
+/// matter: people also write passwords into the file itself.
+fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
+    fn words<'t>(place: &str, words: &'t mut [String]) -> Vec<(String, &'t mut String)> {
+        words.iter_mut().enumerate().map(|(index, word)| (format!("{place} {index}"), word)).collect()
+    }
+    fn pairs<'t>(place: &str, pairs: &'t mut BTreeMap<String, String>) -> Vec<(String, &'t mut String)> {
+        pairs.iter_mut().map(|(key, value)| (format!("{place} {key}"), value)).collect()
+    }
+    let mut texts = pairs("environment", &mut service.environment);
+    texts.retain(|(_, text)| !text.starts_with(SECRET_REFERENCE));
+    texts.extend(pairs("label", &mut service.labels));
+    texts.extend(words("command", service.command.as_deref_mut().unwrap_or_default()));
+    texts.extend(words("entrypoint", service.entrypoint.as_deref_mut().unwrap_or_default()));
+    match &mut service.healthcheck.test {
+        HealthTest::Command(command) => texts.extend(words("healthcheck", command)),
+        HealthTest::Shell(text) | HealthTest::Http(text) => texts.push(("healthcheck".to_owned(), text)),
+        HealthTest::Default | HealthTest::Disabled => {}
+    }
+    for (moment, commands) in [
+        ("pre_start", &mut service.pre_start),
+        ("post_start", &mut service.post_start),
+        ("pre_stop", &mut service.pre_stop),
+    ] {
+        for (index, hook) in commands.iter_mut().enumerate() {
+            texts.extend(words(&format!("{moment} {index} command"), &mut hook.command));
+            let variables = pairs(&format!("{moment} {index} environment"), &mut hook.environment);
+            texts.extend(variables.into_iter().filter(|(_, it)| !it.starts_with(SECRET_REFERENCE)));
+        }
+    }
+    for mount in &mut service.mounts {
+        if let MountSource::Inline { text, .. } = &mut mount.source {
+            texts.push((format!("config {}", mount.target), text));
+        }
+    }
+    let is_free = |option: &&mut String| {
+        FREE_TEXT_FLAGS.iter().chain([&SEALED_REFERENCE]).any(|start| option.starts_with(start))
+    };
+    let options = service.engine_options.iter_mut().filter(is_free);
+    texts.extend(options.map(|option| ("option".to_owned(), option)));
+    texts
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use serde_json::json;
+
+    use super::*;
+
+    fn app() -> AppSpec {
+        let hook = json!([{"command": ["hidden"], "environment": {"A": "hidden"}}]);
+        let data = json!({"target": "/d", "source": {"type": "volume", "name": "data"}});
+        let config = json!({"target": "/c", "source": {"type": "inline", "text": "hidden", "mode": 256}});
+        let mut app: AppSpec = serde_json::from_value(json!({
+            "volumes": {"data": {"driver_options": {"o": "password=hidden"}}},
+            "services": {
+                "web": {
+                    "runtime": {"type": "process"},
+                    "command": ["hidden", "$PORT"], "entrypoint": ["hidden"], "labels": {"a": "hidden"},
+                    "environment": {"A": "hidden", "B": "secret://token", "C": "sealed://hidden"},
+                    "pre_start": hook, "post_start": hook, "pre_stop": hook, "mounts": [data, config],
+                    "engine_options": ["--user=7", "--log-opt=token=hidden"],
+                },
+                "db": {"environment": {"A": "hidden of db"}},
+                "plain": {},
+            },
+        }))
+        .unwrap();
+        app.services.get_mut("web").unwrap().healthcheck.test = HealthTest::Shell("hidden".to_owned());
+        app
+    }
+
+    fn sealed() -> (AppSpec, BTreeMap<String, SealedValues>) {
+        let (mut app, count) = (app(), Cell::new(0));
+        let values = app.seal(|_| true, |_, _| count.replace(count.get() + 1).to_string());
+        for name in values.keys() {
+            app.services.get_mut(name).unwrap().sealed = Some(name.clone());
+        }
+        (app, values)
+    }
+
+    #[test]
+    fn sealed_revision_shows_no_value_and_opens_to_what_it_was() {
+        let (mut spec, values) = sealed();
+        assert!(!spec.to_canonical_json().contains("hidden"), "{}", spec.to_canonical_json());
+        assert!(spec.services["web"].takes_any_port());
+        assert_eq!(spec.secrets(), ["db", "token", "web"].into());
+        assert!(!json!(values["web"]).to_string().contains("of db"));
+        for (name, values) in &values {
+            spec.open(name, &json!(values).to_string());
+        }
+        assert_eq!(spec, app());
+    }
+
+    #[test]
+    fn service_stays_sealed_if_a_value_is_missing() {
+        let (mut spec, values) = sealed();
+        for secret in ["nonsense".to_owned(), json!(values["db"]).to_string()] {
+            spec.open("web", &secret);
+            assert!(spec.services["web"].sealed.is_some());
+        }
+    }
+}
