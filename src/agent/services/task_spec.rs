@@ -73,7 +73,7 @@ impl TaskPreparer {
     pub(super) async fn restore_secrets(&self, id: &TaskId, service: &ServiceSpec) -> Result<(), String> {
         let folder = self.secrets_folder(id);
         let is_there = |name| memory_folder::find(&self.memory()).is_some() && folder.join(name).exists();
-        if service.secret_files().into_iter().all(|(name, _)| is_there(name)) {
+        if service.secret_files().all(|(name, _)| is_there(name)) {
             return Ok(());
         }
         // A process starts as soon as the folder is there.

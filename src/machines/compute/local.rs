@@ -249,7 +249,7 @@ pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
     for folder in folders_in(cluster_folder)? {
         let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVING_PREFIX) {
-            raptor_sys::memory_folder::remove(&Home::new(&folder).memory_link());
+            raptor_sys::memory_folder::remove(&crate::config::Home::new(&folder).memory_link());
             match fs::remove_dir_all(&folder) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(ComputeCause::io("remove", &folder, error));

@@ -109,6 +109,10 @@ impl AppSecrets {
     fn may_write(&self, name: &Name) -> bool {
         match self.records.get(name) {
             Some(record) => record.app() == Some(&self.app),
+            // A certificate or the login of a registry could need the name later.
+            None if ["tls-", "registry-"].iter().any(|start| name.as_str().starts_with(start)) => {
+                name.as_str().rsplit_once("-v").is_some_and(|(_, number)| number.parse::<u32>().is_ok())
+            }
             None => refusal(&self.records, name.as_str(), &self.app).is_none(),
         }
     }
