@@ -10,7 +10,7 @@ use raptor_api::{
     WriteRequest,
 };
 use raptor_model::{AppRecords, Json, Member, NodeId};
-use raptor_store::document::{Batch, HistoryEntry, SyncRequest, SyncResponse};
+use raptor_store::document::{Authorship, Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
@@ -50,6 +50,7 @@ pub enum Command {
     Log(usize, ReplySender<Vec<DocumentLogLine>>),
     /// One change of the document, by its id or the unique start of it.
     Entry(String, ReplySender<HistoryEntry>),
+    Authorship(ReplySender<Authorship>),
     Tickets(ReplySender<Vec<TicketRow>>),
     CreateTicket(TicketRequest, ReplySender<IssuedTicket>),
     RevokeTicket(String, ReplySender<()>),

@@ -256,8 +256,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit of the script's output in an error message, in bytes.
 const OUTPUT_LENGTH_MAX: usize = 1024;
 
-/// Writes the line `$2` into the file of the user `$1`. It replaces the line that ends with the same word.
-/// Other lines stay as they are, and the file is replaced atomically.
+/// Writes the line `$2` into the file of the user `$1`. It replaces the line that ends with the same word,
+/// and removes those that contain a line of `$3`. Other lines stay, and the file is replaced atomically.
 const SCRIPT: &str = r#"
 set -eu
 umask 077
@@ -269,19 +269,25 @@ done </etc/passwd
 owner=$(stat -c %u:%g "$home")
 folder=$home/.ssh file=$home/.ssh/authorized_keys mark=${2##* }
 [ -d "$folder" ] || { mkdir "$folder"; chown "$owner" "$folder"; }
-if [ -f "$file" ] && grep -qxF -e "$2" "$file" && [ "$(grep -c -e " $mark\$" "$file")" = 1 ]; then
+revoked=${3:-"no key is revoked"}
+if [ -f "$file" ] && grep -qxF -e "$2" "$file" && [ "$(grep -c -e " $mark\$" "$file")" = 1 ] &&
+  ! grep -qF -e "$revoked" "$file"; then
   exit 0
 fi
 new=$file.raptor-$$
 trap 'rm -f "$new"' EXIT
-{ if [ -f "$file" ]; then grep -v -e " $mark\$" "$file" || :; fi; printf '%s\n' "$2"; } >"$new"
+{
+  if [ -f "$file" ]; then grep -v -e " $mark\$" "$file" | grep -vF -e "$revoked" || :; fi
+  printf '%s\n' "$2"
+} >"$new"
 chown "$owner" "$new"
 mv "$new" "$file"
 "#;
 
 /// Allows the key in `line` to log in as `user`. It replaces an earlier key with the same last word.
-pub async fn keep_authorized(user: &str, line: &str) -> Result<(), String> {
-    let argv = ["sh", "-c", SCRIPT, "sh", user, line].map(str::to_owned);
+/// `revoked` has the Base64 of a key in each line.
+pub async fn keep_authorized(user: &str, line: &str, revoked: &str) -> Result<(), String> {
+    let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
     match process::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {
         (0, _) => Ok(()),
         (status, output) => Err(format!("exit status {status}: {}", output.trim())),

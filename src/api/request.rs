@@ -13,7 +13,7 @@ use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
-use raptor_store::document::HistoryEntry;
+use raptor_store::document::{Authorship, HistoryEntry};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -99,6 +99,7 @@ routes! {
     POST   "/v1/document"                     WriteRequest => (), SLOW;
     GET    "/v1/document/log"                 GetDocumentLog => Vec<DocumentLogLine>, QUICK;
     GET    "/v1/document/log/{id}"            GetDocumentEntry => HistoryEntry, QUICK;
+    GET    "/v1/document/authorship"          GetAuthorship => Authorship, SLOW;
     GET    "/v1/artefacts/{digest}"           GetArtefact => Bytes, UNLIMITED;
     PUT    "/v1/artefacts/{digest}"           PutArtefact => (), UNLIMITED;
     GET    "/v1/project-files"                ListProjectFiles => BTreeSet<String>, QUICK;
@@ -252,6 +253,10 @@ pub struct PutArtefact {
 /// The SHA-256 of all manifests and packs of project folders that the member has.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
+
+/// Who wrote what the document says now, and this member's history.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetAuthorship;
 
 /// The secrets that deploys of an app have stored.
 #[derive(Debug, Serialize, Deserialize)]

@@ -38,6 +38,9 @@ pub struct SecretRecord {
     /// each member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
+    /// A stolen member that knows the current value. Not in the document: see [`mark_stolen`].
+    #[serde(skip)]
+    pub stolen_by: Option<Name>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -83,6 +86,15 @@ pub type SecretRecords = BTreeMap<Name, SecretRecord>;
 pub const APP_NOTE: &str = "of the app ";
 /// Ends the note of a secret that the members make and replace themselves.
 pub const MANAGED_NOTE: &str = "; managed by the members";
+
+/// Also marks a value that somebody has encrypted for a stolen member without knowing of the theft.
+pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>) {
+    for record in secrets.values_mut().filter(|_| !stolen.is_empty()) {
+        let holders = record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
+        let thief = holders.chain(record.to_rotate().into_keys()).find_map(|node| stolen.get(&node));
+        record.stolen_by = thief.cloned();
+    }
+}
 
 /// Why `app` may not use the secret `name`; none if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<String> {

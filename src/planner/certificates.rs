@@ -37,7 +37,7 @@ const EXPOSED_AGE: Duration = Duration::from_secs(48 * 3600);
 const JITTER_PART: u32 = 30;
 
 /// Top-level domains that no public authority certifies.
-const PRIVATE_DOMAINS: [&str; 8] =
+pub const PRIVATE_DOMAINS: [&str; 8] =
     ["home.arpa", "internal", "invalid", "lan", "local", "localhost", "raptor", "test"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -61,7 +61,28 @@ pub(super) struct RegisteredAccount {
 }
 
 pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
-    AccountId::stored_in(secrets).map(|account| account.thumbprint)
+    // Gateways answer every token, so they would pass the thief's challenges.
+    AccountId::stored_in(secrets).filter(|it| !is_stolen(secrets, &it.directory)).map(|it| it.thumbprint)
+}
+
+pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
+    let mut stolen = secrets.iter().filter(|(_, record)| record.stolen_by.is_some());
+    stolen.any(|(name, _)| name.as_str() == ACCOUNT_SECRET) && has_account(secrets, directory)
+}
+
+/// RFC 8555, 7.3.6. Until then the server remembers for weeks which hosts the account has proved.
+pub(super) async fn deactivate(settings: &CertificatesConfig, credentials: &str) -> Result<(), String> {
+    let Ok(credentials) = serde_json::from_str::<AccountCredentials>(credentials) else { return Ok(()) };
+    let builder = Account::builder_with_http(client(settings)?);
+    match async { builder.from_credentials(credentials).await?.deactivate().await }.await {
+        Ok(()) => Ok(()),
+        // It is closed already, or the thief has changed its key: asking again would not help.
+        Err(Error::Api(problem)) if matches!(problem.status, Some(400 | 401 | 403)) => {
+            tracing::warn!(%problem, "the ACME server refuses to close the stolen account");
+            Ok(())
+        }
+        Err(error) => Err(explain(&error)),
+    }
 }
 
 pub(super) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {

@@ -16,7 +16,7 @@ use raptor_planner::certificates::{
     unsupported_by_acme,
 };
 use raptor_planner::machines::fleet::assign::choose;
-use raptor_store::document::CERTIFICATES;
+use raptor_store::document::{CERTIFICATES, SECRETS};
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -69,7 +69,14 @@ impl Orders {
     async fn round(&mut self) -> Duration {
         let (mut hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
         hosts.retain(|host, _| !own.contains_key(host));
-        if hosts.is_empty() {
+        let secrets = self.sources.secrets();
+        let stolen = secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
+        // The certificate of a published host serves until there is a new one.
+        let is_served = |name: &str| hosts.keys().any(|host| secret_name(host) == name);
+        let is_mine = |name: &&str| *name == ACCOUNT_SECRET || name.starts_with("tls-");
+        let stolen: Vec<&str> =
+            stolen.map(|(name, _)| name.as_str()).filter(|name| is_mine(name) && !is_served(name)).collect();
+        if hosts.is_empty() && stolen.is_empty() {
             return IDLE_INTERVAL;
         }
         match self.is_chosen().await {
@@ -79,9 +86,17 @@ impl Orders {
         }
         let settings = self.sources.settings().await;
         let mut wait = IDLE_INTERVAL;
+        for name in stolen {
+            if let Err(error) = self.give_up(name, &settings).await {
+                tracing::warn!(secret = name, %error, "a stolen key cannot be given up");
+                wait = POLL_INTERVAL;
+            }
+        }
         for host in hosts.keys() {
             let issuer = self.issuer(host, &settings);
-            let held = held(&self.sources.secrets(), host).map(|(held, _)| held);
+            let (secrets, name) = (self.sources.secrets(), secret_name(host));
+            let is_stolen = secrets.iter().any(|(known, it)| known.as_str() == name && it.stolen_by.is_some());
+            let held = held(&secrets, host).map(|(held, _)| held).filter(|_| !is_stolen);
             let due = due_at(host, held.as_ref(), &self.sources.record(host), &issuer);
             let now = wall_clock();
             if due > now {
@@ -94,6 +109,17 @@ impl Orders {
             }
         }
         wait
+    }
+
+    /// Deletes a key that a thief knows. The next order makes a new account or authority.
+    async fn give_up(&self, name: &str, settings: &CertificatesConfig) -> Result<(), String> {
+        if name == ACCOUNT_SECRET && let Ok(credentials) = self.open(name) {
+            acme::deactivate(settings, &credentials).await?;
+        }
+        self.write(name, vec![DocumentChange::Unset { path: format!("{SECRETS}.{name}") }]).await?;
+        let is_gone = |secrets: &SecretRecords| secrets.keys().all(|known| known.as_str() != name);
+        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, is_gone).await;
+        Ok(())
     }
 
     /// Whether this member orders; none while it does not know the cluster.
@@ -128,7 +154,7 @@ impl Orders {
         let before = self.sources.record(host);
         let outcome = if issuer.starts_with(INTERNAL) {
             let failed = |why| Box::new(CertificateRecord { error: Some(why), ..before.clone() });
-            self.issue(host).await.map_err(failed)
+            self.issue(host, settings).await.map_err(failed)
         } else {
             self.order(host, settings, &before).await
         };
@@ -190,6 +216,9 @@ impl Orders {
         };
         if let Some(why) = unsupported_by_acme(host) {
             return Err(not_asked(why));
+        }
+        if acme::is_stolen(&self.sources.secrets(), &settings.directory) {
+            return Err(not_asked(format!("{} has not closed the stolen account yet", settings.directory)));
         }
         if !acme::has_account(&self.sources.secrets(), &settings.directory) {
             let registered = acme::register(settings).await.map_err(refused)?;
@@ -258,16 +287,24 @@ impl Orders {
     }
 
     /// Issues a certificate with the cluster's own authority, which the first one creates.
-    async fn issue(&self, host: &str) -> Result<IssuedCertificate, String> {
-        if self.sources.vault.version(ROOT_SECRET).is_none() {
-            let root = authority::create(&self.cluster, wall_clock());
+    async fn issue(&self, host: &str, settings: &CertificatesConfig) -> Result<IssuedCertificate, String> {
+        let version = self.sources.vault.version(ROOT_SECRET);
+        let earlier = version.as_ref().map(|_| self.open(ROOT_SECRET)).transpose()?;
+        if earlier.as_ref().is_none_or(|authority| !authority::covers(authority, host)) {
+            let (hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
+            let is_internal = |host: &&str| !own.contains_key(*host) && self.issuer(host, settings).starts_with(INTERNAL);
+            let hosts = hosts.keys().map(String::as_str).filter(is_internal).chain([host]);
+            let earlier = earlier.as_deref().map(String::as_str);
+            let root = authority::create(&self.cluster, earlier, hosts, wall_clock());
             let root = root.map_err(|error| error.to_string())?;
             let note = "certificate authority of the cluster";
             let secret =
                 self.secret(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
             self.write(ROOT_SECRET, vec![secret]).await?;
-            let has_arrived =
-                |secrets: &SecretRecords| secrets.keys().any(|name| name.as_str() == ROOT_SECRET);
+            let has_arrived = |secrets: &SecretRecords| {
+                let root = secrets.iter().find(|(name, _)| name.as_str() == ROOT_SECRET);
+                root.and_then(|(_, record)| record.current()).map(|(id, _)| id) != version.as_deref()
+            };
             self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
         }
         let key = self.open(ROOT_SECRET)?;

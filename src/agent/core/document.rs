@@ -11,6 +11,7 @@ use raptor_api::{AgentError, member_overview};
 use raptor_machines::config::GatewayConfig;
 use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
+use raptor_model::secret::mark_stolen;
 use raptor_model::{
     AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords, Timestamp,
     Tombstones,
@@ -54,6 +55,7 @@ pub(super) struct DocumentMembers {
     pub(super) secrets: Arc<SecretRecords>,
     /// Public halves of the recovery keys.
     pub(super) recovery: BTreeSet<String>,
+    pub(super) revoked_ssh_keys: Vec<String>,
 }
 
 impl DocumentMembers {
@@ -63,12 +65,16 @@ impl DocumentMembers {
         let (evicted, mut members): (BTreeMap<_, _>, BTreeMap<_, _>) =
             admissions.into_iter().partition(|(_, admission)| admission.evicted);
         member_overview::make_names_unique(&mut members);
+        let stolen = evicted.iter().filter(|(_, member)| member.stolen);
+        let mut secrets = document.secrets();
+        mark_stolen(&mut secrets, &stolen.map(|(node, member)| (*node, member.name.clone())).collect());
         Self {
             members,
             evicted,
+            revoked_ssh_keys: document.revoked_ssh_keys(),
             ipv4,
             tickets: document.tickets(),
-            secrets: Arc::new(document.secrets()),
+            secrets: Arc::new(secrets),
             recovery: document.recovery_keys(),
         }
     }

@@ -87,7 +87,11 @@ impl Core {
             }
         }
         self.keep_evicted_neighbours();
-        self.recently_evicted.retain(|_, until| *until > now);
+        // A thief is told nothing, and gets nothing more.
+        let mut recent = std::mem::take(&mut self.recently_evicted);
+        let evicted = &self.document_members().evicted;
+        recent.retain(|node, until| *until > now && evicted.get(node).is_none_or(|it| !it.stolen));
+        self.recently_evicted = recent;
         for (node, until) in &self.recently_evicted {
             roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
@@ -351,6 +355,12 @@ impl Core {
     fn role_conflict(&self, request: &AdmitRequest) -> Option<AgentError> {
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let known = members.get(&request.node).or_else(|| evicted.get(&request.node));
+        if let Some(MemberRecord { name, stolen: true, .. }) = known {
+            return Some(AgentError::Conflict(format!(
+                "this is the key of {name}, which was stolen: install the machine anew, or run `raptor clean` \
+                 on it"
+            )));
+        }
         let was_full = self.parts.document.is_admitted(request.node);
         let role = if was_full { Role::Full } else { known?.role };
         let name = known.map_or(&request.name, |known| &known.name);

@@ -14,6 +14,7 @@ pub mod membership;
 mod packet_dispatch;
 pub(crate) mod problems;
 pub(crate) mod secret_recipients;
+mod theft;
 pub(crate) mod workers;
 
 use std::cell::OnceCell;

@@ -137,8 +137,8 @@ impl Core {
         Ok(secrets::rewrap_changes(rewrap, rewrapped, wall_clock()))
     }
 
-    /// Replaces the cluster's previous SSH key with the current one. Machines that were added, not created,
-    /// get no key: they belong to their owner.
+    /// Replaces the cluster's previous SSH key with the current one, and removes revoked keys. Machines that
+    /// were added, not created, get no key: they belong to their owner.
     fn refresh_authorized(&mut self, secrets: &SecretRecords) {
         let description = &self.parts.file.description;
         let Some(user) = description.ssh_user.clone() else { return };
@@ -152,14 +152,16 @@ impl Core {
         }
         let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);
         let Some(line) = known.and_then(|(_, record)| cluster_key::public(record)) else { return };
-        if self.authorized.as_deref() == Some(line) {
+        let revoked = self.document_members().revoked_ssh_keys.iter().filter(|it| cluster_key::is_key(it));
+        let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();
+        let (line, revoked) = (line.to_owned(), revoked.join("\n"));
+        let wanted = Some(format!("{line}\n{revoked}"));
+        if std::mem::replace(&mut self.authorized, wanted.clone()) == wanted {
             return;
         }
-        let line = line.to_owned();
-        self.authorized = Some(line.clone());
         let inbox = self.inbox.clone();
         tokio::spawn(async move {
-            if let Err(why) = secrets::keep_authorized(&user, &line).await {
+            if let Err(why) = secrets::keep_authorized(&user, &line, &revoked).await {
                 tracing::warn!(user, why, "the cluster's SSH key cannot log in here");
                 let _ = inbox.send(CoreEvent::NotAuthorized).await;
             }

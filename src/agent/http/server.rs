@@ -22,7 +22,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
-    Evict, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh, GetMetrics,
+    Evict, GetDocument, GetAuthorship, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh, GetMetrics,
     GetSshInfo, GetStatus, ListMembers, ListTickets, OpenGateway, OpenPort, OpenRelay,
     OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
@@ -135,6 +135,7 @@ fn event_loop_routes(routes: Routes) -> Routes {
             Command::Log(limit.unwrap_or(LOG_LIMIT) as usize, reply)
         })
         .command(|GetDocumentEntry { id }, reply| Command::Entry(id, reply))
+        .command(|GetAuthorship, reply| Command::Authorship(reply))
         .command(|GetSshInfo { node }, reply| Command::SshInfo(node, reply))
 }
 

@@ -1,5 +1,7 @@
 //! `raptor evict`, `destroy` and `prune`: take machines out of the cluster.
 
+use std::time::Duration;
+
 use clap::Args;
 use raptor_model::Name;
 use raptor_planner::machines::remove::DestroyRequest;
@@ -15,21 +17,108 @@ use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::eviction::{Eviction, evicted_text};
 use crate::cli::operations::machines;
 use crate::cli::operations::removal::{self, Removal};
+use crate::cli::operations::theft::{Finding, LockedOut, Lockout};
 use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, Text, parse_duration};
 
 /// Remove a member from the cluster, but keep its machine
 ///
 /// The other members stop accepting it. To destroy the machine, too, use `raptor destroy`.
+///
+/// With --stolen, raptor also lists what the member wrote and whom it admitted, and offers to undo each. It
+/// revokes tickets and SSH keys, and replaces its own keys and certificates. --yes undoes all that is listed;
+/// if you built the cluster through that member and give no --since, it keeps your apps and machines.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor evict web-1
-  raptor evict 7fqk2 --yes")]
+  raptor evict 7fqk2 --yes
+  raptor evict --stolen laptop --since 2d")]
 pub struct EvictArguments {
     /// Member: name, id or unique prefix of an id
     pub node: String,
+
+    /// Lock out whoever has its disk; repeat this if `raptor status` asks for it
+    #[arg(long)]
+    pub stolen: bool,
+
+    /// How long ago it was stolen at most; what it wrote before counts as yours
+    #[arg(long, value_name = "TIME", requires = "stolen", value_parser = parse_duration)]
+    pub since: Option<Duration>,
+}
+
+#[derive(Debug, Serialize)]
+struct LockoutPlan {
+    cluster: Name,
+    evict: Name,
+    /// What it wrote, and whom it admitted.
+    findings: Vec<Finding>,
+    #[serde(skip)]
+    is_worker: bool,
+}
+
+impl Report for LockoutPlan {
+    fn text(&self, text: &mut Text) {
+        text.line(self.lines().join("\n"));
+    }
+}
+
+impl LockoutPlan {
+    fn lines(&self) -> Vec<String> {
+        let keys = if self.is_worker { "the certificates that it has" } else { "raptor's keys and certificates" };
+        let first = format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
+        let offers = self.findings.iter().map(|finding| format!("  offer to {}", finding.describe()));
+        std::iter::once(first).chain(offers).collect()
+    }
+}
+
+impl Report for LockedOut {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("{} is evicted as stolen", self.evicted));
+        for (label, items) in [("undone", &self.undone), ("kept", &self.kept), ("revoked or replaced", &self.replaced)] {
+            for item in items {
+                text.line(format!("  {label}: {item}"));
+            }
+        }
+        if let Some(path) = &self.recovery_key {
+            text.message(format!(
+                "keep a private copy of the new recovery key {} elsewhere; older backups need the old key",
+                path.display()
+            ));
+        }
+        if self.had_root {
+            let members: Vec<&str> = self.members.iter().map(Name::as_str).collect();
+            text.message(format!(
+                "warning: a stolen full member had root on all others ({}); only reinstalling a machine removes \
+                 what a thief has left on it",
+                members.join(", ")
+            ));
+        }
+        text.message("`raptor status` lists your own secrets that the thief knows, until you change them");
+    }
+}
+
+async fn lock_out<'g>(globals: &'g GlobalOptions, node: &str, since: Option<Duration>) -> CommandResult<'g> {
+    let lockout = Lockout::prepare(globals, node, since).await?;
+    let plan = LockoutPlan {
+        cluster: lockout.connection().status.cluster.clone(),
+        evict: lockout.member.name.clone(),
+        findings: lockout.findings(),
+        is_worker: lockout.member.role.is_worker(),
+    };
+    let lines = plan.lines();
+    Ok(Outcome::change(plan, async move {
+        warn_if_cut_off(globals, lockout.connection());
+        for offer in &lines[1..] {
+            globals.note_for_people(offer);
+        }
+        if lockout.has_built_cluster() && lines.len() > 1 {
+            globals.note("the cluster was built through this member; `--since TIME` leaves out your earlier work");
+        }
+        confirm(globals, &lines[0]).await?;
+        Ok(Box::pin(lockout.perform()).await?.into())
+    }))
 }
 
 #[derive(Debug, Serialize)]
@@ -63,6 +152,9 @@ impl Report for Evicted {
 
 pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> CommandResult<'_> {
     let node = arguments.node;
+    if arguments.stolen {
+        return lock_out(globals, &node, arguments.since).await;
+    }
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
     let eviction = Eviction::prepare(&connection, &node).await?;

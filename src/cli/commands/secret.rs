@@ -5,27 +5,27 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raptor_agent::secrets::{for_recovery_key, unreadable};
+use raptor_agent::secrets::unreadable;
+use raptor_api::request::GetAppSecrets;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
-use raptor_machines::config::{Home, identity_file};
-use raptor_machines::executor::proof_of;
+use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    EventKind, FieldPath, Name, NodeId, SecretRecord, SecretRecords, Selector, Status, Timestamp,
+    FieldPath, Name, NodeId, SecretRecord, SecretRecords, Selector, Status, Timestamp,
 };
-use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
+use raptor_store::document::{MEMBERS, SECRETS};
 use raptor_store::secrets::{Decryptor, PROOF_SECRET, VALUE_SIZE_MAX};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::operations::journal;
 use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print};
@@ -197,6 +197,10 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
         SecretCommand::Set(arguments) => {
             let SecretSetArguments { name, select, note } = arguments;
             check_settable(&name)?;
+            if secrets::is_of_revision(&document, &name) {
+                let error = CliError::user(format!("{name} has the values or the key of an app's revision"));
+                return Err(error.with_hint("change the app's file, and run `raptor deploy`"));
+            }
             let select = select.unwrap_or_default();
             if select.keys().any(|key| key == "status") {
                 return Err(CliError::usage(
@@ -226,6 +230,13 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
                 rest: known.rest.clone(),
                 ..SecretRecord::default()
             };
+            if known.is_managed() {
+                let error = CliError::user(format!("the members create the secret {name}"));
+                return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
+            }
+            if secrets::is_of_revision(&document, &name) {
+                return encrypt_again(globals, connection, document, name, record).await;
+            }
             Ok(set(globals, connection, document, name, record, "rotate"))
         }
         SecretCommand::Rm { name } => {
@@ -241,6 +252,22 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             Ok(find_recovery_key(globals, &connection, &document)?.into())
         }
     }
+}
+
+/// For the values of a revision, which only a deploy can change. It ends the request to rotate them.
+async fn encrypt_again(
+    globals: &GlobalOptions,
+    connection: Connection,
+    document: Value,
+    name: Name,
+    record: SecretRecord,
+) -> CommandResult<'_> {
+    let app = record.app().unwrap_or_default().to_owned();
+    let text = connection.client.call(&GetAppSecrets { app }).await?.values.remove(name.as_str());
+    let text = || text.map(Into::into).ok_or_else(|| CliError::user(format!("this member cannot read {name}")));
+    let changes = vec![sealed(globals, &connection, &document, &name, record, text).await?];
+    let request = WriteRequest { note: format!("keep the values of {name}, and encrypt them again"), changes };
+    Ok(Outcome::change(request.clone(), write(connection, request, None)))
 }
 
 /// Removes a secret, after a confirmation if something needs it.
@@ -507,38 +534,13 @@ async fn replace_recovery_key(
     let home = Home::new(&globals.home);
     let path = home.recovery_file(connection.status.cluster_id);
     let secrets = secrets::records(&document);
-    let openers = openers(&home)?;
+    let openers = secrets::openers(&home)?;
     refuse_loss(&connection, &secrets, &openers).await?;
     let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };
     Ok(Outcome::change(plan, async move {
-        let failed = |error| CliError::caused(ErrorKind::User, &error);
-        let status = &connection.status;
-        let recipient =
-            recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
-        let public = recipient.to_string();
-        let value = json!({ (&public): { "added_at": wall_clock() } });
-        let mut changes = vec![DocumentChange::Set { path: RECOVERY.to_owned(), value }];
-        // The new recovery key needs a new key to prove backups.
-        if let Some(key) = recovery_key::load(&path).map_err(failed)? {
-            changes.push(proof_of(&key, &document)?);
-        }
-        let rewrapped = for_recovery_key(&secrets, &openers, recipient);
-        changes
-            .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
-        let note = "replace the recovery key".to_owned();
-        let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
-        journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(event))
-            .await?;
+        let public = secrets::replace_recovery_key(globals, &connection, &document).await?;
         Ok(RecoveryKey { path: Some(path), public: Some(public) }.into())
     }))
-}
-
-/// The keys in this home that may open secrets: replaced recovery keys, too.
-fn openers(home: &Home) -> Result<Vec<Decryptor>, CliError> {
-    let member = identity_file::load(&home.identity_file());
-    let member = member.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-    let kept = recovery_key::kept(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
-    Ok(member.as_ref().map(Decryptor::member).into_iter().chain(kept).collect())
 }
 
 /// Refuses to replace the recovery key if nobody could read some secrets afterwards.

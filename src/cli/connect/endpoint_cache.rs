@@ -130,7 +130,7 @@ pub async fn remember_endpoints(
         store_host_keys(globals, *request_id, access);
         let way = endpoint_for(access, (record.compute_type != ADOPTED).then_some(*request_id));
         // The member that is asked is believed everything, such as whom to encrypt a secret for.
-        if is_worker(member) {
+        if is_worker(member) || member["stolen"] == true {
             context.connections.retain(|known| *known != way);
         } else {
             accesses.push(access);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raptor_machines::executor::Confirm;
 
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::CleanStderr;
 
@@ -30,6 +30,14 @@ pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliE
             answer.map_err(|error| CliError::bug(format!("the question was interrupted: {error}")))?
         }
         _ = tokio::signal::ctrl_c() => Err(CliError::interrupted()),
+    }
+}
+
+/// [`confirm`] for a question whose "no" does not end the command.
+pub async fn agrees(globals: &GlobalOptions, question: &str) -> Result<bool, CliError> {
+    match confirm(globals, question).await {
+        Err(error) if error.kind() == ErrorKind::Stopped && error.exit_status() != ExitStatus::INTERRUPTED => Ok(false),
+        answer => answer.map(|()| true),
     }
 }
 

@@ -23,6 +23,7 @@ pub mod removal;
 pub mod secrets;
 pub mod status;
 pub mod survivors;
+pub mod theft;
 pub mod throwaway;
 pub mod volumes;
 

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use raptor_agent::secrets::Vault;
-use raptor_api::{DocumentChange, deploy};
+use raptor_agent::secrets::{Vault, for_recovery_key};
+use raptor_api::{DocumentChange, WriteRequest, deploy};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
+use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::secret::APP_NOTE;
 use raptor_model::{
@@ -14,8 +15,8 @@ use raptor_model::{
     Selector,
 };
 use raptor_planner::machines::RecipientCandidate;
-use raptor_store::document::{CONFIG, SECRETS};
-use raptor_store::secrets::{AgeRecipient, Decryptor, seal};
+use raptor_store::document::{CONFIG, RECOVERY, SECRETS};
+use raptor_store::secrets::{AgeRecipient, Decryptor, PROOF_SECRET, seal};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Value, json};
 
@@ -153,6 +154,51 @@ pub fn open(
     let vault = Arc::new(Vault::new(openers.collect()));
     vault.replace(Arc::new(records(document)));
     Ok(vault.source())
+}
+
+/// Whether a deploy has made the secret, for the values of a service or the files of an app.
+pub fn is_of_revision(document: &Value, name: &Name) -> bool {
+    deploy::records(document).values().flat_map(AppRecord::all_specs).any(|spec| {
+        let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
+        sealed.chain(&spec.files_key).any(|known| known == name.as_str())
+    })
+}
+
+/// Makes a new recovery key in this home, where the old one stays too. Returns its public half.
+pub async fn replace_recovery_key(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    document: &Value,
+) -> Result<String, CliError> {
+    let home = Home::new(&globals.home);
+    let (path, openers) = (home.recovery_file(connection.status.cluster_id), openers(&home)?);
+        let failed = |error| CliError::caused(ErrorKind::User, &error);
+        let status = &connection.status;
+        let recipient =
+            recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
+        let public = recipient.to_string();
+        let value = json!({ (&public): { "added_at": wall_clock() } });
+        let mut changes = vec![DocumentChange::Set { path: RECOVERY.to_owned(), value }];
+        // The new recovery key needs a new key to prove backups.
+        if let Some(key) = recovery_key::load(&path).map_err(failed)? {
+            changes.push(proof_of(&key, document)?);
+        }
+        let rewrapped = for_recovery_key(&records(document), &openers, recipient);
+        changes
+            .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
+        let note = "replace the recovery key".to_owned();
+        let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
+        journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(event))
+            .await?;
+    Ok(public)
+}
+
+/// The keys in this home that may open secrets: replaced recovery keys, too.
+pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CliError> {
+    let member = identity_file::load(&home.identity_file());
+    let member = member.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let kept = recovery_key::kept(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
+    Ok(member.as_ref().map(Decryptor::member).into_iter().chain(kept).collect())
 }
 
 /// The secrets in `document`. Leaves out secrets that cannot be read.

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
-use raptor_model::MachineAccess;
+use raptor_model::{FieldPath, MachineAccess};
+use raptor_store::document::{REVOKED_SSH_KEYS, SSH_KEYS};
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 use sha2::Digest;
@@ -24,12 +25,8 @@ use crate::executor::create::RollbackState;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::ssh::{Host, Script, SshTarget};
 
-/// Top-level key of the document. It maps the owner to its public key. The owner is a member's id, or
-/// [`USER`] with a digest of the key for a computer that is not a member.
-const SSH_KEYS: &str = "ssh_keys";
-
-/// Prefix for owners that are not members.
-const USER: &str = "user-";
+/// The owner of a key is a member's id, or this with a digest of the key for a computer that is no member.
+pub const USER: &str = "user-";
 
 const KEYS_MAX: usize = 64;
 
@@ -65,6 +62,8 @@ impl MachineExecutor {
             let holder = self.settings().member.map_or_else(|| user(&own), |node| node.to_string());
             let path = format!("{SSH_KEYS}.{holder}");
             changes.push(DocumentChange::Set { path, value: json!(own) });
+            // Who can write this is trusted again.
+            changes.push(DocumentChange::Unset { path: format!("{REVOKED_SSH_KEYS}.{}", user(&own)) });
         }
         if changes.is_empty() {
             return Ok(());
@@ -72,6 +71,14 @@ impl MachineExecutor {
         let note = "SSH keys for new machines".to_owned();
         client.write(&WriteRequest { note, changes }).await.context("publish raptor's SSH key")
     }
+}
+
+/// The changes that keep the key `line` of `owner` from new machines, and remove it from the others.
+pub fn revocation(owner: &str, line: &str) -> [DocumentChange; 2] {
+    [
+        DocumentChange::Unset { path: FieldPath::root().join(SSH_KEYS).join(owner).to_string() },
+        DocumentChange::Set { path: format!("{REVOKED_SSH_KEYS}.{}", user(line)), value: json!(line) },
+    ]
 }
 
 fn user(key: &str) -> String {

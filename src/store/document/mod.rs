@@ -7,6 +7,7 @@
 //! [`Document::commit`]; if the disk refuses them, [`Document::abort`] undoes them. The [`store`] has the
 //! files.
 
+mod authorship;
 mod batch;
 mod batch_builder;
 mod batch_sync;
@@ -36,6 +37,7 @@ use crate::document::batch_sync::{UnadmittedBatches, UnsavedBatches, VersionVect
 use crate::document::history::HistoryRecorder;
 use crate::document::merged_tree::{LwwTimestamp, MergedTree};
 
+pub use authorship::{AuthoredChange, Authorship};
 pub(crate) use batch::Reader;
 pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
 pub use batch_sync::{
@@ -47,7 +49,7 @@ pub use ipv4_addresses::Ipv4Addresses;
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
     ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,
-    MalformedRecord, MemberRecord, RECOVERY, RETIRED, SECRETS, THROWAWAY, TICKETS, TicketRecord,
+    MalformedRecord, MemberRecord, RECOVERY, RETIRED, REVOKED_SSH_KEYS, SECRETS, SSH_KEYS, THROWAWAY, TICKETS, TicketRecord,
 };
 
 /// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.

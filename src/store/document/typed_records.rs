@@ -29,6 +29,11 @@ pub const HOST_KEYS: &str = "host_keys";
 /// Top-level key of the encrypted secrets, by name.
 pub const SECRETS: &str = "secrets";
 
+/// Top-level key of the public SSH keys that new machines accept, by their owner.
+pub const SSH_KEYS: &str = "ssh_keys";
+/// Top-level key of the public SSH keys that machines must not accept any more, by a digest.
+pub const REVOKED_SSH_KEYS: &str = "revoked_ssh_keys";
+
 /// Top-level key of the recovery keys, by public key.
 pub const RECOVERY: &str = "recovery";
 
@@ -92,6 +97,12 @@ pub struct MemberRecord {
     /// Whether it was evicted. The record stays, so that its writes can still be attributed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub evicted: bool,
+    /// Whether a thief has its key. It is evicted for good.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stolen: bool,
+    /// The ids of those writes of a stolen member that a person has looked at.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub reviewed: BTreeSet<String>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -128,7 +139,11 @@ impl Document {
     }
 
     pub fn admissions(&self) -> BTreeMap<NodeId, MemberRecord> {
-        self.records(MEMBERS, &mut Vec::new())
+        let mut admissions: BTreeMap<_, MemberRecord> = self.records(MEMBERS, &mut Vec::new());
+        for admission in admissions.values_mut() {
+            admission.evicted |= admission.stolen;
+        }
+        admissions
     }
 
     pub fn machines(&self) -> MachineRecords {
@@ -150,6 +165,10 @@ impl Document {
 
     pub fn secrets(&self) -> SecretRecords {
         self.records::<Name, SecretRecord>(SECRETS, &mut Vec::new())
+    }
+
+    pub fn revoked_ssh_keys(&self) -> Vec<String> {
+        self.records::<String, String>(REVOKED_SSH_KEYS, &mut Vec::new()).into_values().collect()
     }
 
     pub fn recovery_keys(&self) -> BTreeSet<String> {

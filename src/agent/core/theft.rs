@@ -1,0 +1,74 @@
+//! What remains to do after a member was stolen.
+
+use raptor_api::deploy::running_spec;
+use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET};
+use raptor_model::{Problem, ProblemKind};
+use raptor_store::document::Authorship;
+use raptor_store::document::store::read_history;
+
+use crate::core::Core;
+use crate::handle::ReplySender;
+
+impl Core {
+    pub(super) fn authorship(&self, reply: ReplySender<Authorship>) {
+        let changes = self.parts.document.authored(|_| true);
+        self.with_history(move |folder| {
+            let _ = reply.send(Ok(Authorship { changes, history: read_history(folder, usize::MAX) }));
+        });
+    }
+
+    pub(super) fn theft_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (node, member) in self.document_members().evicted.iter().filter(|(_, it)| it.stolen) {
+            let mut changes = self.parts.document.authored(|author| author == node);
+            changes.retain(|change| !member.reviewed.contains(&change.id));
+            problems.extend(changes.last().map(|last| {
+                let message = format!(
+                    "the stolen member {} has written what nobody has reviewed, last {}",
+                    member.name,
+                    last.path.join(".")
+                );
+                let command = format!("evict --stolen {}", node.short());
+                Problem::with_command(ProblemKind::Theft, message, &command, "lists it and undoes it")
+            }));
+        }
+        problems.extend(self.stolen_secrets());
+        problems
+    }
+
+    fn stolen_secrets(&self) -> Vec<Problem> {
+        let apps = &self.fleet_records().apps;
+        let mut problems = Vec::new();
+        for (name, record) in self.document_members().secrets.iter() {
+            let Some(thief) = &record.stolen_by else { continue };
+            let knows = |what: &str| format!("the stolen member {thief} knows {what}");
+            let message = knows(&format!("the secret {name}"));
+            let rotate = format!("secret rotate {name}");
+            let problem = |message, command: &str, effect| {
+                Problem::with_command(ProblemKind::Theft, message, command, effect)
+            };
+            problems.push(if [CLUSTER_KEY, PROOF_SECRET].contains(&name.as_str()) {
+                problem(message, &format!("evict --stolen {thief}"), "replaces it")
+            } else if record.is_managed() {
+                problem(message, "service certificates", "says why the members have not replaced it yet")
+            } else if let Some(app) = record.app() {
+                // Values of revisions that do not run have been changed.
+                let Some(spec) = apps.get(app).and_then(running_spec) else { continue };
+                let mut services = spec.services.iter();
+                match services.find(|(_, it)| it.sealed.as_deref() == Some(name.as_str())) {
+                    Some((service, _)) => Problem::new(
+                        ProblemKind::Theft,
+                        knows(&format!("the variables and commands of {app}/{service}")),
+                        format!("change its passwords and deploy it; if it has none, run `raptor {rotate}`"),
+                    ),
+                    None if spec.files_key.as_deref() == Some(name.as_str()) => continue,
+                    None if !spec.secrets().contains(name.as_str()) => continue,
+                    None => Problem::new(ProblemKind::Theft, message, format!("change it, and deploy {app}")),
+                }
+            } else {
+                problem(message, &rotate, "stores the new value; change it where it is used, too")
+            });
+        }
+        problems
+    }
+}

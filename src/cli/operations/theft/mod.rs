@@ -1,0 +1,272 @@
+//! `evict --stolen`: locks a thief out (decision 36). Each step goes by the document, so the command can be
+//! repeated; until all is done, `status` asks for that.
+
+mod review;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raptor_api::request::GetAuthorship;
+use raptor_api::{DocumentChange, WriteRequest};
+use raptor_machines::cluster_key;
+use raptor_machines::config::Home;
+use raptor_machines::executor::login_keys::{USER, revocation};
+use raptor_machines::executor::spawned_key_file;
+use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, mark_stolen};
+use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
+use raptor_store::document::{Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::connect::{Connection, agent};
+use crate::cli::error::{CliError, ErrorKind};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::confirm::agrees;
+use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::operations::secrets;
+use crate::cli::operations::theft::review::{Review, Undo};
+use crate::cli::output::format_duration;
+use crate::cli::trust;
+
+pub use review::Finding;
+
+pub struct Lockout<'g> {
+    globals: &'g GlobalOptions,
+    connection: Connection,
+    document: Value,
+    authorship: Authorship,
+    node: NodeId,
+    pub member: MemberRecord,
+    /// The named member, and those that it admitted and the person has evicted too.
+    stolen: BTreeSet<NodeId>,
+    since: Option<Timestamp>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct LockedOut {
+    pub evicted: String,
+    pub undone: Vec<String>,
+    pub kept: Vec<String>,
+    pub replaced: Vec<String>,
+    /// The new one, if it was replaced.
+    pub recovery_key: Option<PathBuf>,
+    /// All that remain.
+    pub members: Vec<Name>,
+    /// Whether the thief could run programs on them.
+    pub had_root: bool,
+}
+
+fn admissions(document: &Value) -> BTreeMap<NodeId, MemberRecord> {
+    let all = document[MEMBERS].as_object().into_iter().flatten();
+    all.filter_map(|(node, it)| Some((node.parse().ok()?, serde_json::from_value(it.clone()).ok()?))).collect()
+}
+
+/// A member that is evicted already can be named, too. Of several with one name, the latest counts.
+fn find(document: &Value, word: &str) -> Result<(NodeId, MemberRecord), CliError> {
+    let all = admissions(document);
+    let named = all.iter().filter(|(_, member)| member.name.as_str() == word);
+    let by_id: Vec<_> = all.iter().filter(|(node, _)| node.to_string().starts_with(word)).collect();
+    // After a theft, a new machine may get the old name. Repeating the command must not hit that one.
+    let found = named.max_by_key(|(_, member)| (member.stolen, !member.evicted, member.added_at));
+    let found = found.or((by_id.len() == 1).then(|| by_id[0]));
+    let names = all.values().map(|member| member.name.as_str());
+    let unknown = || CliError::unknown("member", word, names, "`raptor members` lists all members");
+    found.map(|(node, member)| (*node, member.clone())).ok_or_else(unknown)
+}
+
+fn set(keys: &[&str], value: Value) -> DocumentChange {
+    DocumentChange::Set { path: path(keys), value }
+}
+
+fn path(keys: &[&str]) -> String {
+    keys.iter().fold(FieldPath::root(), |path, key| path.join(*key)).to_string()
+}
+
+impl<'g> Lockout<'g> {
+    pub async fn prepare(globals: &'g GlobalOptions, word: &str, since: Option<Duration>) -> Result<Self, CliError> {
+        let mut connection = agent::open(globals).await?;
+        let (node, member) = find(&connection.client.document().await?, word)?;
+        if node == connection.status.node {
+            connection = agent::prefer_another(globals, &connection).await.ok_or_else(|| {
+                CliError::user(format!("only {} answers, which is the stolen member", member.name))
+                    .with_hint("run this on another full member, or name one with --connect")
+            })?;
+        }
+        let (document, authorship) = (connection.client.document().await?, connection.client.call(&GetAuthorship).await?);
+        let ago = |time: Duration| wall_clock().as_millis().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let since = since.map(|time| Timestamp::from_millis(ago(time)));
+        Ok(Self { globals, connection, document, authorship, node, member, stolen: [node].into(), since })
+    }
+
+    pub fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    fn review(&self) -> Review<'_> {
+        let Self { document, authorship, stolen, since, .. } = self;
+        Review { document, authorship, stolen, since: since.unwrap_or_default() }
+    }
+
+    /// Without the eviction of the member that answers.
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.review().findings();
+        findings.retain(|it| !matches!(it.action, Undo::Evict(node) if node == self.connection.status.node));
+        let untrusted = trust::untrusted(self.globals, &self.document[CONFIG]).unwrap_or_default();
+        for finding in &mut findings {
+            let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
+            let mut settings = untrusted.iter().map(|it| it.path.under(&FieldPath::root().join(CONFIG)));
+            finding.is_way_in |= settings.any(|it| it.relative_to(&record).or(record.relative_to(&it)).is_some());
+        }
+        findings
+    }
+
+    /// True if the owner has built the cluster through the stolen member, and has not said when it was stolen.
+    /// Undoing all that it wrote would end the cluster.
+    pub fn has_built_cluster(&self) -> bool {
+        let (status, stolen) = (&self.connection.status, json!(self.node));
+        let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
+        self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
+    }
+
+    pub async fn perform(mut self) -> Result<LockedOut, CliError> {
+        let mut done = LockedOut { evicted: self.member.name.to_string(), ..LockedOut::default() };
+        let mut is_new = self.evict(self.node).await?;
+        let (mut asked, mut unreviewed) = (BTreeSet::new(), BTreeSet::new());
+        // Members first: each is locked out at once, and what it wrote is offered too.
+        loop {
+            let mut open = self.findings();
+            open.retain(|finding| !asked.contains(&finding.path));
+            let Some(finding) = open.into_iter().min_by_key(|it| !matches!(it.action, Undo::Evict(_))) else { break };
+            asked.insert(finding.path.clone());
+            let is_left = self.globals.yes && self.has_built_cluster() && !finding.is_way_in;
+            if is_left || !agrees(self.globals, &finding.describe()).await? {
+                unreviewed.extend(finding.writes.into_iter().filter(|_| is_left));
+                done.kept.push(finding.path);
+                continue;
+            }
+            match finding.action {
+                Undo::Evict(node) => is_new |= self.evict(node).await?,
+                Undo::Write(changes) => self.write(&format!("undo {}", finding.path), changes).await?,
+            }
+            done.undone.push(finding.undo);
+        }
+        let members = admissions(&self.document);
+        done.had_root = self.stolen.iter().any(|node| members.get(node).is_some_and(|it| !it.role.is_worker()));
+        done.members = members.into_values().filter(|it| !it.evicted).map(|it| it.name).collect();
+        self.take_back(is_new, &mut done).await?;
+        let mut reviewed = Vec::new();
+        for node in &self.stolen {
+            let own = self.authorship.changes.iter().filter(|change| change.author == *node);
+            let ids: BTreeSet<_> = own.map(|change| &change.id).filter(|id| !unreviewed.contains(*id)).collect();
+            reviewed.push(set(&[MEMBERS, &node.to_string(), "reviewed"], json!(ids)));
+        }
+        self.write(&format!("review what {} wrote", self.member.name), reviewed).await?;
+        Ok(done)
+    }
+
+    /// Returns true for a full member whose theft was not known.
+    async fn evict(&mut self, node: NodeId) -> Result<bool, CliError> {
+        self.stolen.insert(node);
+        let Some(member) = admissions(&self.document).remove(&node).filter(|it| !it.stolen) else { return Ok(false) };
+        let marks = ["evicted", "stolen"].map(|key| set(&[MEMBERS, &node.to_string(), key], json!(true)));
+        let (name, client) = (member.name.as_str(), &self.connection.client);
+        let request = WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
+        let event = AuditEvent::new(EventKind::Machine, name, &format!("evicted {name} as stolen"));
+        journal::write_document(client, &request, Some(event)).await?;
+        // It may have written more while the person was reading.
+        (self.document, self.authorship) = (client.document().await?, client.call(&GetAuthorship).await?);
+        Ok(!member.role.is_worker())
+    }
+
+    async fn write(&mut self, note: &str, changes: Vec<DocumentChange>) -> Result<(), CliError> {
+        if !changes.is_empty() {
+            let request = WriteRequest { note: note.to_owned(), changes };
+            journal::write_document(&self.connection.client, &request, None).await?;
+            self.document = self.connection.client.document().await?;
+        }
+        Ok(())
+    }
+
+    fn secrets(&self) -> SecretRecords {
+        let stolen = admissions(&self.document).into_iter().filter(|(_, member)| member.stolen);
+        let mut records = secrets::records(&self.document);
+        mark_stolen(&mut records, &stolen.map(|(node, member)| (node, member.name)).collect());
+        records
+    }
+
+    /// Revokes and replaces what the thief has, or has written. After `is_new` that is everything.
+    async fn take_back(&mut self, is_new: bool, done: &mut LockedOut) -> Result<(), CliError> {
+        let written: Vec<Vec<String>> = self.review().changes().map(|it| it.path.clone()).collect();
+        let is_new = is_new || (done.had_root && self.secrets().iter().any(|(name, it)| name.as_str() == PROOF_SECRET && it.stolen_by.is_some()));
+        let is_taken = |keys: &[&str]| is_new || written.iter().any(|path| path.iter().zip(keys).all(|(a, b)| a == b));
+        let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
+        let (tickets, keys) = (entries(TICKETS), entries(SSH_KEYS));
+        let tickets = tickets.keys().filter(|id| is_taken(&[TICKETS, id]));
+        let mut changes: Vec<_> = tickets.map(|id| DocumentChange::Unset { path: path(&[TICKETS, id]) }).collect();
+        done.replaced.extend((!changes.is_empty()).then(|| "all tickets".to_owned()));
+        let home = Home::new(&self.globals.home);
+        let own = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub")).unwrap_or_default();
+        for (owner, line) in &keys {
+            let Some(line) = line.as_str().filter(|line| *line != own.trim()) else { continue };
+            let is_thiefs = self.stolen.iter().any(|node| node.to_string() == *owner);
+            let is_open = if owner.starts_with(USER) { is_taken(&[SSH_KEYS, owner]) } else { written.contains(&vec![SSH_KEYS.to_owned(), owner.clone()]) };
+            let question = format!("revoke the SSH key of a computer that may be the stolen one: {line}");
+            if is_thiefs || (is_open && agrees(self.globals, &question).await?) {
+                changes.extend(revocation(owner, line));
+                done.replaced.push(format!("the SSH key {owner}"));
+            }
+        }
+        self.write("revoke tickets and SSH keys", changes).await?;
+        if is_taken(&[RECOVERY]) || is_taken(&[SECRETS, PROOF_SECRET]) {
+            // First, so that no new key is encrypted for the old one.
+            secrets::replace_recovery_key(self.globals, &self.connection, &self.document).await?;
+            done.recovery_key = Some(home.recovery_file(self.connection.status.cluster_id));
+            done.replaced.push("the recovery key".to_owned());
+            self.document = self.connection.client.document().await?;
+        }
+        let exposures = self.exposures(|name| name != PROOF_SECRET && is_taken(&[SECRETS, name]));
+        self.write("note which secrets the thief knows", exposures).await?;
+        let secrets = self.secrets();
+        let stolen = secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
+        done.replaced.extend(stolen.map(|(name, _)| name.to_string()));
+        if self.document[SECRETS].get(CLUSTER_KEY).is_some() && (is_taken(&[SECRETS, CLUSTER_KEY]) || done.replaced.iter().any(|it| it == CLUSTER_KEY)) {
+            // A value that is dated ahead would stay the current one.
+            let removal = DocumentChange::Unset { path: path(&[SECRETS, CLUSTER_KEY]) };
+            if let Some(secrets) = self.document[SECRETS].as_object_mut() {
+                secrets.remove(CLUSTER_KEY);
+            }
+            let key = cluster_key::generate(&self.document, wall_clock());
+            let key = key.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+            self.write("replace the cluster's SSH key", vec![removal, key]).await?;
+        }
+        Ok(())
+    }
+
+    /// A full member had root on those who hold the secrets that it does not. The members replace their own
+    /// keys when they see this.
+    fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<DocumentChange> {
+        let (now, mut changes) = (wall_clock(), Vec::new());
+        for (name, record) in secrets::records(&self.document).iter().filter(|it| is_known(it.0.as_str())) {
+            let Some((id, value)) = record.current() else { continue };
+            let (name, reason) = (name.as_str(), "it was stolen".to_owned());
+            changes.push(if record.is_managed() && value.set_at > now.after(CLOCK_SKEW_MAX) {
+                DocumentChange::Unset { path: path(&[SECRETS, name]) }
+            } else {
+                let exposure = SecretExposure { name: self.member.name.clone(), value: id.to_owned(), reason, at: now };
+                set(&[SECRETS, name, "values", id, "exposed", &self.node.to_string()], json!(exposure))
+            });
+        }
+        changes
+    }
+}
+
+/// A key that is dated further ahead is the thief's: no new one would count before that time.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+impl Finding {
+    pub fn describe(&self) -> String {
+        format!("{} ({:?}, {} ago)", self.undo, self.note, format_duration(wall_clock().since(self.at)))
+    }
+}

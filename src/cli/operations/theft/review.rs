@@ -1,0 +1,193 @@
+//! What stolen members have written, as things that a person can undo one by one. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_api::DocumentChange;
+use raptor_api::deploy::records;
+use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
+use raptor_store::document::{
+    APPS, AuthoredChange, Authorship, CONFIG, HistoryEntry, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
+    THROWAWAY, TICKETS,
+};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::cli::operations::secrets;
+use crate::cli::operations::volumes::leave_app_data;
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Finding {
+    /// The record in the document.
+    pub path: String,
+    /// What would be done, for people.
+    pub undo: String,
+    /// Of its last write, by the thief's clock.
+    pub at: Timestamp,
+    pub note: String,
+    #[serde(skip)]
+    pub action: Undo,
+    /// Whether it could let a thief back in, and is quick to do again.
+    #[serde(skip)]
+    pub is_way_in: bool,
+    #[serde(skip)]
+    pub writes: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone)]
+pub enum Undo {
+    Evict(NodeId),
+    Write(Vec<DocumentChange>),
+}
+
+pub struct Review<'r> {
+    pub document: &'r Value,
+    pub authorship: &'r Authorship,
+    pub stolen: &'r BTreeSet<NodeId>,
+    /// Earlier writes are the owner's.
+    pub since: Timestamp,
+}
+
+impl Review<'_> {
+    fn is_suspect(&self, author: NodeId, id: &str, time: Timestamp) -> bool {
+        let mut reviewed = self.document[MEMBERS][author.to_string()]["reviewed"].as_array().into_iter().flatten();
+        self.stolen.contains(&author) && time >= self.since && !reviewed.any(|known| known == id)
+    }
+
+    pub fn changes(&self) -> impl Iterator<Item = &AuthoredChange> {
+        self.authorship.changes.iter().filter(|it| self.is_suspect(it.author, &it.id, it.time))
+    }
+
+    /// Without what is taken back in any case: tickets and keys.
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut by_record: BTreeMap<Vec<String>, Vec<&AuthoredChange>> = BTreeMap::new();
+        for change in self.changes() {
+            if let Some(record) = self.record_of(&change.path) {
+                by_record.entry(record).or_default().push(change);
+            }
+        }
+        by_record.iter().filter_map(|(record, changes)| self.finding(record, changes)).collect()
+    }
+
+    /// A person's secret is never deleted: it may be the only copy. `status` asks for a new value.
+    fn record_of(&self, path: &[String]) -> Option<Vec<String>> {
+        let depth = match path.first()?.as_str() {
+            TICKETS | SSH_KEYS | RECOVERY => return None,
+            SECRETS if path.len() > 1 => {
+                let secrets = secrets::records(self.document);
+                let app = secrets.get(&path[1].parse().ok()?)?.app()?;
+                return Some(vec![APPS.to_owned(), app.to_owned()]);
+            }
+            CONFIG => 3,
+            THROWAWAY => 1,
+            _ => 2,
+        };
+        Some(path.iter().take(depth).cloned().collect())
+    }
+
+    fn finding(&self, record: &[String], changes: &[&AuthoredChange]) -> Option<Finding> {
+        let path = FieldPath::from_keys(record.iter().cloned()).ok()?;
+        let (undo, action, is_way_in) = match record {
+            [section, node] if section == MEMBERS => self.admission(node.parse().ok()?, changes)?,
+            [section, app] if section == APPS => self.app(app, changes)?,
+            _ => {
+                let mut undo = self.undo(changes);
+                if record[0] == MACHINES {
+                    // Without its record nobody could destroy a machine. Only a changed one is put back.
+                    undo.retain(|change| matches!(change, FieldChange::Set { .. }));
+                }
+                let shown = |document| path.find(document).map_or("nothing".to_owned(), brief);
+                let after = self.after(&undo);
+                if path.find(&after) == path.find(self.document) {
+                    return None;
+                }
+                let text = format!("change {path} from {} back to {}", shown(self.document), shown(&after));
+                (text, write(undo), false)
+            }
+        };
+        let last = changes.last()?;
+        let writes = changes.iter().map(|change| change.id.clone()).collect();
+        Some(Finding { path: path.to_string(), undo, at: last.time, note: last.note.clone(), action, is_way_in, writes })
+    }
+
+    fn admission(&self, node: NodeId, changes: &[&AuthoredChange]) -> Option<(String, Undo, bool)> {
+        let member = &self.document[MEMBERS][node.to_string()];
+        let is_admission = changes.iter().any(|it| it.path.last().is_some_and(|key| key == "added_at"));
+        // One that has left since may have admitted others.
+        let has_written = self.authorship.changes.iter().any(|change| change.author == node);
+        let counts = member["evicted"] != true || (is_admission && has_written);
+        let name = member["name"].as_str().filter(|_| counts && !self.stolen.contains(&node))?;
+        let mut machines = self.document[MACHINES].as_object().into_iter().flat_map(|all| all.values());
+        let has_ticket = !machines.any(|machine| machine["node"] == node.to_string());
+        Some((format!("evict {name}, which it admitted, as stolen"), Undo::Evict(node), has_ticket))
+    }
+
+    fn app(&self, app: &str, changes: &[&AuthoredChange]) -> Option<(String, Undo, bool)> {
+        let (of_secrets, of_app): (Vec<_>, Vec<_>) = changes.iter().copied().partition(|it| it.path[0] == SECRETS);
+        let mut undo = self.undo(&of_app);
+        let (now, back) = (records(self.document).remove(app), records(&self.after(&undo)).remove(app));
+        let is_planted = |name: &&str| of_secrets.iter().any(|change| change.path[1] == *name);
+        let stored = secrets::records(self.document);
+        let is_lost = |name: &&str| stored.keys().all(|known| known.as_str() != *name);
+        let revision = back.as_ref().map(|record| record.desired.revision()).filter(|revision| {
+            let spec = back.as_ref().and_then(|record| record.spec(revision));
+            spec.is_some_and(|spec| !spec.secrets().iter().any(|name| is_planted(name) || is_lost(name)))
+        });
+        let path = FieldPath::root().join(APPS).join(app);
+        if let Some(revision) = revision {
+            // The members would go back to the thief's revision if this one failed, and on a rollback.
+            for key in ["last_good", "previous_good"].map(|key| path.join(key)) {
+                let known = key.find(self.document).and_then(Value::as_str);
+                if known.is_some_and(|it| back.as_ref().is_some_and(|app| !app.revisions.contains_key(it))) {
+                    undo.push(FieldChange::Unset { path: key });
+                }
+            }
+            return Some((format!("take the app {app} back to revision {revision}"), write(undo), false));
+        }
+        now?;
+        let mut removal = leave_app_data(self.document, app);
+        removal.push(DocumentChange::Unset { path: path.to_string() });
+        Some((format!("remove the app {app}; its volumes stay"), Undo::Write(removal), false))
+    }
+
+    fn undo(&self, changes: &[&AuthoredChange]) -> Vec<FieldChange> {
+        let is_suspect = |entry: &HistoryEntry| self.is_suspect(entry.author, &entry.id, entry.time);
+        let paths = changes.iter().filter_map(|it| FieldPath::from_keys(it.path.iter().cloned()).ok());
+        let undo = paths.map(|path| match self.authorship.before(&path, is_suspect) {
+            Some(value) => FieldChange::Set { path, value },
+            None => FieldChange::Unset { path },
+        });
+        // Below an old removal, others may have written since.
+        let is_leaf = |path: &FieldPath| {
+            path.find(self.document).is_none_or(|now| now.as_object().is_none_or(serde_json::Map::is_empty))
+        };
+        undo.filter(|change| is_leaf(change.path())).collect()
+    }
+
+    fn after(&self, changes: &[FieldChange]) -> Value {
+        let mut document = self.document.clone();
+        for change in changes {
+            // The member refuses the same change, and says why.
+            let _ = change.apply(&mut document);
+        }
+        document
+    }
+}
+
+fn write(changes: Vec<FieldChange>) -> Undo {
+    let change = |change: FieldChange| {
+        let path = change.path().to_string();
+        match change.json() {
+            Some(json) => DocumentChange::Set { path, value: json.to_value() },
+            None => DocumentChange::Unset { path },
+        }
+    };
+    Undo::Write(changes.into_iter().map(change).collect())
+}
+
+fn brief(value: &Value) -> String {
+    const SHOWN_MAX: usize = 200;
+    match value.to_string() {
+        text if text.chars().count() <= SHOWN_MAX => text,
+        text => format!("{}...", text.chars().take(SHOWN_MAX).collect::<String>()),
+    }
+}
