@@ -324,6 +324,7 @@ impl StartedAgent {
         if matches!(why, Ok(StopReason::Evicted)) {
             self.context.bans().retire();
             retired.retire().await;
+            raptor_sys::memory_folder::remove(&self.home.memory_link());
             certificates::retire(&self.home, me).await;
         }
         self.names.close();

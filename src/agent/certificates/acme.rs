@@ -75,7 +75,10 @@ pub(super) async fn deactivate(settings: &CertificatesConfig, credentials: &str)
     let Ok(credentials) = serde_json::from_str::<AccountCredentials>(credentials) else { return Ok(()) };
     let builder = Account::builder_with_http(client(settings)?);
     match async { builder.from_credentials(credentials).await?.deactivate().await }.await {
-        Ok(()) => Ok(()),
+        Ok(()) => {
+            tracing::info!("the stolen ACME account is closed");
+            Ok(())
+        }
         // It is closed already, or the thief has changed its key: asking again would not help.
         Err(Error::Api(problem)) if matches!(problem.status, Some(400 | 401 | 403)) => {
             tracing::warn!(%problem, "the ACME server refuses to close the stolen account");

@@ -30,7 +30,7 @@ fn wait_for_row(sandbox: &Sandbox, name: &str, key: &str, expected: &Value) {
 }
 
 /// Files in the home that contain `needle`.
-fn files_with(sandbox: &Sandbox, needle: &str) -> Vec<String> {
+pub(super) fn files_with(sandbox: &Sandbox, needle: &str) -> Vec<String> {
     let holds = |file: &Path| {
         let content = fs::read(sandbox.home().join(file)).unwrap_or_default();
         content.windows(needle.len()).any(|window| window == needle.as_bytes())

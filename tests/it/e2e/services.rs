@@ -9,7 +9,9 @@ mod logs;
 mod other_member;
 mod readiness;
 mod routes;
+mod sealing;
 mod stopping;
+mod theft;
 mod volumes;
 mod workers;
 

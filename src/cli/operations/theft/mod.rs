@@ -63,13 +63,18 @@ fn admissions(document: &Value) -> BTreeMap<NodeId, MemberRecord> {
     all.filter_map(|(node, it)| Some((node.parse().ok()?, serde_json::from_value(it.clone()).ok()?))).collect()
 }
 
-/// A member that is evicted already can be named, too. Of several with one name, the latest counts.
+/// A member that is evicted already can be named, too. Else the latest of that name counts.
 fn find(document: &Value, word: &str) -> Result<(NodeId, MemberRecord), CliError> {
     let all = admissions(document);
     let named = all.iter().filter(|(_, member)| member.name.as_str() == word);
     let by_id: Vec<_> = all.iter().filter(|(node, _)| node.to_string().starts_with(word)).collect();
-    // After a theft, a new machine may get the old name. Repeating the command must not hit that one.
-    let found = named.max_by_key(|(_, member)| (member.stolen, !member.evicted, member.added_at));
+    let found = named.clone().max_by_key(|(_, member)| (!member.evicted, member.added_at));
+    if let Some((new, _)) = found.filter(|(_, member)| !member.evicted)
+        && let Some((old, _)) = named.clone().find(|(_, member)| member.stolen)
+    {
+        let error = CliError::user(format!("{word} is the name of a stolen member, and of a later one"));
+        return Err(error.with_hint(format!("name the first as {}, or the later one as {}", old.short(), new.short())));
+    }
     let found = found.or((by_id.len() == 1).then(|| by_id[0]));
     let names = all.values().map(|member| member.name.as_str());
     let unknown = || CliError::unknown("member", word, names, "`raptor members` lists all members");

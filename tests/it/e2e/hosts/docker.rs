@@ -334,6 +334,26 @@ fn later_member_logs_in_to_older_machines_with_the_cluster_ssh_key() {
     sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
 }
 
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn ssh_keys_of_a_stolen_laptop_open_no_machine() {
+    let sandbox = sandbox();
+    sandbox.spawn(1);
+    spawn(&sandbox, 1).success();
+    let machine = container_of(&sandbox, "docker-1");
+    let accepted = || docker(&["exec", &machine, "cat", "/root/.ssh/authorized_keys"]);
+    let stolen = wait_until(CONVERGENCE_LIMIT, "the laptop's key and the cluster's", || {
+        Some(accepted()).filter(|keys| keys.lines().count() == 2).ok_or_else(accepted)
+    });
+    let report = docker(&["exec", &machine, "raptor", "evict", "--stolen", "local-1", "--yes"]);
+    wait_until(CONVERGENCE_LIMIT, "only a new key of the cluster", || {
+        let keys = accepted();
+        if keys.lines().count() == 1 && !stolen.contains(&keys) { Ok(()) } else { Err(format!("{keys} {report}")) }
+    });
+    assert!(docker(&["exec", &machine, "raptor", "members"]).contains("docker-1"));
+    docker(&["rm", "--force", "--volumes", &machine]);
+}
+
 /// Engines before 20.10.10 refuse `clone3` with "not permitted".
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]

@@ -5,6 +5,7 @@ mod project_folder;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use crate::e2e::secrets::files_with;
 use crate::e2e::services::Shop;
 use crate::support::docker::{LABEL, docker, image, run_name, try_docker};
 use crate::support::load::{Load, get};
@@ -104,7 +105,7 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
     const SECRET: &str = "correct-horse";
     let app = Containers::new("secret");
     app.shop.write("password.txt", SECRET);
-    app.write("one", 1, "    secrets: [password]\nsecrets:\n  password: {file: ./password.txt}\n");
+    app.write("one", 1, "    restart: always\n    secrets: [password]\nsecrets:\n  password: {file: ./password.txt}\n");
     app.shop.deploy(&[]).success();
     let sandbox = &app.shop.sandbox;
     let web = format!("{}/web", app.name);
@@ -123,11 +124,27 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
         assert!(!text.contains(SECRET), "in {place}");
     }
 
+    assert_eq!(files_with(sandbox, SECRET), Vec::<String>::new());
+
+    // As at a boot: the memory is empty, and the engine tries to start the container before the agent.
+    let home = sandbox.machine("local-1");
+    let memory = || fs::read_link(home.join("services/memory")).unwrap();
+    sandbox.kill_machine("local-1");
+    fs::remove_dir_all(memory()).unwrap();
+    crate::support::docker::try_docker(&["restart", "--time", "0", container]).unwrap_err();
+    sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
+    wait_until(WORK_LIMIT, "the same container, with its secret", || {
+        let read = ["exec", container, "cat", "/run/secrets/password"];
+        crate::support::docker::try_docker(&read).map(|text| assert_eq!(text, SECRET))
+    });
+
     // Nothing of it outlives the cluster.
+    let memory = memory();
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     for what in [&["ps", "--all"][..], &["network", "ls"]] {
         assert_eq!(app.list(what), Vec::<String>::new(), "{what:?}");
     }
+    assert!(!memory.exists());
 }
 
 #[test]

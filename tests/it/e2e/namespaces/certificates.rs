@@ -336,6 +336,22 @@ fn one_member_orders_a_certificate_that_all_members_show() {
             !content.starts_with(b"\x7fELF") && content.windows(key.len()).any(|it| it == key);
         assert!(!has_key, "{}", path.display());
     }
+
+    // After a theft the account is closed, and all certificates are replaced.
+    let account = || internet.ask(0, &["secret", "get", "acme-account"]).run().stdout;
+    let (stolen, before) = (account(), internet.visit(1, hosts[1]).unwrap().0);
+    internet.set_dns(hosts[2], None);
+    internet.set_dns(hosts[2], Some(1));
+    let thief = internet.ask(2, &["status", "-o", "json"]).run().stdout_json()["node"].clone();
+    internet.ask(1, &["evict", "--stolen", thief.as_str().unwrap(), "--yes"]).success();
+    wait_until(CONVERGENCE_LIMIT, "no stolen key", || {
+        let status = internet.ask(1, &["status"]).run().stdout;
+        let is_replaced = !status.contains("knows the secret") && internet.visit(1, hosts[1])?.0 != before;
+        if is_replaced { Ok(()) } else { Err(status) }
+    });
+    assert_ne!(account(), stolen);
+    let logs = internet.homes.iter().map(|home| fs::read_to_string(home.join("agent/agent.log")).unwrap());
+    assert_eq!(logs.map(|log| log.matches("the stolen ACME account is closed").count()).sum::<usize>(), 1);
 }
 
 #[test]

@@ -1,0 +1,133 @@
+//! `evict --stolen`. SSH keys and the ACME account are tested where there is an sshd and an ACME server.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::e2e::services::{LIMIT, Shop};
+use crate::e2e::text;
+use crate::e2e::tickets::{join, newcomer};
+use crate::support::load::{free_port, get};
+use crate::support::run::Invocation;
+use crate::support::sandbox::Sandbox;
+use crate::support::wait::wait_until;
+
+fn as_thief(sandbox: &Sandbox, words: &[&str]) -> Invocation {
+    sandbox.raptor(["--home", sandbox.machine("local-2").to_str().unwrap()]).args(words)
+}
+
+fn wait_for_thefts(sandbox: &Sandbox, member: &str, expected: &[&str]) {
+    wait_until(LIMIT, &format!("{expected:?}"), || {
+        let status = sandbox.raptor_at(member, ["status", "-o", "json"]).run().stdout_json();
+        let mut problems: Vec<String> = status["problems"].as_array().unwrap().iter().map(text).collect();
+        problems.retain(|problem| problem.contains("stolen"));
+        let has_all = expected.iter().all(|part| problems.iter().any(|it| it.contains(part)));
+        if has_all && problems.len() == expected.len() { Ok(()) } else { Err(format!("{problems:#?}")) }
+    });
+}
+
+/// The values of raptor's own keys, once there are all.
+fn own_keys(sandbox: &Sandbox) -> [String; 4] {
+    ["backup-proof", "cluster-ssh", "tls-authority", "tls-shop-test"].map(|name| {
+        wait_until(LIMIT, name, || {
+            let run = sandbox.raptor(["secret", "get", name]).run();
+            if run.code() == 0 { Ok(run.stdout) } else { Err(format!("{run:?}")) }
+        })
+    })
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn thief_loses_every_way_back_in_that_was_planted() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    let owner = |words: &[&str]| sandbox.raptor_at("local-1", words);
+    let ports = json!({"http_port": free_port(), "https_port": free_port(), "issuer": "internal"});
+    owner(&["config", "set", "certificates", &ports.to_string()]).success();
+    owner(&["config", "set", "user.word", "own"]).success();
+    owner(&["secret", "rotate", "cluster-ssh"]).success();
+    owner(&["secret", "set", "token", "--select", "local-1"]).stdin("first").success();
+    let (file, more) = (sandbox.path().join("shop/compose.yaml"), "    x-ports: ['shop.test:8000/https']\n");
+    let file = file.to_str().unwrap();
+    shop.write_web("own", 1, more);
+    owner(&["deploy", file]).success();
+    let (old_keys, old_recovery) = (own_keys(sandbox), sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json());
+    let copied = text(&owner(&["ticket", "create", "-o", "json"]).success().stdout_json()["ticket"]);
+
+    let mut admitter = sandbox.machine("local-2");
+    for name in ["friend", "far-friend"] {
+        let ticket = sandbox.raptor(["--home", admitter.to_str().unwrap(), "ticket", "create"]).success().stdout;
+        admitter = newcomer(sandbox, name);
+        join(sandbox, &admitter, ticket.trim()).args(["--name", name]).success();
+    }
+    let hook = json!({"event": "cluster_change", "command": "true"}).to_string();
+    sandbox.raptor(["--home", admitter.to_str().unwrap(), "config", "set", "hooks.back", &hook]).success();
+    let target = json!({"url": sandbox.path().join("loot")}).to_string();
+    for (path, value) in [("user.word", "first"), ("user.word", "second"), ("backup.targets.loot", &target)] {
+        as_thief(sandbox, &["config", "set", path, value]).success();
+    }
+    shop.write_web("planted", 1, more);
+    as_thief(sandbox, &["deploy", file]).success();
+    shop.write("door.yaml", "name: door\nservices: {a: {provider: {type: process, options: {command: sleep 999}}}}");
+    as_thief(sandbox, &["deploy"]).arg(sandbox.path().join("shop/door.yaml")).success();
+    as_thief(sandbox, &["secret", "recovery", "--new"]).success();
+    as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
+    sandbox.wait_for_value("local-1", "user.last", &json!(1));
+
+    let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
+    plan.stdout_contains("evict friend, which it admitted").stdout_contains("remove the app door");
+    owner(&["evict", "--stolen", "local-2", "--yes"]).success().stderr_contains("only reinstalling");
+
+    let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
+    assert_eq!(names, ["local-1"]);
+    let settings = owner(&["config", "show", "--layer", "document"]).success().stdout_json();
+    assert_eq!((&settings["user"], &settings["hooks"], &settings["backup"]), (&json!({"word": "own"}), &Value::Null, &Value::Null));
+    assert_ne!(join(sandbox, &newcomer(sandbox, "late"), &copied).limit(LIMIT).run().code(), 0);
+    wait_until(LIMIT, "the owner's revision, and no other app", || {
+        let (answer, apps) = (format!("{:?}", get(shop.port)), owner(&["services"]).success().stdout);
+        if answer.contains("own ") && !apps.contains("door") { Ok(()) } else { Err(format!("{answer} {apps}")) }
+    });
+    wait_for_thefts(sandbox, "local-1", &["the secret token", "variables and commands of shop/web"]);
+    for (old, new) in old_keys.iter().zip(own_keys(sandbox)) {
+        assert_ne!(*old, new);
+    }
+    assert_ne!(sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json()["public"], old_recovery["public"]);
+    assert_eq!(fs::read_dir(sandbox.home().join("recovery")).unwrap().count(), 2, "the old key is kept");
+    sandbox.raptor(["secret", "get", "token"]).success().stdout_is("first\n");
+
+    owner(&["secret", "rotate", "token"]).stdin("second").success();
+    shop.write_web("changed", 1, more);
+    owner(&["deploy", file]).success();
+    wait_for_thefts(sandbox, "local-1", &[]);
+    as_thief(sandbox, &["config", "set", "user.word", "third"]).run();
+    as_thief(sandbox, &["secret", "get", "token"]).run().status(1);
+    assert_ne!(as_thief(sandbox, &["exec", "--on", "local-1", "--", "true"]).run().code(), 0);
+    sandbox.wait_for_value("local-1", "user.word", &json!("own"));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_is_undone() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(3);
+    let start = |name: &str| {
+        sandbox.raptor(["--home", sandbox.machine(name).to_str().unwrap(), "agent", "start"]).success();
+    };
+    sandbox.kill_machine("local-2");
+    sandbox.kill_machine("local-3");
+    let evict = ["evict", "--stolen", "local-2", "--yes"];
+    sandbox.raptor_at("local-1", evict).success();
+    wait_for_thefts(&sandbox, "local-1", &[]);
+    sandbox.kill_machine("local-1");
+    start("local-2");
+    start("local-3");
+    as_thief(&sandbox, &["config", "set", "user.late", "1"]).success();
+    sandbox.wait_for_value("local-3", "user.late", &json!(1));
+    start("local-1");
+    for member in ["local-1", "local-3"] {
+        wait_for_thefts(&sandbox, member, &["config.user.late"]);
+    }
+    sandbox.raptor_at("local-3", evict).success().stdout_contains("undone: change config.user.late");
+    wait_for_thefts(&sandbox, "local-1", &[]);
+    sandbox.wait_for_value("local-1", "user.late", &Value::Null);
+}
