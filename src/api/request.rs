@@ -13,7 +13,7 @@ use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
-use raptor_store::document::HistoryEntry;
+use raptor_store::document::{Authorship, HistoryEntry};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -99,6 +99,7 @@ routes! {
     POST   "/v1/document"                     WriteRequest => (), SLOW;
     GET    "/v1/document/log"                 GetDocumentLog => Vec<DocumentLogLine>, QUICK;
     GET    "/v1/document/log/{id}"            GetDocumentEntry => HistoryEntry, QUICK;
+    GET    "/v1/document/authorship"          GetAuthorship => Authorship, SLOW;
     GET    "/v1/artefacts/{digest}"           GetArtefact => Bytes, UNLIMITED;
     PUT    "/v1/artefacts/{digest}"           PutArtefact => (), UNLIMITED;
     GET    "/v1/project-files"                ListProjectFiles => BTreeSet<String>, QUICK;
@@ -122,6 +123,7 @@ routes! {
     GET    "/v1/apps"                         ListApps => Vec<AppStatus>, QUICK;
     GET    "/v1/apps/watch"                   WatchApps => Versioned<Vec<AppStatus>>, WATCH;
     POST   "/v1/apps/{app}/plan"              PlanRequest => Vec<Step>, SLOW;
+    GET    "/v1/apps/{app}/secrets"           GetAppSecrets => StoredSecrets, SLOW;
     POST   "/v1/apps/{app}/command"           CommandRequest => TaskCommand, SLOW;
     POST   "/v1/apps/{app}/run"               RunRequest => JsonLines<RunUpdate>, UNLIMITED;
     GET    "/v1/apps/{app}/logs"              LogsRequest => JsonLines<LogRecord>, UNLIMITED;
@@ -251,6 +253,25 @@ pub struct PutArtefact {
 /// The SHA-256 of all manifests and packs of project folders that the member has.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
+
+/// Who wrote what the document says now, and this member's history.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetAuthorship;
+
+/// The secrets that deploys of an app have stored.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetAppSecrets {
+    pub app: String,
+}
+
+/// It has no `Debug`, so that no log gets it.
+#[derive(Serialize, Deserialize)]
+pub struct StoredSecrets {
+    /// For the ids of new values.
+    pub key: String,
+    /// By name, those that the member can read.
+    pub values: BTreeMap<String, String>,
+}
 
 /// Downloads a manifest or a pack.
 #[derive(Debug, Serialize, Deserialize)]

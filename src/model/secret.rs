@@ -38,6 +38,9 @@ pub struct SecretRecord {
     /// each member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
+    /// A stolen member that knows the current value. Not in the document: see [`mark_stolen`].
+    #[serde(skip)]
+    pub stolen_by: Option<Name>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -79,7 +82,40 @@ pub struct SecretExposure {
 
 pub type SecretRecords = BTreeMap<Name, SecretRecord>;
 
+/// Begins the note of a secret that a deploy has stored. The app's name follows.
+pub const APP_NOTE: &str = "of the app ";
+/// Ends the note of a secret that the members make and replace themselves.
+pub const MANAGED_NOTE: &str = "; managed by the members";
+
+/// Also marks a value that somebody has encrypted for a stolen member without knowing of the theft.
+pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>) {
+    for record in secrets.values_mut().filter(|_| !stolen.is_empty()) {
+        let holders = record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
+        let thief = holders.chain(record.to_rotate().into_keys()).find_map(|node| stolen.get(&node));
+        record.stolen_by = thief.cloned();
+    }
+}
+
+/// Why `app` may not use the secret `name`; none if it may.
+pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<String> {
+    let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);
+    if OWN_KEYS.contains(&name) || record.is_some_and(SecretRecord::is_managed) {
+        return Some(format!("the secret {name} is one of raptor's own keys"));
+    }
+    let owner = record?.app().filter(|owner| *owner != app)?;
+    Some(format!("the secret {name} belongs to the app {owner}"))
+}
+
 impl SecretRecord {
+    /// The app that owns it; none for a secret of a person, or of raptor.
+    pub fn app(&self) -> Option<&str> {
+        self.note.strip_prefix(APP_NOTE)
+    }
+
+    pub fn is_managed(&self) -> bool {
+        self.note.ends_with(MANAGED_NOTE)
+    }
+
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
         let latest = self.values.iter().max_by_key(|(id, value)| (value.set_at, id.as_str()));
         latest.map(|(id, value)| (id.as_str(), value))
