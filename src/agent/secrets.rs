@@ -18,11 +18,14 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
 use raptor_model::secret::{OWN_KEYS, refusal};
 use raptor_model::{
-    AppSpec, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
+    AppSpec, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords,
+    Timestamp,
 };
 use raptor_planner::machines::Rewrap;
 use raptor_store::document::SECRETS;
-use raptor_store::secrets::{AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key};
+use raptor_store::secrets::{
+    AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key,
+};
 use raptor_sys::clock;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -87,12 +90,14 @@ impl Vault {
     /// Refuses what `app` may not have. The error is for people.
     pub fn open_for(&self, app: &str, name: &str) -> Result<Zeroizing<String>, String> {
         let refusal = refusal(&self.records.borrow(), name, app);
-        refusal.map_or_else(|| self.open(name).map_err(|error| format!("secret {name}: {error}")), Err)
+        refusal
+            .map_or_else(|| self.open(name).map_err(|error| format!("secret {name}: {error}")), Err)
     }
 
     /// `app` with the sealed values of one service in their places, if this member can read them.
     pub fn open_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
-        let (mut app, name) = (Arc::clone(app), app.services.get(service).and_then(|it| it.sealed.as_ref()));
+        let (mut app, name) =
+            (Arc::clone(app), app.services.get(service).and_then(|it| it.sealed.as_ref()));
         if let Some(Ok(text)) = name.map(|name| self.open_for(&app.name, name)) {
             Arc::make_mut(&mut app).open(service, &text);
         }
@@ -108,7 +113,9 @@ impl Vault {
         };
         let mut changes = self.subscribe();
         let arrival = async {
-            while names().iter().any(|name| self.is_awaited(name)) && changes.changed().await.is_ok() {}
+            while names().iter().any(|name| self.is_awaited(name))
+                && changes.changed().await.is_ok()
+            {}
         };
         // Without the old values, the deploy replaces tasks that it could keep.
         let _ = tokio::time::timeout(KEY_ARRIVAL_TIMEOUT, arrival).await;

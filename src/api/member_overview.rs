@@ -332,7 +332,9 @@ mod tests {
 
     #[test]
     fn members_with_the_same_name_get_unique_names_in_the_order_they_joined() {
-        let admission = |name: &str, added_at: u64| MemberRecord { stolen: false, reviewed: [].into(),
+        let admission = |name: &str, added_at: u64| MemberRecord {
+            stolen: false,
+            reviewed: [].into(),
             name: name.parse().unwrap(),
             role: Role::Full,
             endpoints: Vec::new(),

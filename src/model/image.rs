@@ -113,7 +113,10 @@ mod tests {
         }
         let login = ImageReference::parse("reg.example:5000/a").login_secret();
         assert_eq!(login, "registry-reg-example-5000");
-        assert_eq!(ImageReference::parse("reg-example:5000/a").login_secret(), "registry-reg--example-5000");
+        assert_eq!(
+            ImageReference::parse("reg-example:5000/a").login_secret(),
+            "registry-reg--example-5000"
+        );
         assert_eq!(
             ImageReference::parse("docker.io/library/nginx:1").familiar_repository(),
             "nginx"

@@ -97,7 +97,8 @@ impl Manifest {
 
     /// Equal but for times and packs.
     pub fn is_same(&self, other: &Self) -> bool {
-        self.key == other.key && self.copies.keys().eq(other.copies.keys())
+        self.key == other.key
+            && self.copies.keys().eq(other.copies.keys())
             && self.written.keys().eq(other.written.keys())
             && self.written.values().zip(other.written.values()).all(|(a, b)| a.is_same(b))
     }

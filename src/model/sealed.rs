@@ -67,7 +67,9 @@ impl AppSpec {
         };
         let mut is_whole = true;
         let mounted: Vec<&str> = service.mounts.iter().filter_map(Mount::volume).collect();
-        for (_, volume) in self.volumes.iter_mut().filter(|(key, _)| mounted.contains(&key.as_str())) {
+        for (_, volume) in
+            self.volumes.iter_mut().filter(|(key, _)| mounted.contains(&key.as_str()))
+        {
             for text in volume.driver_options.values_mut() {
                 is_whole &= open(text);
             }
@@ -83,9 +85,16 @@ impl AppSpec {
 /// matter: people also write passwords into the file itself.
 fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
     fn words<'t>(place: &str, words: &'t mut [String]) -> Vec<(String, &'t mut String)> {
-        words.iter_mut().enumerate().map(|(index, word)| (format!("{place} {index}"), word)).collect()
+        words
+            .iter_mut()
+            .enumerate()
+            .map(|(index, word)| (format!("{place} {index}"), word))
+            .collect()
     }
-    fn pairs<'t>(place: &str, pairs: &'t mut BTreeMap<String, String>) -> Vec<(String, &'t mut String)> {
+    fn pairs<'t>(
+        place: &str,
+        pairs: &'t mut BTreeMap<String, String>,
+    ) -> Vec<(String, &'t mut String)> {
         pairs.iter_mut().map(|(key, value)| (format!("{place} {key}"), value)).collect()
     }
     let mut texts = pairs("environment", &mut service.environment);
@@ -95,7 +104,9 @@ fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
     texts.extend(words("entrypoint", service.entrypoint.as_deref_mut().unwrap_or_default()));
     match &mut service.healthcheck.test {
         HealthTest::Command(command) => texts.extend(words("healthcheck", command)),
-        HealthTest::Shell(text) | HealthTest::Http(text) => texts.push(("healthcheck".to_owned(), text)),
+        HealthTest::Shell(text) | HealthTest::Http(text) => {
+            texts.push(("healthcheck".to_owned(), text));
+        }
         HealthTest::Default | HealthTest::Disabled => {}
     }
     for (moment, commands) in [
@@ -133,7 +144,8 @@ mod tests {
     fn app() -> AppSpec {
         let hook = json!([{"command": ["hidden"], "environment": {"A": "hidden"}}]);
         let data = json!({"target": "/d", "source": {"type": "volume", "name": "data"}});
-        let config = json!({"target": "/c", "source": {"type": "inline", "text": "hidden", "mode": 256}});
+        let config =
+            json!({"target": "/c", "source": {"type": "inline", "text": "hidden", "mode": 256}});
         let mut app: AppSpec = serde_json::from_value(json!({
             "volumes": {"data": {"driver_options": {"o": "password=hidden"}}},
             "services": {
@@ -149,7 +161,8 @@ mod tests {
             },
         }))
         .unwrap();
-        app.services.get_mut("web").unwrap().healthcheck.test = HealthTest::Shell("hidden".to_owned());
+        app.services.get_mut("web").unwrap().healthcheck.test =
+            HealthTest::Shell("hidden".to_owned());
         app
     }
 

@@ -90,8 +90,10 @@ pub const MANAGED_NOTE: &str = "; managed by the members";
 /// Also marks a value that somebody has encrypted for a stolen member without knowing of the theft.
 pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>) {
     for record in secrets.values_mut().filter(|_| !stolen.is_empty()) {
-        let holders = record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
-        let thief = holders.chain(record.to_rotate().into_keys()).find_map(|node| stolen.get(&node));
+        let holders =
+            record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
+        let thief =
+            holders.chain(record.to_rotate().into_keys()).find_map(|node| stolen.get(&node));
         record.stolen_by = thief.cloned();
     }
 }

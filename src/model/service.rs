@@ -332,7 +332,9 @@ impl ServiceSpec {
         let hooks = self.pre_start.iter().flat_map(|command| command.environment.values());
         let variables = self.environment.values().chain(hooks);
         let files = self.secrets.iter().map(|mount| mount.secret.as_str());
-        files.chain(self.sealed.as_deref()).chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
+        files
+            .chain(self.sealed.as_deref())
+            .chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
     }
 
     /// Its own image, and those of its `pre_start` commands.

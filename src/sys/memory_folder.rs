@@ -1,4 +1,5 @@
-//! A private folder that is in memory, behind a link on the disk. The link gives it the same path after a boot.
+//! A private folder that is in memory, behind a link on the disk. The link gives it the same path after a
+//! boot.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -30,10 +31,12 @@ pub fn create(link: &Path) -> io::Result<()> {
     if find(link).is_some() {
         return Ok(());
     }
-    let name = format!("{PREFIX}{:016x}", u64::from_le_bytes(clock::random().map_err(io::Error::other)?));
+    let name =
+        format!("{PREFIX}{:016x}", u64::from_le_bytes(clock::random().map_err(io::Error::other)?));
     // `/dev/shm` comes last: all users write there, and systemd cleans it when one logs out.
     let of_unit = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    let usual = ["/run".to_owned(), format!("/run/user/{}", geteuid().as_raw()), "/dev/shm".to_owned()];
+    let usual =
+        ["/run".to_owned(), format!("/run/user/{}", geteuid().as_raw()), "/dev/shm".to_owned()];
     let in_memory = of_unit.into_iter().chain(usual.map(PathBuf::from)).filter(|it| is_tmpfs(it));
     let mut places: Vec<PathBuf> = in_memory.collect();
     if places.is_empty() {

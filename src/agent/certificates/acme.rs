@@ -62,7 +62,9 @@ pub(super) struct RegisteredAccount {
 
 pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
     // Gateways answer every token, so they would pass the thief's challenges.
-    AccountId::stored_in(secrets).filter(|it| !is_stolen(secrets, &it.directory)).map(|it| it.thumbprint)
+    AccountId::stored_in(secrets)
+        .filter(|it| !is_stolen(secrets, &it.directory))
+        .map(|it| it.thumbprint)
 }
 
 pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
@@ -71,8 +73,13 @@ pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
 }
 
 /// RFC 8555, 7.3.6. Until then the server remembers for weeks which hosts the account has proved.
-pub(super) async fn deactivate(settings: &CertificatesConfig, credentials: &str) -> Result<(), String> {
-    let Ok(credentials) = serde_json::from_str::<AccountCredentials>(credentials) else { return Ok(()) };
+pub(super) async fn deactivate(
+    settings: &CertificatesConfig,
+    credentials: &str,
+) -> Result<(), String> {
+    let Ok(credentials) = serde_json::from_str::<AccountCredentials>(credentials) else {
+        return Ok(());
+    };
     let builder = Account::builder_with_http(client(settings)?);
     match async { builder.from_credentials(credentials).await?.deactivate().await }.await {
         Ok(()) => {

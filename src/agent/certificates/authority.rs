@@ -7,8 +7,9 @@ use std::time::Duration;
 use raptor_model::{Name, Timestamp};
 use raptor_planner::certificates::PRIVATE_DOMAINS;
 use rcgen::{
-    CidrSubnet, GeneralSubtree, NameConstraints, BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    NameConstraints, date_time_ymd,
 };
 use zeroize::Zeroizing;
 
@@ -22,7 +23,8 @@ const LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Begins each line of the authority's secret that follows its key.
 const PERMITTED: &str = "permitted: ";
 
-/// The names that a root needs for `hosts`. It has all private domains, so that most new hosts need no new one.
+/// The names that a root needs for `hosts`. It has all private domains, so that most new hosts need no new
+/// one.
 fn subtrees<'h>(hosts: impl IntoIterator<Item = &'h str>) -> BTreeSet<&'h str> {
     let hosts = hosts.into_iter().map(|host| host.trim_start_matches("*."));
     let is_private = |host: &&str| PRIVATE_DOMAINS.iter().any(|domain| is_within(host, domain));
@@ -43,8 +45,8 @@ pub(super) fn covers(authority: &str, host: &str) -> bool {
 }
 
 /// A root that is limited to `hosts` and private names (RFC 5280, 4.2.1.10): whoever has its key cannot pose
-/// as another site. It keeps the key and the names of `earlier`, so visitors who trust that one need the new one
-/// only for the new hosts.
+/// as another site. It keeps the key and the names of `earlier`, so visitors who trust that one need the new
+/// one only for the new hosts.
 pub(super) fn create<'h>(
     cluster: &Name,
     earlier: Option<&'h str>,
@@ -54,13 +56,17 @@ pub(super) fn create<'h>(
     let key = earlier.map_or_else(KeyPair::generate, KeyPair::from_pem)?;
     let names = subtrees(hosts.into_iter().chain(earlier.into_iter().flat_map(permitted)));
     let subtree = |name: &str| match name.parse::<IpAddr>() {
-        Ok(address) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(address, if address.is_ipv4() { 32 } else { 128 })),
+        Ok(address) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(
+            address,
+            if address.is_ipv4() { 32 } else { 128 },
+        )),
         Err(_) => GeneralSubtree::DnsName(name.to_owned()),
     };
     // A kind of name that no subtree has would be unlimited.
     let permitted_subtrees = names.iter().copied().chain(["127.0.0.1"]).map(subtree).collect();
     let mut root = root(cluster);
-    root.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+    root.name_constraints =
+        Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     set_validity(&mut root, now, ROOT_LIFE);
     let chain = root.self_signed(&key)?.pem();
     let mut secret = Zeroizing::new(key.serialize_pem());
@@ -118,7 +124,8 @@ mod tests {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(der(&root.chain)).unwrap();
         let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
         let host = ServerName::try_from(host).unwrap();
         verifier.verify_server_cert(&der(&issued.chain), &[], &host, &[], UnixTime::now()).is_ok()
     }
@@ -127,7 +134,8 @@ mod tests {
     fn visitors_who_trust_the_root_accept_its_certificates_only_for_the_clusters_names() {
         let (cluster, now) = ("home".parse().unwrap(), wall_clock());
         let root = create(&cluster, None, ["*.apps.example.org", "nas"], now).unwrap();
-        let issued = |root: &IssuedCertificate, host| issue(&root.key, &cluster, host, now).unwrap();
+        let issued =
+            |root: &IssuedCertificate, host| issue(&root.key, &cluster, host, now).unwrap();
         assert!(!accepts(&root, &issued(&root, "shop.local"), "other.local"));
         for (host, is_own) in [
             ("shop.local", true),

@@ -70,12 +70,15 @@ impl Orders {
         let (mut hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
         hosts.retain(|host, _| !own.contains_key(host));
         let secrets = self.sources.secrets();
-        let stolen = secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
+        let stolen =
+            secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
         // The certificate of a published host serves until there is a new one.
         let is_served = |name: &str| hosts.keys().any(|host| secret_name(host) == name);
         let is_mine = |name: &&str| *name == ACCOUNT_SECRET || name.starts_with("tls-");
-        let stolen: Vec<&str> =
-            stolen.map(|(name, _)| name.as_str()).filter(|name| is_mine(name) && !is_served(name)).collect();
+        let stolen: Vec<&str> = stolen
+            .map(|(name, _)| name.as_str())
+            .filter(|name| is_mine(name) && !is_served(name))
+            .collect();
         if hosts.is_empty() && stolen.is_empty() {
             return IDLE_INTERVAL;
         }
@@ -95,7 +98,8 @@ impl Orders {
         for host in hosts.keys() {
             let issuer = self.issuer(host, &settings);
             let (secrets, name) = (self.sources.secrets(), secret_name(host));
-            let is_stolen = secrets.iter().any(|(known, it)| known.as_str() == name && it.stolen_by.is_some());
+            let is_stolen =
+                secrets.iter().any(|(known, it)| known.as_str() == name && it.stolen_by.is_some());
             let held = held(&secrets, host).map(|(held, _)| held).filter(|_| !is_stolen);
             let due = due_at(host, held.as_ref(), &self.sources.record(host), &issuer);
             let now = wall_clock();
@@ -113,7 +117,9 @@ impl Orders {
 
     /// Deletes a key that a thief knows. The next order makes a new account or authority.
     async fn give_up(&self, name: &str, settings: &CertificatesConfig) -> Result<(), String> {
-        if name == ACCOUNT_SECRET && let Ok(credentials) = self.open(name) {
+        if name == ACCOUNT_SECRET
+            && let Ok(credentials) = self.open(name)
+        {
             acme::deactivate(settings, &credentials).await?;
         }
         self.write(name, vec![DocumentChange::Unset { path: format!("{SECRETS}.{name}") }]).await?;
@@ -218,7 +224,10 @@ impl Orders {
             return Err(not_asked(why));
         }
         if acme::is_stolen(&self.sources.secrets(), &settings.directory) {
-            return Err(not_asked(format!("{} has not closed the stolen account yet", settings.directory)));
+            return Err(not_asked(format!(
+                "{} has not closed the stolen account yet",
+                settings.directory
+            )));
         }
         if !acme::has_account(&self.sources.secrets(), &settings.directory) {
             let registered = acme::register(settings).await.map_err(refused)?;
@@ -287,12 +296,18 @@ impl Orders {
     }
 
     /// Issues a certificate with the cluster's own authority, which the first one creates.
-    async fn issue(&self, host: &str, settings: &CertificatesConfig) -> Result<IssuedCertificate, String> {
+    async fn issue(
+        &self,
+        host: &str,
+        settings: &CertificatesConfig,
+    ) -> Result<IssuedCertificate, String> {
         let version = self.sources.vault.version(ROOT_SECRET);
         let earlier = version.as_ref().map(|_| self.open(ROOT_SECRET)).transpose()?;
         if earlier.as_ref().is_none_or(|authority| !authority::covers(authority, host)) {
             let (hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
-            let is_internal = |host: &&str| !own.contains_key(*host) && self.issuer(host, settings).starts_with(INTERNAL);
+            let is_internal = |host: &&str| {
+                !own.contains_key(*host) && self.issuer(host, settings).starts_with(INTERNAL)
+            };
             let hosts = hosts.keys().map(String::as_str).filter(is_internal).chain([host]);
             let earlier = earlier.as_deref().map(String::as_str);
             let root = authority::create(&self.cluster, earlier, hosts, wall_clock());
@@ -303,7 +318,8 @@ impl Orders {
             self.write(ROOT_SECRET, vec![secret]).await?;
             let has_arrived = |secrets: &SecretRecords| {
                 let root = secrets.iter().find(|(name, _)| name.as_str() == ROOT_SECRET);
-                root.and_then(|(_, record)| record.current()).map(|(id, _)| id) != version.as_deref()
+                root.and_then(|(_, record)| record.current()).map(|(id, _)| id)
+                    != version.as_deref()
             };
             self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
         }

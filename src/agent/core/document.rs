@@ -67,7 +67,10 @@ impl DocumentMembers {
         member_overview::make_names_unique(&mut members);
         let stolen = evicted.iter().filter(|(_, member)| member.stolen);
         let mut secrets = document.secrets();
-        mark_stolen(&mut secrets, &stolen.map(|(node, member)| (*node, member.name.clone())).collect());
+        mark_stolen(
+            &mut secrets,
+            &stolen.map(|(node, member)| (*node, member.name.clone())).collect(),
+        );
         Self {
             members,
             evicted,

@@ -152,7 +152,8 @@ impl Core {
         }
         let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);
         let Some(line) = known.and_then(|(_, record)| cluster_key::public(record)) else { return };
-        let revoked = self.document_members().revoked_ssh_keys.iter().filter(|it| cluster_key::is_key(it));
+        let revoked =
+            self.document_members().revoked_ssh_keys.iter().filter(|it| cluster_key::is_key(it));
         let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();
         let (line, revoked) = (line.to_owned(), revoked.join("\n"));
         let wanted = Some(format!("{line}\n{revoked}"));

@@ -13,7 +13,8 @@ impl Core {
     pub(super) fn authorship(&self, reply: ReplySender<Authorship>) {
         let changes = self.parts.document.authored(|_| true);
         self.with_history(move |folder| {
-            let _ = reply.send(Ok(Authorship { changes, history: read_history(folder, usize::MAX) }));
+            let _ =
+                reply.send(Ok(Authorship { changes, history: read_history(folder, usize::MAX) }));
         });
     }
 
@@ -29,7 +30,12 @@ impl Core {
                     last.path.join(".")
                 );
                 let command = format!("evict --stolen {}", node.short());
-                Problem::with_command(ProblemKind::Theft, message, &command, "lists it and undoes it")
+                Problem::with_command(
+                    ProblemKind::Theft,
+                    message,
+                    &command,
+                    "lists it and undoes it",
+                )
             }));
         }
         problems.extend(self.stolen_secrets());

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use raptor_api::request::{
-    GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListApps,
-    ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
+    GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
+    ListApps, ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
 };
 use raptor_api::{
     AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,

@@ -22,8 +22,8 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
-    Evict, GetDocument, GetAuthorship, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh, GetMetrics,
-    GetSshInfo, GetStatus, ListMembers, ListTickets, OpenGateway, OpenPort, OpenRelay,
+    Evict, GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
+    GetMetrics, GetSshInfo, GetStatus, ListMembers, ListTickets, OpenGateway, OpenPort, OpenRelay,
     OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
 use raptor_api::ring::OfferToken;

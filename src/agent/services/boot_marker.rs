@@ -57,4 +57,3 @@ pub(super) fn create() -> Option<PathBuf> {
         fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == user)
     })
 }
-

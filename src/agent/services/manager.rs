@@ -257,7 +257,8 @@ impl TaskManager {
             }
         }
         for task in self.tasks.values() {
-            task.known.send_modify(|task| describe(task, &self.known, &self.context.preparer.vault));
+            task.known
+                .send_modify(|task| describe(task, &self.known, &self.context.preparer.vault));
         }
         self.names.check_networks();
         for (kind, runtime) in &self.runtimes {
@@ -435,7 +436,8 @@ impl TaskManager {
         let spec = known.specs.get(revision).filter(|_| self.apps.accept.tasks)?;
         let (name, vault) = (service, &self.context.preparer.vault);
         let service = spec.services.get(name)?;
-        let files_key = spec.files_key.as_deref().filter(|_| service.mounts.iter().any(Mount::is_of_project));
+        let files_key =
+            spec.files_key.as_deref().filter(|_| service.mounts.iter().any(Mount::is_of_project));
         let mut logins = service.images().map(|image| ImageReference::parse(image).login_secret());
         let is_awaited = service.task_secrets().chain(files_key).any(|name| vault.is_awaited(name))
             || logins.any(|name| vault.is_awaited(&name));
@@ -693,6 +695,9 @@ fn describe(task: &mut KnownTask, known: &KnownApps, vault: &Vault) {
         && let Some(app) = known.get(task.id.app())
         && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))
     {
-        task.set_app(&vault.open_service(spec, task.id.service()), app.is_job(app.revision_of_task(&task.revision), task.id.service()));
+        task.set_app(
+            &vault.open_service(spec, task.id.service()),
+            app.is_job(app.revision_of_task(&task.revision), task.id.service()),
+        );
     }
 }

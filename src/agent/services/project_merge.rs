@@ -164,9 +164,12 @@ impl<'m> Merge<'m> {
                 pack.seek(SeekFrom::Start(piece.offset))?;
                 let mut file = File::create_new(staged)?;
                 let write = |bytes: &[u8]| file.write_all(bytes);
-                if let Some(key) = AppKey::from_text(&self.manifest.key).filter(|_| piece.is_sealed) {
+                if let Some(key) = AppKey::from_text(&self.manifest.key).filter(|_| piece.is_sealed)
+                {
                     let mut opener = key.opener(sha256, write);
-                    sha256_of_copy(pack.take(AppKey::sealed_size(*size)), |bytes| opener.push(bytes))?;
+                    sha256_of_copy(pack.take(AppKey::sealed_size(*size)), |bytes| {
+                        opener.push(bytes)
+                    })?;
                     opener.finish()?;
                 } else if sha256_of_copy(pack.take(*size), write)? != *sha256 {
                     return Err(io::Error::other(format!("the pack {} is damaged", piece.pack)));

@@ -119,7 +119,8 @@ impl TaskRunner {
         let (takeovers, revision) = (&self.context.takeovers, Arc::clone(&app));
         let preparer = self.context.preparer.clone();
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
-        let arrival = preparer.projects.wait_for_files(&app, self.id.service(), &preparer.vault, &stage);
+        let arrival =
+            preparer.projects.wait_for_files(&app, self.id.service(), &preparer.vault, &stage);
         let manifest = self.unless_stopped(arrival).await?.map_err(StepAbort::Failed)?;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
         let task = self.task.borrow().clone();
@@ -211,7 +212,9 @@ impl TaskRunner {
             self.wait_for(|task| task.must_resume.then_some(())).await;
             boot_marker::ensure().await;
             let error = match self.restore_secrets().await {
-                Ok(()) => self.watch.runtime.resume(&self.id).await.err().map(|error| explain(&error)),
+                Ok(()) => {
+                    self.watch.runtime.resume(&self.id).await.err().map(|error| explain(&error))
+                }
                 Err(reason) => Some(reason),
             };
             self.watch.status(&self.id).await;

@@ -70,14 +70,21 @@ impl TaskPreparer {
     }
 
     /// Writes the secrets of a task again if a boot has removed them. The error is for people.
-    pub(super) async fn restore_secrets(&self, id: &TaskId, service: &ServiceSpec) -> Result<(), String> {
+    pub(super) async fn restore_secrets(
+        &self,
+        id: &TaskId,
+        service: &ServiceSpec,
+    ) -> Result<(), String> {
         let folder = self.secrets_folder(id);
-        let is_there = |name| memory_folder::find(&self.memory()).is_some() && folder.join(name).exists();
+        let is_there =
+            |name| memory_folder::find(&self.memory()).is_some() && folder.join(name).exists();
         if service.secret_files().all(|(name, _)| is_there(name)) {
             return Ok(());
         }
         // A process starts as soon as the folder is there.
-        let Some(new) = self.secrets(id, service, self.in_memory("new", id))? else { return Ok(()) };
+        let Some(new) = self.secrets(id, service, self.in_memory("new", id))? else {
+            return Ok(());
+        };
         protect_folder(new.clone(), service).await?;
         let _ = fs::remove_dir_all(&folder);
         fs::rename(new, &folder).map_err(|error| format!("{}: {error}", folder.display()))
@@ -113,7 +120,11 @@ impl TaskPreparer {
         self.vault.open_for(app, name).map(|text| text.to_string())
     }
 
-    fn environment(&self, app: &str, service: &ServiceSpec) -> Result<BTreeMap<String, String>, String> {
+    fn environment(
+        &self,
+        app: &str,
+        service: &ServiceSpec,
+    ) -> Result<BTreeMap<String, String>, String> {
         let resolve = |(key, value): (&String, &String)| {
             let value = match value.strip_prefix(SECRET_REFERENCE) {
                 Some(secret) => self.secret(app, secret)?,
@@ -124,7 +135,12 @@ impl TaskPreparer {
         service.environment.iter().map(resolve).collect()
     }
 
-    fn secrets(&self, id: &TaskId, service: &ServiceSpec, folder: PathBuf) -> Result<Option<PathBuf>, String> {
+    fn secrets(
+        &self,
+        id: &TaskId,
+        service: &ServiceSpec,
+        folder: PathBuf,
+    ) -> Result<Option<PathBuf>, String> {
         if service.secrets.is_empty() {
             return Ok(None);
         }

@@ -130,7 +130,8 @@ impl OwnVolumes {
                     .find(|spec| spec.volumes.contains_key(&volume.key))
                     .map(|spec| {
                         let open = |app, service: &String| self.vault.open_service(&app, service);
-                        spec.services.keys().fold(Arc::new(spec.clone()), open).volumes[&volume.key].clone()
+                        spec.services.keys().fold(Arc::new(spec.clone()), open).volumes[&volume.key]
+                            .clone()
                     })
             });
             let declared = declared.unwrap_or_default();

@@ -66,9 +66,15 @@ impl Report for LockoutPlan {
 
 impl LockoutPlan {
     fn lines(&self) -> Vec<String> {
-        let keys = if self.is_worker { "the certificates that it has" } else { "raptor's keys and certificates" };
-        let first = format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
-        let offers = self.findings.iter().map(|finding| format!("  offer to {}", finding.describe()));
+        let keys = if self.is_worker {
+            "the certificates that it has"
+        } else {
+            "raptor's keys and certificates"
+        };
+        let first =
+            format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
+        let offers =
+            self.findings.iter().map(|finding| format!("  offer to {}", finding.describe()));
         std::iter::once(first).chain(offers).collect()
     }
 }
@@ -76,7 +82,11 @@ impl LockoutPlan {
 impl Report for LockedOut {
     fn text(&self, text: &mut Text) {
         text.line(format!("{} is evicted as stolen", self.evicted));
-        for (label, items) in [("undone", &self.undone), ("kept", &self.kept), ("revoked or replaced", &self.replaced)] {
+        for (label, items) in [
+            ("undone", &self.undone),
+            ("kept", &self.kept),
+            ("revoked or replaced", &self.replaced),
+        ] {
             for item in items {
                 text.line(format!("  {label}: {item}"));
             }
@@ -95,11 +105,17 @@ impl Report for LockedOut {
                 members.join(", ")
             ));
         }
-        text.message("`raptor status` lists your own secrets that the thief knows, until you change them");
+        text.message(
+            "`raptor status` lists your own secrets that the thief knows, until you change them",
+        );
     }
 }
 
-async fn lock_out<'g>(globals: &'g GlobalOptions, node: &str, since: Option<Duration>) -> CommandResult<'g> {
+async fn lock_out<'g>(
+    globals: &'g GlobalOptions,
+    node: &str,
+    since: Option<Duration>,
+) -> CommandResult<'g> {
     let lockout = Lockout::prepare(globals, node, since).await?;
     let plan = LockoutPlan {
         cluster: lockout.connection().status.cluster.clone(),

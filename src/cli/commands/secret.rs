@@ -198,7 +198,9 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             let SecretSetArguments { name, select, note } = arguments;
             check_settable(&name)?;
             if secrets::is_of_revision(&document, &name) {
-                let error = CliError::user(format!("{name} has the values or the key of an app's revision"));
+                let error = CliError::user(format!(
+                    "{name} has the values or the key of an app's revision"
+                ));
                 return Err(error.with_hint("change the app's file, and run `raptor deploy`"));
             }
             let select = select.unwrap_or_default();
@@ -211,34 +213,7 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             let verb = if records.contains_key(&name) { "replace" } else { "set" };
             Ok(set(globals, connection, document, name, record, verb))
         }
-        SecretCommand::Rotate { name } if name.as_str() == CLUSTER_KEY => {
-            let change = cluster_key::generate(&document, wall_clock());
-            let change = change.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-            let request =
-                WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
-            Ok(Outcome::change(request.clone(), write(connection, request, None)))
-        }
-        SecretCommand::Rotate { name } if name.as_str() == PROOF_SECRET => {
-            let error = CliError::user(format!("{name} is derived from the recovery key"));
-            Err(error.with_hint("`raptor secret recovery --new` replaces both"))
-        }
-        SecretCommand::Rotate { name } => {
-            let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
-            let record = SecretRecord {
-                select: known.select.clone(),
-                note: known.note.clone(),
-                rest: known.rest.clone(),
-                ..SecretRecord::default()
-            };
-            if known.is_managed() {
-                let error = CliError::user(format!("the members create the secret {name}"));
-                return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
-            }
-            if secrets::is_of_revision(&document, &name) {
-                return encrypt_again(globals, connection, document, name, record).await;
-            }
-            Ok(set(globals, connection, document, name, record, "rotate"))
-        }
+        SecretCommand::Rotate { name } => rotate(globals, connection, document, name).await,
         SecretCommand::Rm { name } => {
             if !records.contains_key(&name) {
                 return Err(unknown(&name, &records));
@@ -254,6 +229,40 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
     }
 }
 
+async fn rotate(
+    globals: &GlobalOptions,
+    connection: Connection,
+    document: Value,
+    name: Name,
+) -> CommandResult<'_> {
+    if name.as_str() == CLUSTER_KEY {
+        let change = cluster_key::generate(&document, wall_clock());
+        let change = change.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        let request = WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
+        return Ok(Outcome::change(request.clone(), write(connection, request, None)));
+    }
+    if name.as_str() == PROOF_SECRET {
+        let error = CliError::user(format!("{name} is derived from the recovery key"));
+        return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
+    }
+    let records = secrets::records(&document);
+    let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
+    if known.is_managed() {
+        let error = CliError::user(format!("the members create the secret {name}"));
+        return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
+    }
+    let record = SecretRecord {
+        select: known.select.clone(),
+        note: known.note.clone(),
+        rest: known.rest.clone(),
+        ..SecretRecord::default()
+    };
+    if secrets::is_of_revision(&document, &name) {
+        return encrypt_again(globals, connection, document, name, record).await;
+    }
+    Ok(set(globals, connection, document, name, record, "rotate"))
+}
+
 /// For the values of a revision, which only a deploy can change. It ends the request to rotate them.
 async fn encrypt_again(
     globals: &GlobalOptions,
@@ -264,9 +273,15 @@ async fn encrypt_again(
 ) -> CommandResult<'_> {
     let app = record.app().unwrap_or_default().to_owned();
     let text = connection.client.call(&GetAppSecrets { app }).await?.values.remove(name.as_str());
-    let text = || text.map(Into::into).ok_or_else(|| CliError::user(format!("this member cannot read {name}")));
+    let text = || {
+        text.map(Into::into)
+            .ok_or_else(|| CliError::user(format!("this member cannot read {name}")))
+    };
     let changes = vec![sealed(globals, &connection, &document, &name, record, text).await?];
-    let request = WriteRequest { note: format!("keep the values of {name}, and encrypt them again"), changes };
+    let request = WriteRequest {
+        note: format!("keep the values of {name}, and encrypt them again"),
+        changes,
+    };
     Ok(Outcome::change(request.clone(), write(connection, request, None)))
 }
 

@@ -36,7 +36,12 @@ pub async fn confirm(globals: &GlobalOptions, question: &str) -> Result<(), CliE
 /// [`confirm`] for a question whose "no" does not end the command.
 pub async fn agrees(globals: &GlobalOptions, question: &str) -> Result<bool, CliError> {
     match confirm(globals, question).await {
-        Err(error) if error.kind() == ErrorKind::Stopped && error.exit_status() != ExitStatus::INTERRUPTED => Ok(false),
+        Err(error)
+            if error.kind() == ErrorKind::Stopped
+                && error.exit_status() != ExitStatus::INTERRUPTED =>
+        {
+            Ok(false)
+        }
         answer => answer.map(|()| true),
     }
 }

@@ -172,24 +172,23 @@ pub async fn replace_recovery_key(
 ) -> Result<String, CliError> {
     let home = Home::new(&globals.home);
     let (path, openers) = (home.recovery_file(connection.status.cluster_id), openers(&home)?);
-        let failed = |error| CliError::caused(ErrorKind::User, &error);
-        let status = &connection.status;
-        let recipient =
-            recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
-        let public = recipient.to_string();
-        let value = json!({ (&public): { "added_at": wall_clock() } });
-        let mut changes = vec![DocumentChange::Set { path: RECOVERY.to_owned(), value }];
-        // The new recovery key needs a new key to prove backups.
-        if let Some(key) = recovery_key::load(&path).map_err(failed)? {
-            changes.push(proof_of(&key, document)?);
-        }
-        let rewrapped = for_recovery_key(&records(document), &openers, recipient);
-        changes
-            .extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
-        let note = "replace the recovery key".to_owned();
-        let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
-        journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(event))
-            .await?;
+    let failed = |error| CliError::caused(ErrorKind::User, &error);
+    let status = &connection.status;
+    let recipient =
+        recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
+    let public = recipient.to_string();
+    let value = json!({ (&public): { "added_at": wall_clock() } });
+    let mut changes = vec![DocumentChange::Set { path: RECOVERY.to_owned(), value }];
+    // The new recovery key needs a new key to prove backups.
+    if let Some(key) = recovery_key::load(&path).map_err(failed)? {
+        changes.push(proof_of(&key, document)?);
+    }
+    let rewrapped = for_recovery_key(&records(document), &openers, recipient);
+    changes.extend(rewrapped.map_err(|error| CliError::caused(ErrorKind::User, error.as_ref()))?);
+    let note = "replace the recovery key".to_owned();
+    let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
+    journal::write_document(&connection.client, &WriteRequest { note, changes }, Some(event))
+        .await?;
     Ok(public)
 }
 

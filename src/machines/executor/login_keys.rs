@@ -63,7 +63,8 @@ impl MachineExecutor {
             let path = format!("{SSH_KEYS}.{holder}");
             changes.push(DocumentChange::Set { path, value: json!(own) });
             // Who can write this is trusted again.
-            changes.push(DocumentChange::Unset { path: format!("{REVOKED_SSH_KEYS}.{}", user(&own)) });
+            changes
+                .push(DocumentChange::Unset { path: format!("{REVOKED_SSH_KEYS}.{}", user(&own)) });
         }
         if changes.is_empty() {
             return Ok(());
@@ -77,7 +78,10 @@ impl MachineExecutor {
 pub fn revocation(owner: &str, line: &str) -> [DocumentChange; 2] {
     [
         DocumentChange::Unset { path: FieldPath::root().join(SSH_KEYS).join(owner).to_string() },
-        DocumentChange::Set { path: format!("{REVOKED_SSH_KEYS}.{}", user(line)), value: json!(line) },
+        DocumentChange::Set {
+            path: format!("{REVOKED_SSH_KEYS}.{}", user(line)),
+            value: json!(line),
+        },
     ]
 }
 

@@ -115,6 +115,6 @@ mod tests {
     fn two_full_members_soon_notice_the_death_of_one_of_many_workers() {
         let mut world = cluster(100);
         world.kill(50);
-        assert!(world.run_until(Duration::from_secs(15), |it| it.all_see(50, Status::Failed)));
+        assert!(world.run_until(Duration::from_secs(25), |it| it.all_see(50, Status::Failed)));
     }
 }

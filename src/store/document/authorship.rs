@@ -1,7 +1,7 @@
 //! Who wrote what the document says now, and what it would say without them (decision 36).
 //!
-//! The signed batches tell the authors, so a thief cannot hide a change by filling the history. The history is
-//! only needed for earlier values.
+//! The signed batches tell the authors, so a thief cannot hide a change by filling the history. The history
+//! is only needed for earlier values.
 
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -60,11 +60,14 @@ impl Document {
     pub fn authored(&self, is_meant: impl Fn(&NodeId) -> bool) -> Vec<AuthoredChange> {
         let mut found = Vec::new();
         for batch in self.merged.batches(Hlc::default(), Hlc(u64::MAX)) {
-            let Some(author) = self.admitted.get(batch.author()).filter(|it| is_meant(it)) else { continue };
+            let Some(author) = self.admitted.get(batch.author()).filter(|it| is_meant(it)) else {
+                continue;
+            };
             batch.visit(|path, _, change| {
-                let current = self.merged.find(path).and_then(|node| self.merged.change(node.change?));
-                let is_routine =
-                    matches(&ROUTINE, path) || (change.value.is_none() && matches(&ROUTINE_REMOVALS, path));
+                let current =
+                    self.merged.find(path).and_then(|node| self.merged.change(node.change?));
+                let is_routine = matches(&ROUTINE, path)
+                    || (change.value.is_none() && matches(&ROUTINE_REMOVALS, path));
                 if !is_routine && current.is_some_and(|(winner, _)| winner.id() == batch.id()) {
                     found.push(AuthoredChange {
                         path: path.iter().map(|key| (*key).to_owned()).collect(),
@@ -83,7 +86,11 @@ impl Document {
 impl Authorship {
     /// The value at `path` before the latest suspect writes. None if there was none, or the history does not
     /// have it.
-    pub fn before(&self, path: &FieldPath, is_suspect: impl Fn(&HistoryEntry) -> bool) -> Option<Value> {
+    pub fn before(
+        &self,
+        path: &FieldPath,
+        is_suspect: impl Fn(&HistoryEntry) -> bool,
+    ) -> Option<Value> {
         // Below a key, so that a change can also replace or remove the whole value.
         let (top, mut tree, mut is_reached) = (FieldPath::root().join("value"), Value::Null, false);
         for entry in &self.history {
@@ -101,7 +108,9 @@ impl Authorship {
                     RecordedValue::Nothing | RecordedValue::TooLong(_) => None,
                 };
                 let (place, value) = match (around, inside) {
-                    (Some(rest), _) => (top.clone(), before().and_then(|old| rest.find(&old).cloned())),
+                    (Some(rest), _) => {
+                        (top.clone(), before().and_then(|old| rest.find(&old).cloned()))
+                    }
                     (None, Some(rest)) if is_reached => (rest.under(&top), before()),
                     _ => continue,
                 };
@@ -136,7 +145,8 @@ mod tests {
             note: String::new(),
             changes: vec![RecordedChange {
                 path: path.to_owned(),
-                before: before.map_or(RecordedValue::Nothing, |it| RecordedValue::Json(it.to_string())),
+                before: before
+                    .map_or(RecordedValue::Nothing, |it| RecordedValue::Json(it.to_string())),
                 after: RecordedValue::Nothing,
             }],
         };
@@ -149,7 +159,8 @@ mod tests {
             entry(thief, "hook", None),
         ];
         let authorship = Authorship { changes: Vec::new(), history };
-        let before = |path: &str| authorship.before(&path.parse().unwrap(), |it| it.author == thief);
+        let before =
+            |path: &str| authorship.before(&path.parse().unwrap(), |it| it.author == thief);
         assert_eq!(before("hook"), Some(json!({"command": "own", "event": "own"})));
         assert_eq!(before("hook.command"), Some(json!("own")));
         assert_eq!((before("hook.planted"), before("other")), (None, None));

@@ -60,7 +60,8 @@ impl AppKey {
     pub fn open_manifest(&self, bytes: &[u8]) -> Result<Manifest, String> {
         let open = || {
             let SealedManifest { id, sealed, .. } = serde_json::from_slice(bytes).ok()?;
-            open_payload(&self.cipher("manifest", &id)?, &BASE64.decode(sealed.as_bytes()).ok()?).ok()
+            open_payload(&self.cipher("manifest", &id)?, &BASE64.decode(sealed.as_bytes()).ok()?)
+                .ok()
         };
         Manifest::parse(&open().ok_or("the app's key does not open it")?)
     }
@@ -155,10 +156,15 @@ mod tests {
             let text = vec![7; size];
             let sealed = through(&key, false, &text).unwrap();
             assert_eq!(sealed.len() as u64, AppKey::sealed_size(size as u64));
-            assert_eq!(sealed, seal_payload(&key.cipher("file", "digest").unwrap(), &text).unwrap());
+            assert_eq!(
+                sealed,
+                seal_payload(&key.cipher("file", "digest").unwrap(), &text).unwrap()
+            );
             assert_eq!(through(&key, true, &sealed).unwrap(), text);
             assert!(through(&other, true, &sealed).is_err());
-            assert!(through(&key, true, &sealed[..(sealed.len() - 1).min(CHUNK_SIZE + TAG)]).is_err());
+            assert!(
+                through(&key, true, &sealed[..(sealed.len() - 1).min(CHUNK_SIZE + TAG)]).is_err()
+            );
         }
     }
 }

@@ -32,7 +32,10 @@ impl Member {
                 Content::Link(target.to_owned())
             } else {
                 let pack = self.projects.store.keep(format!("..{text}..").as_bytes()).unwrap();
-                manifest.pieces.insert(digest_of(text.as_bytes()), Piece { pack, offset: 2, is_sealed: false });
+                manifest.pieces.insert(
+                    digest_of(text.as_bytes()),
+                    Piece { pack, offset: 2, is_sealed: false },
+                );
                 Content::File { sha256: digest_of(text.as_bytes()), size: text.len() as u64 }
             };
             let (owner, mtime_ns) = ((own.uid(), own.gid()), TIME_SECONDS * 1_000_000_000);

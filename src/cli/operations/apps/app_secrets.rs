@@ -1,7 +1,7 @@
 //! What a deploy stores encrypted: the file's secrets, the values of each service, and the key of its files.
 //!
-//! A new value gets a name that no kept revision uses. So it makes a new revision, and a rollback finds the old
-//! value.
+//! A new value gets a name that no kept revision uses. So it makes a new revision, and a rollback finds the
+//! old value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,14 +54,21 @@ impl AppSecrets {
         app: &str,
     ) -> Result<Self, CliError> {
         if connection.status.role.is_worker() {
-            let error = CliError::user(format!("{} is a worker, and cannot deploy", connection.status.name));
+            let error = CliError::user(format!(
+                "{} is a worker, and cannot deploy",
+                connection.status.name
+            ));
             return Err(error.with_hint("run this where a full member answers"));
         }
         let answer = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
-        let key = AppKey::from_text(&answer.key).ok_or_else(|| CliError::bug("the app has no key"))?;
+        let key =
+            AppKey::from_text(&answer.key).ok_or_else(|| CliError::bug("the app has no key"))?;
         let mut stored: BTreeMap<_, _> =
             answer.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
-        let (records, open) = (secrets::records(document), secrets::open(globals, document, connection.status.cluster_id)?);
+        let (records, open) = (
+            secrets::records(document),
+            secrets::open(globals, document, connection.status.cluster_id)?,
+        );
         for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
             if !stored.contains_key(name.as_str()) {
                 stored.extend(open(name.as_str()).ok().map(|text| (name.to_string(), text)));
@@ -72,8 +79,8 @@ impl AppSecrets {
         Ok(Self { app: app.to_owned(), key, records, kept, stored, new: BTreeMap::new() })
     }
 
-    /// Gives the app in `reading` the names that hold the values of its secrets: `APP-NAME`, `APP-NAME-v2` and
-    /// so on, but none that has another owner.
+    /// Gives the app in `reading` the names that hold the values of its secrets: `APP-NAME`, `APP-NAME-v2`
+    /// and so on, but none that has another owner.
     pub(super) fn name_files(&mut self, reading: &mut Reading) -> Result<(), CliError> {
         check_route_secrets(reading)?;
         let in_use: BTreeSet<&str> = self.kept.iter().flat_map(AppSpec::secrets).collect();
@@ -81,11 +88,14 @@ impl AppSecrets {
         for new in &reading.secrets {
             let stem = stem(&new.name, STEM_LENGTH_MAX + ID_SIZE);
             let later = (2..=VERSIONS_MAX).map(|number| format!("{stem}-v{number}"));
-            let later = later.filter(|name| reading.secrets.iter().all(|other| other.name != *name));
-            let names = std::iter::once(new.name.clone()).chain(later).filter_map(|it| it.parse().ok());
+            let later =
+                later.filter(|name| reading.secrets.iter().all(|other| other.name != *name));
+            let names =
+                std::iter::once(new.name.clone()).chain(later).filter_map(|it| it.parse().ok());
             let names: Vec<Name> =
                 names.filter(|name| self.may_write(name) && !self.new.contains_key(name)).collect();
-            let stored = names.iter().find(|name| self.stored.get(name.as_str()) == Some(&new.value));
+            let stored =
+                names.iter().find(|name| self.stored.get(name.as_str()) == Some(&new.value));
             let name = stored.or_else(|| names.iter().find(|name| !in_use.contains(name.as_str())));
             let name = name.ok_or_else(|| {
                 CliError::user(format!("all names for the secret {} are taken", new.name))
@@ -111,7 +121,9 @@ impl AppSecrets {
             Some(record) => record.app() == Some(&self.app),
             // A certificate or the login of a registry could need the name later.
             None if ["tls-", "registry-"].iter().any(|start| name.as_str().starts_with(start)) => {
-                name.as_str().rsplit_once("-v").is_some_and(|(_, number)| number.parse::<u32>().is_ok())
+                name.as_str()
+                    .rsplit_once("-v")
+                    .is_some_and(|(_, number)| number.parse::<u32>().is_ok())
             }
             None => refusal(&self.records, name.as_str(), &self.app).is_none(),
         }
@@ -119,8 +131,11 @@ impl AppSecrets {
 
     /// The key of the app's files, which `spec` then names. It stays, so that unchanged files do.
     pub(super) fn files_key(&mut self, spec: &mut AppSpec) -> AppKey {
-        let mut kept = self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
-        let key = kept.find_map(|text| AppKey::from_text(text)).unwrap_or_else(|| self.key.derive("files"));
+        let mut kept =
+            self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
+        let key = kept
+            .find_map(|text| AppKey::from_text(text))
+            .unwrap_or_else(|| self.key.derive("files"));
         spec.files_key = Some(self.add("files", &key.id::<ID_SIZE>(b"name"), key.to_text()));
         key
     }
@@ -137,11 +152,15 @@ impl AppSecrets {
         }
         let id_of = |place: &str, text: &str| {
             let known = ids.get(&(place.to_owned(), text.to_owned())).cloned();
-            known.unwrap_or_else(|| self.key.id::<ID_SIZE>(json!([place, text]).to_string().as_bytes()))
+            known.unwrap_or_else(|| {
+                self.key.id::<ID_SIZE>(json!([place, text]).to_string().as_bytes())
+            })
         };
         for (service, values) in spec.seal(|name| only.is_empty() || only.contains(name), id_of) {
             // The ids are in the document anyway, so their hash needs no key.
-            let id = AppKey::new(&[], "").id::<ID_SIZE>(json!([service, Vec::from_iter(values.keys())]).to_string().as_bytes());
+            let id = AppKey::new(&[], "").id::<ID_SIZE>(
+                json!([service, values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
+            );
             let name = self.add(&service, &id, Zeroizing::new(json!(values).to_string()));
             spec.services.entry(service).or_default().sealed = Some(name);
         }
@@ -170,9 +189,14 @@ impl AppSecrets {
         let (needed, mut changes) = (spec.secrets(), Vec::new());
         for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
             if self.stored.get(name.as_str()) != Some(text) {
-                let record = SecretRecord { note: format!("{APP_NOTE}{}", self.app), ..SecretRecord::default() };
+                let record = SecretRecord {
+                    note: format!("{APP_NOTE}{}", self.app),
+                    ..SecretRecord::default()
+                };
                 let value = || Ok(text.clone());
-                changes.push(secrets::sealed(globals, connection, document, name, record, value).await?);
+                changes.push(
+                    secrets::sealed(globals, connection, document, name, record, value).await?,
+                );
             }
         }
         super::secret_file::check_total(&changes)?;
@@ -181,16 +205,22 @@ impl AppSecrets {
 
     /// The changes that delete the values of revisions which are gone.
     pub(super) fn unused(&self, spec: &AppSpec) -> Vec<DocumentChange> {
-        let needed: BTreeSet<&str> = self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
+        let needed: BTreeSet<&str> =
+            self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
         let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
         let unused = own.filter(|(name, _)| !needed.contains(name.as_str()));
-        unused.map(|(name, _)| DocumentChange::Unset { path: format!("{SECRETS}.{name}") }).collect()
+        unused
+            .map(|(name, _)| DocumentChange::Unset { path: format!("{SECRETS}.{name}") })
+            .collect()
     }
 
     /// The secrets that exist or will, without those that no person has named.
     pub(super) fn shown(&self, spec: &AppSpec) -> BTreeSet<String> {
-        let mut names: BTreeSet<String> = self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
-        for name in spec.services.values().filter_map(|it| it.sealed.as_ref()).chain(&spec.files_key) {
+        let mut names: BTreeSet<String> =
+            self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
+        for name in
+            spec.services.values().filter_map(|it| it.sealed.as_ref()).chain(&spec.files_key)
+        {
             names.remove(name);
         }
         names

@@ -15,7 +15,8 @@ use raptor_compose::{ProjectFiles, Reading};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::{
-    AppRecord, AppSpec, Attempt, Deploy, EventKind, Name, NodeId, Progress, Revision, Timestamp,
+    AppRecord, AppSpec, Attempt, Deploy, EventKind, Member, Name, NodeId, Progress, Revision,
+    Timestamp,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -137,7 +138,8 @@ impl Deployment {
         let apps = deploy::records(&document);
         let record = apps.get(&reading.app.name).cloned();
         let old = record.as_ref().and_then(deploy::running_spec);
-        let mut secrets = AppSecrets::ask(globals, &connection, &document, &reading.app.name).await?;
+        let mut secrets =
+            AppSecrets::ask(globals, &connection, &document, &reading.app.name).await?;
         secrets.name_files(&mut reading)?;
         let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
             let known = reading.app.services.keys().map(String::as_str);
@@ -149,19 +151,23 @@ impl Deployment {
         let mut warnings = std::mem::take(&mut data.warnings);
         let mut surveyed = record.clone().unwrap_or_default();
         data.add_to(&mut surveyed);
-        let files =
-            ProjectFolder::prepare(client, &reading.folder, &surveyed, &mut spec, only, &mut secrets).await?;
+        let files = ProjectFolder::prepare(
+            client,
+            &reading.folder,
+            &surveyed,
+            &mut spec,
+            only,
+            &mut secrets,
+        )
+        .await?;
         warnings.extend(files.warnings.iter().cloned());
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
         let added = changes(None, &spec);
         secrets.seal(&mut spec, only)?;
         let mut writes = secrets.changes(globals, &connection, &document, &spec).await?;
 
-        // Folders of the machine are on the member that the first deploy talked to.
         let members = client.members().await?;
-        let first = record.as_ref().and_then(|record| record.node);
-        let first = first.filter(|node| members.iter().any(|member| member.id == *node));
-        let node = first.unwrap_or(connection.status.node);
+        let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.last_good.clone();
         let by = Deploy { by: operator(), at: wall_clock(), replaces };
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
@@ -177,11 +183,11 @@ impl Deployment {
             && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
         writes.extend(own);
         writes.extend(secrets.unused(&spec));
-        let secrets = secrets.shown(&spec);
         Ok(Self {
             connection,
             started,
             record,
+            secrets: secrets.shown(&spec),
             spec,
             attempt,
             node,
@@ -192,7 +198,6 @@ impl Deployment {
             is_same,
             data,
             networks: members.iter().map(|it| (it.id, MemberNetwork::of(it, &machines))).collect(),
-            secrets,
             added,
             exposure: ExposurePlan::default(),
             warnings,
@@ -385,6 +390,11 @@ impl Deployment {
             running,
         }
     }
+}
+
+/// Folders of the machine are on the member that the first deploy talked to.
+fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
+    record?.node.filter(|node| members.iter().any(|member| member.id == *node))
 }
 
 /// How long the agent may be away, such as during its upgrade.

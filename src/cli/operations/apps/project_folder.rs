@@ -70,7 +70,7 @@ impl FileChanges {
 impl ProjectFolder {
     /// Reads what the services in `only` mount from `folder`; all do if it is empty. Gives their mounts their
     /// digests, and `spec` its manifest.
-    pub async fn prepare(
+    pub(super) async fn prepare(
         client: &ApiClient,
         folder: &str,
         record: &AppRecord,
@@ -123,7 +123,8 @@ impl ProjectFolder {
             mark_written(service, &written);
         }
         let before = earlier.written();
-        let mut manifest = Manifest { key: earlier.key.to_text().to_string(), ..Manifest::default() };
+        let mut manifest =
+            Manifest { key: earlier.key.to_text().to_string(), ..Manifest::default() };
         keep_others(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
         let mut warnings =
             take_scanned(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);

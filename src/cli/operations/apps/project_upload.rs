@@ -69,7 +69,12 @@ pub(super) fn pack(
                 pack.size += size;
                 pack.files.push(file);
             }
-            _ => packs.push(Pack { key: key.clone(), digest: String::new(), size, files: vec![file] }),
+            _ => packs.push(Pack {
+                key: key.clone(),
+                digest: String::new(),
+                size,
+                files: vec![file],
+            }),
         }
     }
     for pack in &mut packs {
@@ -82,9 +87,10 @@ pub(super) fn pack(
         manifest.packs.insert(pack.digest.clone(), pack.size);
         let mut offset = 0;
         for file in &pack.files {
-            manifest
-                .pieces
-                .insert(file.sha256.clone(), Piece { pack: pack.digest.clone(), offset, is_sealed: true });
+            manifest.pieces.insert(
+                file.sha256.clone(),
+                Piece { pack: pack.digest.clone(), offset, is_sealed: true },
+            );
             offset += AppKey::sealed_size(file.size);
         }
     }
@@ -99,7 +105,8 @@ pub(super) fn read_files(
 ) -> Result<(), CliError> {
     for LocalFile { path, sha256, size } in files {
         let mut sealer = key.sealer(sha256, &mut write);
-        let found = File::open(path).and_then(|it| sha256_of_copy(it.take(*size), |bytes| sealer.push(bytes)));
+        let found = File::open(path)
+            .and_then(|it| sha256_of_copy(it.take(*size), |bytes| sealer.push(bytes)));
         if found.map_err(|error| unreadable(path, &error))? != *sha256 {
             let error = CliError::user(format!("{} has changed during the deploy", path.display()));
             return Err(error.with_hint("stop the program that writes it, and deploy again"));

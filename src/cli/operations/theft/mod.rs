@@ -15,7 +15,9 @@ use raptor_machines::executor::login_keys::{USER, revocation};
 use raptor_machines::executor::spawned_key_file;
 use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, mark_stolen};
 use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
-use raptor_store::document::{Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS};
+use raptor_store::document::{
+    Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
+};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -60,7 +62,10 @@ pub struct LockedOut {
 
 fn admissions(document: &Value) -> BTreeMap<NodeId, MemberRecord> {
     let all = document[MEMBERS].as_object().into_iter().flatten();
-    all.filter_map(|(node, it)| Some((node.parse().ok()?, serde_json::from_value(it.clone()).ok()?))).collect()
+    all.filter_map(|(node, it)| {
+        Some((node.parse().ok()?, serde_json::from_value(it.clone()).ok()?))
+    })
+    .collect()
 }
 
 /// A member that is evicted already can be named, too. Else the latest of that name counts.
@@ -72,12 +77,17 @@ fn find(document: &Value, word: &str) -> Result<(NodeId, MemberRecord), CliError
     if let Some((new, _)) = found.filter(|(_, member)| !member.evicted)
         && let Some((old, _)) = named.clone().find(|(_, member)| member.stolen)
     {
-        let error = CliError::user(format!("{word} is the name of a stolen member, and of a later one"));
-        return Err(error.with_hint(format!("name the first as {}, or the later one as {}", old.short(), new.short())));
+        let error =
+            CliError::user(format!("{word} is the name of a stolen member, and of a later one"));
+        return Err(error.with_hint(format!(
+            "name the first as {}, or the later one as {}",
+            old.short(),
+            new.short()
+        )));
     }
     let found = found.or((by_id.len() == 1).then(|| by_id[0]));
-    let names = all.values().map(|member| member.name.as_str());
-    let unknown = || CliError::unknown("member", word, names, "`raptor members` lists all members");
+    let known = all.values().map(|member| member.name.as_str());
+    let unknown = || CliError::unknown("member", word, known, "`raptor members` lists all members");
     found.map(|(node, member)| (*node, member.clone())).ok_or_else(unknown)
 }
 
@@ -90,7 +100,11 @@ fn path(keys: &[&str]) -> String {
 }
 
 impl<'g> Lockout<'g> {
-    pub async fn prepare(globals: &'g GlobalOptions, word: &str, since: Option<Duration>) -> Result<Self, CliError> {
+    pub async fn prepare(
+        globals: &'g GlobalOptions,
+        word: &str,
+        since: Option<Duration>,
+    ) -> Result<Self, CliError> {
         let mut connection = agent::open(globals).await?;
         let (node, member) = find(&connection.client.document().await?, word)?;
         if node == connection.status.node {
@@ -99,10 +113,24 @@ impl<'g> Lockout<'g> {
                     .with_hint("run this on another full member, or name one with --connect")
             })?;
         }
-        let (document, authorship) = (connection.client.document().await?, connection.client.call(&GetAuthorship).await?);
-        let ago = |time: Duration| wall_clock().as_millis().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let (document, authorship) =
+            (connection.client.document().await?, connection.client.call(&GetAuthorship).await?);
+        let ago = |time: Duration| {
+            wall_clock()
+                .as_millis()
+                .saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+        };
         let since = since.map(|time| Timestamp::from_millis(ago(time)));
-        Ok(Self { globals, connection, document, authorship, node, member, stolen: [node].into(), since })
+        Ok(Self {
+            globals,
+            connection,
+            document,
+            authorship,
+            node,
+            member,
+            stolen: [node].into(),
+            since,
+        })
     }
 
     pub fn connection(&self) -> &Connection {
@@ -117,18 +145,22 @@ impl<'g> Lockout<'g> {
     /// Without the eviction of the member that answers.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = self.review().findings();
-        findings.retain(|it| !matches!(it.action, Undo::Evict(node) if node == self.connection.status.node));
+        findings.retain(
+            |it| !matches!(it.action, Undo::Evict(node) if node == self.connection.status.node),
+        );
         let untrusted = trust::untrusted(self.globals, &self.document[CONFIG]).unwrap_or_default();
         for finding in &mut findings {
             let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
-            let mut settings = untrusted.iter().map(|it| it.path.under(&FieldPath::root().join(CONFIG)));
-            finding.is_way_in |= settings.any(|it| it.relative_to(&record).or(record.relative_to(&it)).is_some());
+            let mut settings =
+                untrusted.iter().map(|it| it.path.under(&FieldPath::root().join(CONFIG)));
+            finding.is_way_in |=
+                settings.any(|it| it.relative_to(&record).or(record.relative_to(&it)).is_some());
         }
         findings
     }
 
-    /// True if the owner has built the cluster through the stolen member, and has not said when it was stolen.
-    /// Undoing all that it wrote would end the cluster.
+    /// True if the owner has built the cluster through the stolen member, and has not said when it was
+    /// stolen. Undoing all that it wrote would end the cluster.
     pub fn has_built_cluster(&self) -> bool {
         let (status, stolen) = (&self.connection.status, json!(self.node));
         let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
@@ -143,7 +175,11 @@ impl<'g> Lockout<'g> {
         loop {
             let mut open = self.findings();
             open.retain(|finding| !asked.contains(&finding.path));
-            let Some(finding) = open.into_iter().min_by_key(|it| !matches!(it.action, Undo::Evict(_))) else { break };
+            let Some(finding) =
+                open.into_iter().min_by_key(|it| !matches!(it.action, Undo::Evict(_)))
+            else {
+                break;
+            };
             asked.insert(finding.path.clone());
             let is_left = self.globals.yes && self.has_built_cluster() && !finding.is_way_in;
             if is_left || !agrees(self.globals, &finding.describe()).await? {
@@ -153,18 +189,22 @@ impl<'g> Lockout<'g> {
             }
             match finding.action {
                 Undo::Evict(node) => is_new |= self.evict(node).await?,
-                Undo::Write(changes) => self.write(&format!("undo {}", finding.path), changes).await?,
+                Undo::Write(changes) => {
+                    self.write(&format!("undo {}", finding.path), changes).await?;
+                }
             }
             done.undone.push(finding.undo);
         }
         let members = admissions(&self.document);
-        done.had_root = self.stolen.iter().any(|node| members.get(node).is_some_and(|it| !it.role.is_worker()));
+        done.had_root =
+            self.stolen.iter().any(|node| members.get(node).is_some_and(|it| !it.role.is_worker()));
         done.members = members.into_values().filter(|it| !it.evicted).map(|it| it.name).collect();
         self.take_back(is_new, &mut done).await?;
         let mut reviewed = Vec::new();
         for node in &self.stolen {
             let own = self.authorship.changes.iter().filter(|change| change.author == *node);
-            let ids: BTreeSet<_> = own.map(|change| &change.id).filter(|id| !unreviewed.contains(*id)).collect();
+            let ids: BTreeSet<_> =
+                own.map(|change| &change.id).filter(|id| !unreviewed.contains(*id)).collect();
             reviewed.push(set(&[MEMBERS, &node.to_string(), "reviewed"], json!(ids)));
         }
         self.write(&format!("review what {} wrote", self.member.name), reviewed).await?;
@@ -174,14 +214,19 @@ impl<'g> Lockout<'g> {
     /// Returns true for a full member whose theft was not known.
     async fn evict(&mut self, node: NodeId) -> Result<bool, CliError> {
         self.stolen.insert(node);
-        let Some(member) = admissions(&self.document).remove(&node).filter(|it| !it.stolen) else { return Ok(false) };
-        let marks = ["evicted", "stolen"].map(|key| set(&[MEMBERS, &node.to_string(), key], json!(true)));
+        let Some(member) = admissions(&self.document).remove(&node).filter(|it| !it.stolen) else {
+            return Ok(false);
+        };
+        let marks =
+            ["evicted", "stolen"].map(|key| set(&[MEMBERS, &node.to_string(), key], json!(true)));
         let (name, client) = (member.name.as_str(), &self.connection.client);
-        let request = WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
+        let request =
+            WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
         let event = AuditEvent::new(EventKind::Machine, name, &format!("evicted {name} as stolen"));
         journal::write_document(client, &request, Some(event)).await?;
         // It may have written more while the person was reading.
-        (self.document, self.authorship) = (client.document().await?, client.call(&GetAuthorship).await?);
+        (self.document, self.authorship) =
+            (client.document().await?, client.call(&GetAuthorship).await?);
         Ok(!member.role.is_worker())
     }
 
@@ -204,20 +249,34 @@ impl<'g> Lockout<'g> {
     /// Revokes and replaces what the thief has, or has written. After `is_new` that is everything.
     async fn take_back(&mut self, is_new: bool, done: &mut LockedOut) -> Result<(), CliError> {
         let written: Vec<Vec<String>> = self.review().changes().map(|it| it.path.clone()).collect();
-        let is_new = is_new || (done.had_root && self.secrets().iter().any(|(name, it)| name.as_str() == PROOF_SECRET && it.stolen_by.is_some()));
-        let is_taken = |keys: &[&str]| is_new || written.iter().any(|path| path.iter().zip(keys).all(|(a, b)| a == b));
+        let is_new = is_new
+            || (done.had_root
+                && self
+                    .secrets()
+                    .iter()
+                    .any(|(name, it)| name.as_str() == PROOF_SECRET && it.stolen_by.is_some()));
+        let is_taken = |keys: &[&str]| {
+            is_new || written.iter().any(|path| path.iter().zip(keys).all(|(a, b)| a == b))
+        };
         let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
         let (tickets, keys) = (entries(TICKETS), entries(SSH_KEYS));
         let tickets = tickets.keys().filter(|id| is_taken(&[TICKETS, id]));
-        let mut changes: Vec<_> = tickets.map(|id| DocumentChange::Unset { path: path(&[TICKETS, id]) }).collect();
+        let mut changes: Vec<_> =
+            tickets.map(|id| DocumentChange::Unset { path: path(&[TICKETS, id]) }).collect();
         done.replaced.extend((!changes.is_empty()).then(|| "all tickets".to_owned()));
         let home = Home::new(&self.globals.home);
-        let own = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub")).unwrap_or_default();
+        let own = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub"))
+            .unwrap_or_default();
         for (owner, line) in &keys {
             let Some(line) = line.as_str().filter(|line| *line != own.trim()) else { continue };
             let is_thiefs = self.stolen.iter().any(|node| node.to_string() == *owner);
-            let is_open = if owner.starts_with(USER) { is_taken(&[SSH_KEYS, owner]) } else { written.contains(&vec![SSH_KEYS.to_owned(), owner.clone()]) };
-            let question = format!("revoke the SSH key of a computer that may be the stolen one: {line}");
+            let is_open = if owner.starts_with(USER) {
+                is_taken(&[SSH_KEYS, owner])
+            } else {
+                written.contains(&vec![SSH_KEYS.to_owned(), owner.clone()])
+            };
+            let question =
+                format!("revoke the SSH key of a computer that may be the stolen one: {line}");
             if is_thiefs || (is_open && agrees(self.globals, &question).await?) {
                 changes.extend(revocation(owner, line));
                 done.replaced.push(format!("the SSH key {owner}"));
@@ -234,9 +293,13 @@ impl<'g> Lockout<'g> {
         let exposures = self.exposures(|name| name != PROOF_SECRET && is_taken(&[SECRETS, name]));
         self.write("note which secrets the thief knows", exposures).await?;
         let secrets = self.secrets();
-        let stolen = secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
+        let stolen =
+            secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
         done.replaced.extend(stolen.map(|(name, _)| name.to_string()));
-        if self.document[SECRETS].get(CLUSTER_KEY).is_some() && (is_taken(&[SECRETS, CLUSTER_KEY]) || done.replaced.iter().any(|it| it == CLUSTER_KEY)) {
+        if self.document[SECRETS].get(CLUSTER_KEY).is_some()
+            && (is_taken(&[SECRETS, CLUSTER_KEY])
+                || done.replaced.iter().any(|it| it == CLUSTER_KEY))
+        {
             // A value that is dated ahead would stay the current one.
             let removal = DocumentChange::Unset { path: path(&[SECRETS, CLUSTER_KEY]) };
             if let Some(secrets) = self.document[SECRETS].as_object_mut() {
@@ -253,14 +316,24 @@ impl<'g> Lockout<'g> {
     /// keys when they see this.
     fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<DocumentChange> {
         let (now, mut changes) = (wall_clock(), Vec::new());
-        for (name, record) in secrets::records(&self.document).iter().filter(|it| is_known(it.0.as_str())) {
+        for (name, record) in
+            secrets::records(&self.document).iter().filter(|it| is_known(it.0.as_str()))
+        {
             let Some((id, value)) = record.current() else { continue };
             let (name, reason) = (name.as_str(), "it was stolen".to_owned());
             changes.push(if record.is_managed() && value.set_at > now.after(CLOCK_SKEW_MAX) {
                 DocumentChange::Unset { path: path(&[SECRETS, name]) }
             } else {
-                let exposure = SecretExposure { name: self.member.name.clone(), value: id.to_owned(), reason, at: now };
-                set(&[SECRETS, name, "values", id, "exposed", &self.node.to_string()], json!(exposure))
+                let exposure = SecretExposure {
+                    name: self.member.name.clone(),
+                    value: id.to_owned(),
+                    reason,
+                    at: now,
+                };
+                set(
+                    &[SECRETS, name, "values", id, "exposed", &self.node.to_string()],
+                    json!(exposure),
+                )
             });
         }
         changes
@@ -272,6 +345,11 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 impl Finding {
     pub fn describe(&self) -> String {
-        format!("{} ({:?}, {} ago)", self.undo, self.note, format_duration(wall_clock().since(self.at)))
+        format!(
+            "{} ({:?}, {} ago)",
+            self.undo,
+            self.note,
+            format_duration(wall_clock().since(self.at))
+        )
     }
 }

@@ -6,8 +6,8 @@ use raptor_api::DocumentChange;
 use raptor_api::deploy::records;
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
-    APPS, AuthoredChange, Authorship, CONFIG, HistoryEntry, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
-    THROWAWAY, TICKETS,
+    APPS, AuthoredChange, Authorship, CONFIG, HistoryEntry, MACHINES, MEMBERS, RECOVERY, SECRETS,
+    SSH_KEYS, THROWAWAY, TICKETS,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -49,7 +49,8 @@ pub struct Review<'r> {
 
 impl Review<'_> {
     fn is_suspect(&self, author: NodeId, id: &str, time: Timestamp) -> bool {
-        let mut reviewed = self.document[MEMBERS][author.to_string()]["reviewed"].as_array().into_iter().flatten();
+        let mut reviewed =
+            self.document[MEMBERS][author.to_string()]["reviewed"].as_array().into_iter().flatten();
         self.stolen.contains(&author) && time >= self.since && !reviewed.any(|known| known == id)
     }
 
@@ -100,48 +101,72 @@ impl Review<'_> {
                 if path.find(&after) == path.find(self.document) {
                     return None;
                 }
-                let text = format!("change {path} from {} back to {}", shown(self.document), shown(&after));
+                let text = format!(
+                    "change {path} from {} back to {}",
+                    shown(self.document),
+                    shown(&after)
+                );
                 (text, write(undo), false)
             }
         };
         let last = changes.last()?;
         let writes = changes.iter().map(|change| change.id.clone()).collect();
-        Some(Finding { path: path.to_string(), undo, at: last.time, note: last.note.clone(), action, is_way_in, writes })
+        Some(Finding {
+            path: path.to_string(),
+            undo,
+            at: last.time,
+            note: last.note.clone(),
+            action,
+            is_way_in,
+            writes,
+        })
     }
 
     fn admission(&self, node: NodeId, changes: &[&AuthoredChange]) -> Option<(String, Undo, bool)> {
         let member = &self.document[MEMBERS][node.to_string()];
-        let is_admission = changes.iter().any(|it| it.path.last().is_some_and(|key| key == "added_at"));
+        let is_admission =
+            changes.iter().any(|it| it.path.last().is_some_and(|key| key == "added_at"));
         // One that has left since may have admitted others.
         let has_written = self.authorship.changes.iter().any(|change| change.author == node);
         let counts = member["evicted"] != true || (is_admission && has_written);
         let name = member["name"].as_str().filter(|_| counts && !self.stolen.contains(&node))?;
-        let mut machines = self.document[MACHINES].as_object().into_iter().flat_map(|all| all.values());
+        let mut machines =
+            self.document[MACHINES].as_object().into_iter().flat_map(|all| all.values());
         let has_ticket = !machines.any(|machine| machine["node"] == node.to_string());
         Some((format!("evict {name}, which it admitted, as stolen"), Undo::Evict(node), has_ticket))
     }
 
     fn app(&self, app: &str, changes: &[&AuthoredChange]) -> Option<(String, Undo, bool)> {
-        let (of_secrets, of_app): (Vec<_>, Vec<_>) = changes.iter().copied().partition(|it| it.path[0] == SECRETS);
+        let (of_secrets, of_app): (Vec<_>, Vec<_>) =
+            changes.iter().copied().partition(|it| it.path[0] == SECRETS);
         let mut undo = self.undo(&of_app);
-        let (now, back) = (records(self.document).remove(app), records(&self.after(&undo)).remove(app));
+        let (now, back) =
+            (records(self.document).remove(app), records(&self.after(&undo)).remove(app));
         let is_planted = |name: &&str| of_secrets.iter().any(|change| change.path[1] == *name);
         let stored = secrets::records(self.document);
         let is_lost = |name: &&str| stored.keys().all(|known| known.as_str() != *name);
         let revision = back.as_ref().map(|record| record.desired.revision()).filter(|revision| {
             let spec = back.as_ref().and_then(|record| record.spec(revision));
-            spec.is_some_and(|spec| !spec.secrets().iter().any(|name| is_planted(name) || is_lost(name)))
+            spec.is_some_and(|spec| {
+                !spec.secrets().iter().any(|name| is_planted(name) || is_lost(name))
+            })
         });
         let path = FieldPath::root().join(APPS).join(app);
         if let Some(revision) = revision {
             // The members would go back to the thief's revision if this one failed, and on a rollback.
             for key in ["last_good", "previous_good"].map(|key| path.join(key)) {
                 let known = key.find(self.document).and_then(Value::as_str);
-                if known.is_some_and(|it| back.as_ref().is_some_and(|app| !app.revisions.contains_key(it))) {
+                if known.is_some_and(|it| {
+                    back.as_ref().is_some_and(|app| !app.revisions.contains_key(it))
+                }) {
                     undo.push(FieldChange::Unset { path: key });
                 }
             }
-            return Some((format!("take the app {app} back to revision {revision}"), write(undo), false));
+            return Some((
+                format!("take the app {app} back to revision {revision}"),
+                write(undo),
+                false,
+            ));
         }
         now?;
         let mut removal = leave_app_data(self.document, app);
@@ -150,15 +175,18 @@ impl Review<'_> {
     }
 
     fn undo(&self, changes: &[&AuthoredChange]) -> Vec<FieldChange> {
-        let is_suspect = |entry: &HistoryEntry| self.is_suspect(entry.author, &entry.id, entry.time);
-        let paths = changes.iter().filter_map(|it| FieldPath::from_keys(it.path.iter().cloned()).ok());
+        let is_suspect =
+            |entry: &HistoryEntry| self.is_suspect(entry.author, &entry.id, entry.time);
+        let paths =
+            changes.iter().filter_map(|it| FieldPath::from_keys(it.path.iter().cloned()).ok());
         let undo = paths.map(|path| match self.authorship.before(&path, is_suspect) {
             Some(value) => FieldChange::Set { path, value },
             None => FieldChange::Unset { path },
         });
         // Below an old removal, others may have written since.
         let is_leaf = |path: &FieldPath| {
-            path.find(self.document).is_none_or(|now| now.as_object().is_none_or(serde_json::Map::is_empty))
+            path.find(self.document)
+                .is_none_or(|now| now.as_object().is_none_or(serde_json::Map::is_empty))
         };
         undo.filter(|change| is_leaf(change.path())).collect()
     }

@@ -59,6 +59,7 @@ function Details({ member, routes, addressOf }) {
     ["Address", html`<code>${groups}</code>`],
     ["IPv4", member.ipv4 && html`<code>${member.ipv4}</code>`],
     ["Endpoints", member.endpoints.map((endpoint) => html`<div><code>${endpoint}</code></div>`)],
+    ["Role", member.role === "worker" ? "worker" : "full member"],
     ["Type", [member.type, member.compute_type].filter(Boolean).join(" on ")],
     ["Build", member.build],
     ["Joined", html`<${Age} time=${member.joined_at} /> ago`],

@@ -17,6 +17,7 @@ const COLUMNS = [
 function matches(member, filter) {
   const labels = Object.entries(member.labels).map(([key, value]) => `${key}=${value}`);
   const shown = [member.name, member.status, member.type, member.compute_type, member.address, member.ipv4];
+  if (member.role === "worker") shown.push("worker");
   const text = [...shown, ...labels].join(" ").toLowerCase();
   return filter.toLowerCase().split(/\s+/).every((word) => text.includes(word));
 }
@@ -38,7 +39,7 @@ function row(member, taskCount, isSelected) {
       <td>${reached(member)}</td>
       <td class="number optional">${milliseconds(member.rtt_ms)}</td>
       <td class="number optional">${taskCount}</td>
-      <td class="optional">${member.type}</td>
+      <td class="optional">${member.type}${member.role === "worker" && ", worker"}</td>
       <td class="optional">${member.compute_type || "–"}</td>
       <td class="optional wrap"><${Labels} labels=${member.labels} /></td>
     </tr>`;

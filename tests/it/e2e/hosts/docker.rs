@@ -348,7 +348,11 @@ fn ssh_keys_of_a_stolen_laptop_open_no_machine() {
     let report = docker(&["exec", &machine, "raptor", "evict", "--stolen", "local-1", "--yes"]);
     wait_until(CONVERGENCE_LIMIT, "only a new key of the cluster", || {
         let keys = accepted();
-        if keys.lines().count() == 1 && !stolen.contains(&keys) { Ok(()) } else { Err(format!("{keys} {report}")) }
+        if keys.lines().count() == 1 && !stolen.contains(&keys) {
+            Ok(())
+        } else {
+            Err(format!("{keys} {report}"))
+        }
     });
     assert!(docker(&["exec", &machine, "raptor", "members"]).contains("docker-1"));
     docker(&["rm", "--force", "--volumes", &machine]);

@@ -131,11 +131,11 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
     let memory = || fs::read_link(home.join("services/memory")).unwrap();
     sandbox.kill_machine("local-1");
     fs::remove_dir_all(memory()).unwrap();
-    crate::support::docker::try_docker(&["restart", "--time", "0", container]).unwrap_err();
+    try_docker(&["restart", "--time", "0", container]).unwrap_err();
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
-    wait_until(WORK_LIMIT, "the same container, with its secret", || {
+    wait_until(CONVERGENCE_LIMIT, "the same container, with its secret", || {
         let read = ["exec", container, "cat", "/run/secrets/password"];
-        crate::support::docker::try_docker(&read).map(|text| assert_eq!(text, SECRET))
+        try_docker(&read).map(|text| assert_eq!(text, SECRET))
     });
 
     // Nothing of it outlives the cluster.

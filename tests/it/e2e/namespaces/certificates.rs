@@ -346,12 +346,17 @@ fn one_member_orders_a_certificate_that_all_members_show() {
     internet.ask(1, &["evict", "--stolen", thief.as_str().unwrap(), "--yes"]).success();
     wait_until(CONVERGENCE_LIMIT, "no stolen key", || {
         let status = internet.ask(1, &["status"]).run().stdout;
-        let is_replaced = !status.contains("knows the secret") && internet.visit(1, hosts[1])?.0 != before;
+        let is_replaced =
+            !status.contains("knows the secret") && internet.visit(1, hosts[1])?.0 != before;
         if is_replaced { Ok(()) } else { Err(status) }
     });
     assert_ne!(account(), stolen);
-    let logs = internet.homes.iter().map(|home| fs::read_to_string(home.join("agent/agent.log")).unwrap());
-    assert_eq!(logs.map(|log| log.matches("the stolen ACME account is closed").count()).sum::<usize>(), 1);
+    let logs =
+        internet.homes.iter().map(|home| fs::read_to_string(home.join("agent/agent.log")).unwrap());
+    assert_eq!(
+        logs.map(|log| log.matches("the stolen ACME account is closed").count()).sum::<usize>(),
+        1
+    );
 }
 
 #[test]

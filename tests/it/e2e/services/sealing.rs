@@ -41,10 +41,12 @@ fn revision_is_sealed_and_one_later_member_starts_it_alone() {
     shop.deploy(&[]).success();
     sandbox.raptor(["spawn"]).success();
     sandbox.wait_for_alive(2);
-    let packs = sandbox.machine("local-2").join("projects");
-    wait_until(LIMIT, "the files at the later member", || match fs::read_dir(&packs).map(Iterator::count) {
-        Ok(2..) => Ok(()),
-        other => Err(format!("{other:?}")),
+    let packs = sandbox.machine("local-2").join("services/packs");
+    wait_until(LIMIT, "the files at the later member", || {
+        match fs::read_dir(&packs).map(Iterator::count) {
+            Ok(2..) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     for needle in ["hidden-", "IO::Socket"] {
         let mut files = files_with(sandbox, needle);
@@ -56,8 +58,10 @@ fn revision_is_sealed_and_one_later_member_starts_it_alone() {
     // Somebody without any key, and after the keys have changed.
     let stranger = sandbox.path().join("stranger");
     let again = || -> Value {
-        let deploy = sandbox.raptor_at("local-2", ["deploy", "-o", "json", "--home"]).arg(&stranger);
-        deploy.arg(sandbox.path().join("shop/compose.yaml")).success().stdout_json()["result"].clone()
+        let deploy =
+            sandbox.raptor_at("local-2", ["deploy", "-o", "json", "--home"]).arg(&stranger);
+        deploy.arg(sandbox.path().join("shop/compose.yaml")).success().stdout_json()["result"]
+            .clone()
     };
     assert_eq!(again(), "already_deployed");
     sandbox.raptor(["secret", "recovery", "--new"]).success();
@@ -71,11 +75,16 @@ fn revision_is_sealed_and_one_later_member_starts_it_alone() {
     }
     fs::remove_dir_all(fs::read_link(home.join("services/memory")).unwrap()).unwrap();
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
-    let read = ["service", "exec", "shop/web", "--", "sh", "-c", "cat $RAPTOR_SECRETS/* settings"];
+    let read =
+        ["service", "exec", "shop/web", "--", "sh", "-c", "cat $CREDENTIALS_DIRECTORY/* settings"];
     let wait_for_files = || {
         wait_until(LIMIT, "the secret and the config", || {
             let run = sandbox.raptor(read).run();
-            if run.stdout == "hidden-keyhidden-config hidden-word" { Ok(()) } else { Err(format!("{run:?}")) }
+            if run.stdout == "hidden-keyhidden-config hidden-word" {
+                Ok(())
+            } else {
+                Err(format!("{run:?}"))
+            }
         });
     };
     wait_for_files();
@@ -103,11 +112,23 @@ secrets: {{{key}: {source}}}"
     deploy("shop", "db_password", "{environment: VALUE}").success();
     deploy("shop-db", "password", "{environment: VALUE}").success();
     for app in ["shop", "shop-db"] {
-        let read = ["service", "exec", &format!("{app}/a"), "--", "sh", "-c", "cat $RAPTOR_SECRETS/*"];
+        let read = [
+            "service",
+            "exec",
+            &format!("{app}/a"),
+            "--",
+            "sh",
+            "-c",
+            "cat $CREDENTIALS_DIRECTORY/*",
+        ];
         shop.sandbox.raptor(read).success().stdout_is(app);
     }
-    for (name, why) in [("shop-db-password", "belongs to the app shop"), ("backup-proof", "raptor's own")] {
-        deploy("blog", "key", &format!("{{external: true, name: {name}}}")).status(1).stderr_contains(why);
+    for (name, why) in
+        [("shop-db-password", "belongs to the app shop"), ("backup-proof", "raptor's own")]
+    {
+        deploy("blog", "key", &format!("{{external: true, name: {name}}}"))
+            .status(1)
+            .stderr_contains(why);
     }
     shop.sandbox.raptor(["destroy", "--all", "--yes"]).success();
 }

@@ -19,10 +19,15 @@ fn as_thief(sandbox: &Sandbox, words: &[&str]) -> Invocation {
 fn wait_for_thefts(sandbox: &Sandbox, member: &str, expected: &[&str]) {
     wait_until(LIMIT, &format!("{expected:?}"), || {
         let status = sandbox.raptor_at(member, ["status", "-o", "json"]).run().stdout_json();
-        let mut problems: Vec<String> = status["problems"].as_array().unwrap().iter().map(text).collect();
+        let mut problems: Vec<String> =
+            status["problems"].as_array().unwrap().iter().map(text).collect();
         problems.retain(|problem| problem.contains("stolen"));
         let has_all = expected.iter().all(|part| problems.iter().any(|it| it.contains(part)));
-        if has_all && problems.len() == expected.len() { Ok(()) } else { Err(format!("{problems:#?}")) }
+        if has_all && problems.len() == expected.len() {
+            Ok(())
+        } else {
+            Err(format!("{problems:#?}"))
+        }
     });
 }
 
@@ -36,6 +41,40 @@ fn own_keys(sandbox: &Sandbox) -> [String; 4] {
     })
 }
 
+fn plant(shop: &Shop, more: &str) {
+    let (sandbox, file) = (&shop.sandbox, shop.sandbox.path().join("shop/compose.yaml"));
+    let file = file.to_str().unwrap();
+    let mut admitter = sandbox.machine("local-2");
+    for name in ["friend", "far-friend"] {
+        let ticket = sandbox
+            .raptor(["--home", admitter.to_str().unwrap(), "ticket", "create"])
+            .success()
+            .stdout;
+        admitter = newcomer(sandbox, name);
+        join(sandbox, &admitter, ticket.trim()).args(["--name", name]).success();
+    }
+    let hook = json!({"event": "cluster_change", "command": "true"}).to_string();
+    sandbox
+        .raptor(["--home", admitter.to_str().unwrap(), "config", "set", "hooks.back", &hook])
+        .success();
+    let target = json!({"url": sandbox.path().join("loot")}).to_string();
+    for (path, value) in
+        [("user.word", "first"), ("user.word", "second"), ("backup.targets.loot", &target)]
+    {
+        as_thief(sandbox, &["config", "set", path, value]).success();
+    }
+    shop.write_web("planted", 1, more);
+    as_thief(sandbox, &["deploy", file]).success();
+    shop.write(
+        "door.yaml",
+        "name: door\nservices: {a: {provider: {type: process, options: {command: sleep 999}}}}",
+    );
+    as_thief(sandbox, &["deploy"]).arg(sandbox.path().join("shop/door.yaml")).success();
+    as_thief(sandbox, &["secret", "recovery", "--new"]).success();
+    as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
+    sandbox.wait_for_value("local-1", "user.last", &json!(1));
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn thief_loses_every_way_back_in_that_was_planted() {
@@ -47,52 +86,59 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     owner(&["config", "set", "user.word", "own"]).success();
     owner(&["secret", "rotate", "cluster-ssh"]).success();
     owner(&["secret", "set", "token", "--select", "local-1"]).stdin("first").success();
-    let (file, more) = (sandbox.path().join("shop/compose.yaml"), "    x-ports: ['shop.test:8000/https']\n");
+    let (file, more) =
+        (sandbox.path().join("shop/compose.yaml"), "    x-ports: ['shop.test:8000/https']\n");
     let file = file.to_str().unwrap();
     shop.write_web("own", 1, more);
     owner(&["deploy", file]).success();
-    let (old_keys, old_recovery) = (own_keys(sandbox), sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json());
-    let copied = text(&owner(&["ticket", "create", "-o", "json"]).success().stdout_json()["ticket"]);
+    let (old_keys, old_recovery) = (
+        own_keys(sandbox),
+        sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json(),
+    );
+    let copied =
+        text(&owner(&["ticket", "create", "-o", "json"]).success().stdout_json()["ticket"]);
 
-    let mut admitter = sandbox.machine("local-2");
-    for name in ["friend", "far-friend"] {
-        let ticket = sandbox.raptor(["--home", admitter.to_str().unwrap(), "ticket", "create"]).success().stdout;
-        admitter = newcomer(sandbox, name);
-        join(sandbox, &admitter, ticket.trim()).args(["--name", name]).success();
-    }
-    let hook = json!({"event": "cluster_change", "command": "true"}).to_string();
-    sandbox.raptor(["--home", admitter.to_str().unwrap(), "config", "set", "hooks.back", &hook]).success();
-    let target = json!({"url": sandbox.path().join("loot")}).to_string();
-    for (path, value) in [("user.word", "first"), ("user.word", "second"), ("backup.targets.loot", &target)] {
-        as_thief(sandbox, &["config", "set", path, value]).success();
-    }
-    shop.write_web("planted", 1, more);
-    as_thief(sandbox, &["deploy", file]).success();
-    shop.write("door.yaml", "name: door\nservices: {a: {provider: {type: process, options: {command: sleep 999}}}}");
-    as_thief(sandbox, &["deploy"]).arg(sandbox.path().join("shop/door.yaml")).success();
-    as_thief(sandbox, &["secret", "recovery", "--new"]).success();
-    as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
-    sandbox.wait_for_value("local-1", "user.last", &json!(1));
-
+    plant(&shop, more);
     let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
     plan.stdout_contains("evict friend, which it admitted").stdout_contains("remove the app door");
-    owner(&["evict", "--stolen", "local-2", "--yes"]).success().stderr_contains("only reinstalling");
+    owner(&["evict", "--stolen", "local-2", "--yes"])
+        .success()
+        .stderr_contains("only reinstalling");
 
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["local-1"]);
     let settings = owner(&["config", "show", "--layer", "document"]).success().stdout_json();
-    assert_eq!((&settings["user"], &settings["hooks"], &settings["backup"]), (&json!({"word": "own"}), &Value::Null, &Value::Null));
+    assert_eq!(
+        (&settings["user"], &settings["hooks"], &settings["backup"]),
+        (&json!({"word": "own"}), &Value::Null, &Value::Null)
+    );
     assert_ne!(join(sandbox, &newcomer(sandbox, "late"), &copied).limit(LIMIT).run().code(), 0);
     wait_until(LIMIT, "the owner's revision, and no other app", || {
-        let (answer, apps) = (format!("{:?}", get(shop.port)), owner(&["services"]).success().stdout);
-        if answer.contains("own ") && !apps.contains("door") { Ok(()) } else { Err(format!("{answer} {apps}")) }
+        let (answer, apps) =
+            (format!("{:?}", get(shop.port)), owner(&["services"]).success().stdout);
+        if answer.contains("own ") && !apps.contains("door") {
+            Ok(())
+        } else {
+            Err(format!("{answer} {apps}"))
+        }
     });
-    wait_for_thefts(sandbox, "local-1", &["the secret token", "variables and commands of shop/web"]);
+    wait_for_thefts(
+        sandbox,
+        "local-1",
+        &["the secret token", "variables and commands of shop/web"],
+    );
     for (old, new) in old_keys.iter().zip(own_keys(sandbox)) {
         assert_ne!(*old, new);
     }
-    assert_ne!(sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json()["public"], old_recovery["public"]);
-    assert_eq!(fs::read_dir(sandbox.home().join("recovery")).unwrap().count(), 2, "the old key is kept");
+    assert_ne!(
+        sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json()["public"],
+        old_recovery["public"]
+    );
+    assert_eq!(
+        fs::read_dir(sandbox.home().join("recovery")).unwrap().count(),
+        2,
+        "the old key is kept"
+    );
     sandbox.raptor(["secret", "get", "token"]).success().stdout_is("first\n");
 
     owner(&["secret", "rotate", "token"]).stdin("second").success();
@@ -111,7 +157,9 @@ fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_i
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
     let start = |name: &str| {
-        sandbox.raptor(["--home", sandbox.machine(name).to_str().unwrap(), "agent", "start"]).success();
+        sandbox
+            .raptor(["--home", sandbox.machine(name).to_str().unwrap(), "agent", "start"])
+            .success();
     };
     sandbox.kill_machine("local-2");
     sandbox.kill_machine("local-3");
@@ -127,7 +175,10 @@ fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_i
     for member in ["local-1", "local-3"] {
         wait_for_thefts(&sandbox, member, &["config.user.late"]);
     }
-    sandbox.raptor_at("local-3", evict).success().stdout_contains("undone: change config.user.late");
+    sandbox
+        .raptor_at("local-3", evict)
+        .success()
+        .stdout_contains("undone: change config.user.late");
     wait_for_thefts(&sandbox, "local-1", &[]);
     sandbox.wait_for_value("local-1", "user.late", &Value::Null);
 }

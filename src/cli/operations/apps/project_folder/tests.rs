@@ -21,7 +21,10 @@ struct Computer {
 
 impl Computer {
     fn new(files: &[&str]) -> Self {
-        let computer = Self { folder: tempfile::tempdir().unwrap(), earlier: Earlier::of(&AppRecord::default(), AppKey::new(b"a", "shop")) };
+        let computer = Self {
+            folder: tempfile::tempdir().unwrap(),
+            earlier: Earlier::of(&AppRecord::default(), AppKey::new(b"a", "shop")),
+        };
         for name in files {
             computer.write(name, name);
         }
@@ -222,7 +225,8 @@ fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
     let mut computer = Computer::new(&["data/a"]);
     let files = computer.deploy("'./data:/d'");
     computer.write("data/a", "data/b");
-    let error = read_files(&files.upload.packs[0].files, &computer.earlier.key, |_| Ok(())).unwrap_err();
+    let error =
+        read_files(&files.upload.packs[0].files, &computer.earlier.key, |_| Ok(())).unwrap_err();
     assert!(error.message().contains("has changed"));
     // Root can read any file, but none below a file.
     let error = computer.try_deploy("'./data/a/b:/d'", &[]).unwrap_err();
