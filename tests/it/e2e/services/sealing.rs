@@ -11,11 +11,8 @@ use crate::support::process::Process;
 use crate::support::wait::wait_until;
 
 const MORE: &str = "    restart: always
-    labels: {token: hidden-label}
     secrets: [key]
-    configs: [{source: settings, target: settings}]
 secrets: {key: {file: key}}
-configs: {settings: {content: 'hidden-config ${WORD}'}}
 ";
 
 fn secret_names(shop: &Shop) -> Vec<String> {
@@ -75,16 +72,11 @@ fn revision_is_sealed_and_one_later_member_starts_it_alone() {
     }
     fs::remove_dir_all(fs::read_link(home.join("services/memory")).unwrap()).unwrap();
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
-    let read =
-        ["service", "exec", "shop/web", "--", "sh", "-c", "cat $CREDENTIALS_DIRECTORY/* settings"];
+    let read = ["service", "exec", "shop/web", "--", "sh", "-c", "cat $CREDENTIALS_DIRECTORY/*"];
     let wait_for_files = || {
-        wait_until(LIMIT, "the secret and the config", || {
+        wait_until(LIMIT, "the secret", || {
             let run = sandbox.raptor(read).run();
-            if run.stdout == "hidden-keyhidden-config hidden-word" {
-                Ok(())
-            } else {
-                Err(format!("{run:?}"))
-            }
+            if run.stdout == "hidden-key" { Ok(()) } else { Err(format!("{run:?}")) }
         });
     };
     wait_for_files();

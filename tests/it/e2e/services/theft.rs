@@ -51,7 +51,7 @@ fn plant(shop: &Shop, more: &str) {
             .success()
             .stdout;
         admitter = newcomer(sandbox, name);
-        join(sandbox, &admitter, ticket.trim()).args(["--name", name]).success();
+        join(sandbox, &admitter, ticket.trim()).success();
     }
     let hook = json!({"event": "cluster_change", "command": "true"}).to_string();
     sandbox
@@ -100,7 +100,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
 
     plant(&shop, more);
     let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
-    plan.stdout_contains("evict friend, which it admitted").stdout_contains("remove the app door");
+    plan.stdout_contains(", which it admitted").stdout_contains("remove the app door");
     owner(&["evict", "--stolen", "local-2", "--yes"])
         .success()
         .stderr_contains("only reinstalling");
@@ -156,22 +156,25 @@ fn thief_loses_every_way_back_in_that_was_planted() {
 fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_is_undone() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
-    let start = |name: &str| {
+    let agent = |verb: &str, name: &str| {
         sandbox
-            .raptor(["--home", sandbox.machine(name).to_str().unwrap(), "agent", "start"])
+            .raptor(["--home", sandbox.machine(name).to_str().unwrap(), "agent", verb])
             .success();
     };
-    sandbox.kill_machine("local-2");
-    sandbox.kill_machine("local-3");
+    for name in ["local-2", "local-3"] {
+        sandbox.wait_for_view(name, 3);
+    }
+    agent("stop", "local-2");
+    agent("stop", "local-3");
     let evict = ["evict", "--stolen", "local-2", "--yes"];
     sandbox.raptor_at("local-1", evict).success();
     wait_for_thefts(&sandbox, "local-1", &[]);
-    sandbox.kill_machine("local-1");
-    start("local-2");
-    start("local-3");
+    agent("stop", "local-1");
+    agent("start", "local-2");
+    agent("start", "local-3");
     as_thief(&sandbox, &["config", "set", "user.late", "1"]).success();
     sandbox.wait_for_value("local-3", "user.late", &json!(1));
-    start("local-1");
+    agent("start", "local-1");
     for member in ["local-1", "local-3"] {
         wait_for_thefts(&sandbox, member, &["config.user.late"]);
     }

@@ -1,6 +1,7 @@
 //! Workers, and machines whose own file refuses things.
 
 use std::fs;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -87,17 +88,21 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
     let accept = json!({"commands": false, "hooks": false, "tasks": false});
     let file = json!({"mesh": {"listen": "127.0.0.1:0"}, "accept": accept});
     fs::write(laptop.join("mutable_config.json"), file.to_string()).unwrap();
-    join(sandbox, &laptop, &text(&ticket(sandbox, &[])["ticket"]))
-        .args(["--name", "laptop"])
-        .success();
+    join(sandbox, &laptop, &text(&ticket(sandbox, &[])["ticket"])).success();
     let for_worker = text(&ticket(sandbox, &["--role", "worker"])["ticket"]);
     let vps = newcomer(sandbox, "vps");
-    join(sandbox, &vps, &for_worker).args(["--name", "vps"]).success();
+    join(sandbox, &vps, &for_worker).success();
+    let name_of = |home: &Path| {
+        text(
+            &sandbox.raptor(["status", "-o", "json", "--home"]).arg(home).run().stdout_json()["name"],
+        )
+    };
+    let (laptop, vps) = (name_of(&laptop), name_of(&vps));
     for member in sandbox.wait_for_alive(3) {
-        assert_eq!(member["role"] == "worker", member["name"] == "vps", "{member}");
+        assert_eq!(member["role"] == "worker", member["name"] == vps, "{member}");
     }
 
-    for words in [["exec", "--on", "laptop", "--", "id"], ["ssh", "laptop", "--", "id", "-u"]] {
+    for words in [["exec", "--on", &laptop, "--", "id"], ["ssh", &laptop, "--", "id", "-u"]] {
         let run = sandbox.raptor(words).run();
         assert!(run.code() != 0 && format!("{run:?}").contains("accept.commands"), "{run:?}");
     }
