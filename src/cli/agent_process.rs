@@ -10,7 +10,7 @@ use raptor_api::error::chain;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::SupervisorRecord;
 use raptor_machines::compute::docker::remove_service_containers;
-use raptor_machines::config::{Config, Home, InterfaceMode, LayerName, MeshEngine};
+use raptor_machines::config::{Config, Home, InterfaceMode, LayerName, MeshEngine, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_mesh::gossip::GossipSettings;
 use raptor_mesh::{MeshSettings, Suites};
@@ -112,7 +112,8 @@ fn configuration(globals: &GlobalOptions, home: &Home) -> Result<(Config, LinkPo
     let document = export.and_then(|text| serde_json::from_slice(&text).ok());
     let loaded = configuration::as_written(globals, document.as_ref())?;
     let pin = pin(&loaded.layers.value(LayerName::File));
-    Ok((loaded.config, pin))
+    let accept = loaded.config.accept.and(load::accept(&sibling_home(home)));
+    Ok((Config { accept, ..loaded.config }, pin))
 }
 
 /// Which links this machine has. Only the machine's own file, which was validated, can set this. In the

@@ -55,8 +55,9 @@ impl ShownLayer {
 /// document, if a cluster was reached. Its untrusted settings are left out: [`trust::confirmed`] asks for
 /// them.
 pub fn loaded(globals: &GlobalOptions, document: Option<&Value>) -> Result<LoadedConfig, CliError> {
-    let Some(layer) = document.and_then(|document| document.get(DOCUMENT_KEY)) else {
-        return as_written(globals, None);
+    let foreign = document.filter(|document| !trust::is_obeyed(globals, document));
+    let Some(layer) = foreign.and_then(|document| document.get(DOCUMENT_KEY)) else {
+        return as_written(globals, document);
     };
     let layer = without(layer, &trust::untrusted(globals, layer)?);
     as_written(globals, Some(&json!({ DOCUMENT_KEY: layer })))

@@ -5,16 +5,18 @@
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
-use raptor_machines::config::load::{merge, strip};
+use raptor_machines::config::load::{accept, merge, strip};
 use raptor_machines::config::trust::{self, Setting};
-use raptor_machines::config::{Home, LoadedConfig};
+use raptor_machines::config::{AcceptConfig, Home, LoadedConfig};
+use raptor_machines::executor::create::sibling_home;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
+use raptor_machines::initialise;
 use raptor_model::{FieldChange, HookEvent, MachineAccess, MachineRecords};
 use serde_json::{Value, json};
 
 use crate::cli::configuration::{self, DOCUMENT_KEY};
-use crate::cli::connect::{Endpoint, agent};
+use crate::cli::connect::{Contexts, Endpoint, agent};
 use crate::cli::error::{CliError, ErrorKind, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
@@ -49,13 +51,26 @@ fn unknown(globals: &GlobalOptions, mut settings: Vec<Setting>) -> Vec<Setting> 
     settings
 }
 
+/// True if this home's own agent acts on `document` without asking, so that a question would protect nothing.
+/// A document can claim any id, so the command must also have no way to another cluster.
+pub fn is_obeyed(globals: &GlobalOptions, document: &Value) -> bool {
+    let home = Home::new(&globals.home);
+    let own = initialise::load(&home).ok().filter(|(_, machine)| !machine.evicted);
+    let Some(genesis) = own.and_then(|(_, machine)| machine.genesis) else { return false };
+    let knows_no_other = |known: Contexts| known.contexts.keys().all(|name| *name == genesis.name);
+    document["cluster"]["id"] == genesis.cluster_id().to_string()
+        && globals.connect.is_none()
+        && agent::read_contexts(globals).is_ok_and(knows_no_other)
+        && accept(&home).and(accept(&sibling_home(&home))) == AcceptConfig::default()
+}
+
 /// The configuration, after the user has trusted those settings of `document` that the command uses.
 pub async fn confirmed(
     globals: &GlobalOptions,
     document: Option<&Value>,
     is_used: impl Fn(&Setting) -> bool,
 ) -> Result<LoadedConfig, CliError> {
-    if let Some(document) = document {
+    if let Some(document) = document.filter(|document| !is_obeyed(globals, document)) {
         let mut settings = untrusted(globals, &document[DOCUMENT_KEY])?;
         settings.retain(is_used);
         if !settings.is_empty() {
@@ -238,7 +253,6 @@ mod tests {
             "ssh": {"options": {"ProxyCommand": "id"}},
             "backup": {"keep": 1, "targets": {"x": {"url": "/tmp/x"}}},
             "artefacts": {"x": {"sha256": "0".repeat(64), "bytes": 1, "target": "armv7", "version": "1"}},
-            "default_compute_type": "hetzner",
             "spawn": {"concurrent": 3},
         }});
         assert_eq!(configuration::problems(&globals, &document).unwrap(), []);

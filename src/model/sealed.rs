@@ -55,6 +55,30 @@ impl AppSpec {
         all
     }
 
+    /// Masks what the error of an engine repeats of an opened service, because all members get it. Single
+    /// words stay: "pyhton: not found" must name the program.
+    pub fn redact(&self, service: &str, mut error: String) -> String {
+        let Some(mut service) = self.services.get(service).filter(|_| !error.is_empty()).cloned()
+        else {
+            return error;
+        };
+        let options = self.volumes.values().flat_map(|volume| volume.driver_options.values());
+        let texts = private_texts(&mut service).into_iter().map(|(_, text)| &*text);
+        for text in texts.chain(options).map(|text| text.trim()) {
+            if let Some((program, _)) = text.split_once(' ') {
+                error = error.replace(text, &format!("{program} ***"));
+            }
+            for assignment in text.split([',', ' ']) {
+                if let Some((key, _)) =
+                    assignment.split_once('=').filter(|(_, value)| !value.is_empty())
+                {
+                    error = error.replace(assignment, &format!("{key}=***"));
+                }
+            }
+        }
+        error
+    }
+
     /// Puts the values of one service back. `secret` is the text of [`ServiceSpec::sealed`]; if it is not
     /// what `deploy` has stored, the service stays sealed.
     pub fn open(&mut self, service: &str, secret: &str) {
@@ -186,6 +210,17 @@ mod tests {
             spec.open(name, &json!(values).to_string());
         }
         assert_eq!(spec, app());
+    }
+
+    #[test]
+    fn error_of_a_task_shows_no_password() {
+        let mut app = app();
+        let words = ["PGPASSWORD=hidden", "redis --requirepass hidden", "pyhton"];
+        app.services.get_mut("web").unwrap().command = Some(words.map(str::to_owned).into());
+        assert_eq!(
+            app.redact("web", format!("{words:?}, data: addr=a,password=hidden")),
+            r#"["PGPASSWORD=***", "redis ***", "pyhton"], data: addr=a,password=***"#
+        );
     }
 
     #[test]

@@ -288,7 +288,7 @@ fn no_file_contains_the_path_of_this_checkout() {
 fn tests_that_the_security_document_names_exist() {
     let files = text_files();
     let (_, document) = files.iter().find(|(path, _)| path.ends_with("docs/security.md")).unwrap();
-    let named = document.split("(`").skip(1).filter_map(|rest| rest.split_once("`)"));
+    let brackets = document.split("(`").skip(1).filter_map(|rest| rest.split_once("`)"));
     let names =
         named.flat_map(|(names, _)| names.split('`')).filter(|it| it.matches('_').count() > 2);
     let exists = |name: &&str| files.iter().any(|(_, text)| text.contains(&format!("fn {name}(")));

@@ -196,6 +196,7 @@ impl Core {
         }
         own.extend(self.ipv4_problem());
         own.extend(self.no_full_member_problem());
+        own.extend(self.accept_problem());
         own.extend(self.theft_problems());
         own.extend(controller.faults.borrow().iter().cloned());
         own.extend(certificates::problems(controller));

@@ -2,11 +2,12 @@
 
 use raptor_api::deploy::running_spec;
 use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET};
-use raptor_model::{Problem, ProblemKind};
-use raptor_store::document::Authorship;
+use raptor_model::{FieldPath, NodeId, Problem, ProblemKind};
 use raptor_store::document::store::read_history;
+use raptor_store::document::{Authorship, MEMBERS};
 
 use crate::core::Core;
+use crate::core::document::DocumentMembers;
 use crate::handle::ReplySender;
 
 impl Core {
@@ -37,6 +38,29 @@ impl Core {
                     "lists it and undoes it",
                 )
             }));
+        }
+        // It is no member, and hidden from all lists, but what it wrote still counts.
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let is_hidden = |node: &NodeId| !members.contains_key(node) && !evicted.contains_key(node);
+        let is_recorded = |node: &NodeId| {
+            self.parts
+                .document
+                .get(&FieldPath::root().join(MEMBERS).join(node.to_string()))
+                .is_some()
+        };
+        if let Some(change) =
+            self.parts.document.authored(|it| is_hidden(it) && is_recorded(it)).first()
+        {
+            let node = change.author.short();
+            let message =
+                format!("the record of the member {node} is damaged, as a thief could do to hide");
+            let command = format!("evict --stolen {node} --dry-run");
+            problems.push(Problem::with_command(
+                ProblemKind::Theft,
+                message,
+                &command,
+                "lists what it wrote",
+            ));
         }
         problems.extend(self.stolen_secrets());
         problems

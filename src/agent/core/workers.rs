@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raptor_api::AgentError;
-use raptor_machines::config::AcceptConfig;
+use raptor_machines::config::{AcceptConfig, load};
+use raptor_machines::executor::create::sibling_home;
 use raptor_model::{
     Facts, Labels, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
 };
@@ -83,6 +84,20 @@ impl Core {
     pub(super) fn accept_facts(&self) -> Option<(String, Value)> {
         let accept = self.parts.controller.apps.accept;
         (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), json!(accept)))
+    }
+
+    /// Its owner must not believe that the machine is closed while it is not.
+    pub(super) fn accept_problem(&self) -> Option<Problem> {
+        let (home, in_force) = (&self.parts.home, self.parts.controller.apps.accept);
+        (in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) != in_force).then(
+            || {
+                let message = "this member still accepts what `accept` in its file refuses";
+                let raptor = format!("raptor --home {}", home.root().display());
+                let remedy =
+                    format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
+                Problem::new(ProblemKind::Configuration, message, remedy)
+            },
+        )
     }
 
     pub(super) fn no_full_member_problem(&self) -> Option<Problem> {

@@ -337,6 +337,10 @@ impl KnownTask {
     fn report(&self, now: Moment) -> MemberTask {
         let (status, state) = (self.status.as_ref(), self.state(now));
         let (severity, note) = self.note(now);
+        let redact = |text| match self.app() {
+            Some(app) => app.redact(self.id.service(), text),
+            None => text,
+        };
         MemberTask {
             report: TaskReport {
                 id: self.id.clone(),
@@ -346,9 +350,9 @@ impl KnownTask {
                 revision: self.revision.clone(),
                 restarts: status.map_or(0, |status| status.restarts),
                 started_at: status.and_then(|status| status.started_at),
-                problem: self.problem(),
+                problem: redact(self.problem()),
                 notices: self.notices.clone(),
-                note,
+                note: redact(note),
                 severity,
             },
             fingerprint: self.fingerprint.clone(),

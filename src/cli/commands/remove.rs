@@ -73,8 +73,7 @@ impl LockoutPlan {
         };
         let first =
             format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
-        let offers =
-            self.findings.iter().map(|finding| format!("  offer to {}", finding.describe()));
+        let offers = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
         std::iter::once(first).chain(offers).collect()
     }
 }
@@ -84,7 +83,7 @@ impl Report for LockedOut {
         text.line(format!("{} is evicted as stolen", self.evicted));
         for (label, items) in [
             ("undone", &self.undone),
-            ("kept", &self.kept),
+            ("not done", &self.kept),
             ("revoked or replaced", &self.replaced),
         ] {
             for item in items {
@@ -93,7 +92,8 @@ impl Report for LockedOut {
         }
         if let Some(path) = &self.recovery_key {
             text.message(format!(
-                "keep a private copy of the new recovery key {} elsewhere; older backups need the old key",
+                "keep a private copy of the new recovery key {} elsewhere; older backups need the old key, \
+                 which stays beside it",
                 path.display()
             ));
         }
@@ -105,6 +105,11 @@ impl Report for LockedOut {
                 members.join(", ")
             ));
         }
+        text.message(format!(
+            "on your other computers, first run `raptor --connect HOST status` with a remaining member: they \
+             may still ask {}",
+            self.evicted
+        ));
         text.message(
             "`raptor status` lists your own secrets that the thief knows, until you change them",
         );
@@ -130,7 +135,7 @@ async fn lock_out<'g>(
             globals.note_for_people(offer);
         }
         if lockout.has_built_cluster() && lines.len() > 1 {
-            globals.note("the cluster was built through this member; `--since TIME` leaves out your earlier work");
+            globals.note("the cluster was built through this member; `--since TIME` accepts your earlier work");
         }
         confirm(globals, &lines[0]).await?;
         Ok(Box::pin(lockout.perform()).await?.into())

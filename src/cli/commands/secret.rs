@@ -21,6 +21,7 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
@@ -349,6 +350,8 @@ fn set<'a>(
     let plan =
         SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
     Outcome::change(plan, async move {
+        // A stolen member is cut off, and does not know why.
+        warn_if_cut_off(globals, &connection);
         let ask = || {
             let text = terminal::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
             if is_quoted(&text) {

@@ -243,6 +243,10 @@ async fn first_of(
         let Ok(ended) = next.await else { continue };
         let Some((endpoint, reached)) = ended else { return last_resort };
         let reached = reached.and_then(|connection: Connection| match is_meant(&connection) {
+            // It does not know that it is evicted, and would take new secrets.
+            Ok(()) if members.is_some_and(|it| it.stolen.contains(&connection.status.node)) => {
+                Err(FailureCause::from("it is a stolen member".to_owned()))
+            }
             Ok(()) => Ok(connection),
             Err(why) => Err(FailureCause::from(why)),
         });
@@ -470,10 +474,22 @@ async fn dial(
 async fn remember(globals: &GlobalOptions, contexts: &mut Contexts, connection: &Connection) {
     let cluster = &connection.status.cluster;
     if connection.status.role.is_worker() {
+        if matches!(globals.connect, Some(Endpoint::Ssh(_))) {
+            globals
+                .note("that member is a worker, so it is not remembered; connect to a full member");
+        }
         return;
     }
     if let Some(named) = &globals.connect {
-        if learn(globals, contexts, &connection.status, named) {
+        let mut is_new = learn(globals, contexts, &connection.status, named);
+        // A person who names a member may do so because the usual one is stolen.
+        let is_same = |it: &&mut Context| it.genesis.as_ref() == Some(&connection.status.genesis);
+        if matches!(named, Endpoint::Ssh(_))
+            && let Some(context) = contexts.contexts.get_mut(cluster).filter(is_same)
+        {
+            is_new |= endpoint_cache::remember_endpoints(globals, context, connection).await;
+        }
+        if is_new {
             save(globals, contexts, cluster);
         }
         return;
@@ -491,6 +507,14 @@ async fn remember(globals: &GlobalOptions, contexts: &mut Contexts, connection: 
     }
     if is_new {
         save(globals, contexts, cluster);
+    }
+}
+
+/// Makes later commands refuse the answers of a member.
+pub fn forget_stolen(globals: &GlobalOptions, cluster: &Name, node: NodeId) {
+    let Ok(mut contexts) = read_contexts(globals) else { return };
+    if contexts.contexts.get_mut(cluster).is_some_and(|context| context.stolen.insert(node)) {
+        save(globals, &contexts, cluster);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! When it is lost, the files of this home's `local` machines still name their clusters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -12,7 +12,7 @@ use raptor_machines::compute::local;
 use raptor_machines::config::Home;
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::initialise;
-use raptor_model::{Genesis, Name};
+use raptor_model::{Genesis, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -54,6 +54,9 @@ pub struct Context {
     /// compute type lists it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_workers: bool,
+    /// Members whose answers do not count.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stolen: BTreeSet<NodeId>,
     /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,

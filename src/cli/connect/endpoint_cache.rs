@@ -141,6 +141,9 @@ pub async fn remember_endpoints(
     context.endpoints = ways.into_iter().take(ENDPOINTS_MAX).collect();
     let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
     context.has_workers = sections.into_iter().flatten().any(|it| it.values().any(is_worker));
+    let stolen =
+        document[MEMBERS].as_object().into_iter().flatten().filter(|it| it.1["stolen"] == true);
+    context.stolen = stolen.filter_map(|(node, _)| node.parse().ok()).collect();
     context.endpoints_revision = updates;
     true
 }

@@ -70,11 +70,8 @@ async fn open(
     globals: &GlobalOptions,
     compute_type: Option<String>,
 ) -> Result<Box<dyn Driver>, CliError> {
-    let is_used = |it: &Setting| {
-        trust::is_for_drivers(it)
-            || (compute_type.is_none() && it.section() == "default_compute_type")
-    };
-    let (LoadedConfig { config, .. }, secrets) = config_and_secrets(globals, is_used).await?;
+    let (LoadedConfig { config, .. }, secrets) =
+        config_and_secrets(globals, trust::is_for_drivers).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
     let folder = Home::new(&globals.home).machines_folder();
     let settings = driver_settings(&config, &name)?;

@@ -24,9 +24,10 @@ pub fn warn(globals: &GlobalOptions) {
     let Ok(loaded) = configuration::loaded(globals, None) else { return };
     let accept = loaded.config.accept;
     if accept.commands || accept.hooks || accept.tasks {
-        globals.note_for_people(
+        globals.note_for_people(&format!(
             "full members on other machines can run programs on this computer and read your files; \
-             `--role worker` adds a machine that cannot, and `accept` in mutable_config.json refuses it here",
-        );
+             `--role worker` adds a machine that cannot, and `accept` in {} refuses it here",
+            globals.mutable_config().display()
+        ));
     }
 }

@@ -10,7 +10,7 @@ use raptor_model::Name;
 use serde_json::json;
 
 use crate::cli::error::ExitStatus;
-use crate::cli::output::clean;
+use crate::cli::output::{clean, is_unsafe};
 
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
@@ -220,9 +220,13 @@ impl ExecPrinter {
 
 fn push_line(output: &mut Vec<u8>, node: &Name, line: &[u8]) {
     output.extend_from_slice(format!("    {node}: ").as_bytes());
-    // Colours would become clutter, and a carriage return could overwrite the name.
-    let line = strip_str(&String::from_utf8_lossy(line)).to_string().replace('\r', "");
-    output.extend_from_slice(clean(&line).as_bytes());
+    let text = String::from_utf8_lossy(line);
+    if text.chars().any(|character| character != '\0' && is_unsafe(character)) {
+        // Colours would become clutter, and a carriage return could overwrite the name.
+        output.extend_from_slice(clean(&strip_str(&text).to_string().replace('\r', "")).as_bytes());
+    } else {
+        output.extend_from_slice(line);
+    }
     output.push(b'\n');
 }
 

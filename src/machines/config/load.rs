@@ -12,7 +12,7 @@ use crate::config::home::Home;
 use crate::config::json_decoding::{ValueLocation, read_strictly};
 use crate::config::jsonc::{self, inexact};
 use crate::config::module::{InlineModule, Modules};
-use crate::config::schema::Config;
+use crate::config::schema::{AcceptConfig, Config};
 use crate::config::usable::BaseLayers;
 
 /// Larger than any configuration file.
@@ -104,6 +104,22 @@ fn document_layer(value: Value) -> Layer {
     map.remove("accept");
     let value = Value::Object(map);
     Layer { name: LayerName::Document, source: LayerSource::Document, text: None, value }
+}
+
+/// What the file in `home` refuses, whatever else is wrong with it. One that cannot be parsed refuses all if
+/// it speaks of that.
+pub fn accept(home: &Home) -> AcceptConfig {
+    let nothing = AcceptConfig { commands: false, hooks: false, tasks: false };
+    let path = home.config_file();
+    match read_file(&path, false)
+        .map(|layer| layer.and_then(|it| it.value.get("accept").map(strip)))
+    {
+        Ok(Some(value)) => serde_json::from_value(value).unwrap_or(nothing),
+        Err(_) if std::fs::read_to_string(path).is_ok_and(|text| text.contains("accept")) => {
+            nothing
+        }
+        Ok(None) | Err(_) => AcceptConfig::default(),
+    }
 }
 
 fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError> {

@@ -17,7 +17,9 @@ use crate::config::home::Home;
 
 /// Sections, and those of their keys that make no command run a program, read or delete a file, or send a
 /// credential. The document's `release` and `accept` are never used.
-const HARMLESS: [(&str, &str); 12] = [
+const HARMLESS: [(&str, &str); 13] = [
+    // They choose among types, which need trust themselves.
+    ("", "default_compute_type default_server_type"),
     ("", "version user rules fleet release accept"),
     ("cluster", "name"),
     ("mesh", "listen rings ping_interval_ms link_timeout_ms mtu ipv4_range port_mapping"),
@@ -159,9 +161,6 @@ mod tests {
 
     #[test]
     fn default_settings_that_need_trust_are_those_that_commands_act_on() {
-        assert_eq!(
-            paths(&json!(Config::default())),
-            ["backup.keep", "default_compute_type", "default_server_type", "ssh"]
-        );
+        assert_eq!(paths(&json!(Config::default())), ["backup.keep", "ssh"]);
     }
 }

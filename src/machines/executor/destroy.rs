@@ -14,6 +14,7 @@ use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
     RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
+use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -299,6 +300,17 @@ impl MachineExecutor {
         options: DestroyOptions,
         client: Option<&ApiClient>,
     ) -> Result<String> {
+        // A login would give the thief a sudo password.
+        if let (Some(node), Some(client)) =
+            (job.record.as_ref().and_then(|record| record.node), client)
+            && client
+                .document()
+                .await
+                .is_ok_and(|it| it[MEMBERS][node.to_string()]["stolen"] == true)
+        {
+            self.forget(job, Some(client)).await?;
+            return Ok("forgotten; raptor does not log in to a stolen machine".to_owned());
+        }
         self.progress().stage(job.name.as_str(), "uninstalling raptor");
         let record = job.forget.first().copied().zip(job.record.as_deref());
         let uninstalled = if options.is_own {

@@ -11,8 +11,8 @@ use raptor_model::{
 
 use crate::machines::cluster_state::ClusterState;
 
-const WORKER_FOUNDS: &str =
-    "there is no cluster yet, and a worker cannot create one; add a full member first";
+const WORKER_FOUNDS: &str = "there is no cluster yet, and a worker cannot create one; add a full member first, such as \
+     this computer with `raptor spawn`";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpawnRequest {

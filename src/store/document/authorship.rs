@@ -3,24 +3,28 @@
 //! The signed batches tell the authors, so a thief cannot hide a change by filling the history. The history
 //! is only needed for earlier values.
 
+use std::collections::BTreeSet;
+
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::document::{Document, HistoryEntry, Hlc, RecordedValue};
+use crate::document::{Document, HistoryEntry, Hlc, MEMBERS, RecordedValue};
 
 /// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
-const ROUTINE: [&str; 9] = [
-    "apps * nodes|slots|worker_slots|servers|unready|volumes|global_volumes|unnamed_volumes|host_paths",
+const ROUTINE: [&str; 7] = [
+    "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
     "apps * job_triggers|job_runs|observed_jobs|last_good|previous_good|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",
-    "machines * machine|node|lifecycle|left_data",
-    "certificates",
-    "backups",
-    "retired",
-    "revoked_ssh_keys",
+    "machines * lease|driver_scope|answered_at|renewed_at|warned_at",
+    "certificates|backups|retired|revoked_ssh_keys",
+    "cluster|version",
 ];
+
+/// The same for a value that replaces none. To move data, a change must replace one.
+const ROUTINE_ADDITIONS: [&str; 2] =
+    ["apps * volumes|unnamed_volumes", "machines * machine|node|left_data"];
 
 /// The same for removals.
 const ROUTINE_REMOVALS: [&str; 3] =
@@ -67,6 +71,7 @@ impl Document {
                 let current =
                     self.merged.find(path).and_then(|node| self.merged.change(node.change?));
                 let is_routine = matches(&ROUTINE, path)
+                    || (change.saw.is_none() && matches(&ROUTINE_ADDITIONS, path))
                     || (change.value.is_none() && matches(&ROUTINE_REMOVALS, path));
                 if !is_routine && current.is_some_and(|(winner, _)| winner.id() == batch.id()) {
                     found.push(AuthoredChange {
@@ -84,6 +89,28 @@ impl Document {
 }
 
 impl Authorship {
+    /// False if the history lacks the write, or the value that it replaced.
+    pub fn has_before(&self, change: &AuthoredChange) -> bool {
+        let entry = self.history.iter().find(|entry| entry.id == change.id);
+        entry.is_some_and(|it| {
+            it.changes.iter().all(|it| !matches!(it.before, RecordedValue::TooLong(_)))
+        })
+    }
+
+    /// The members whose records `node` has written, those whose records these have written, and so on.
+    pub fn descendants(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let (mut found, mut waiting) = (BTreeSet::from([node]), vec![node]);
+        while let Some(author) = waiting.pop() {
+            let own = self.changes.iter().filter(|change| change.author == author);
+            let admitted = own.filter_map(|change| match change.path.as_slice() {
+                [section, member, ..] if section == MEMBERS => member.parse().ok(),
+                _ => None,
+            });
+            waiting.extend(admitted.filter(|member| found.insert(*member)));
+        }
+        found
+    }
+
     /// The value at `path` before the latest suspect writes. None if there was none, or the history does not
     /// have it.
     pub fn before(

@@ -52,6 +52,7 @@ fn spawn_creates_a_cluster_of_three_members() {
         "endpoints",
         "nat",
         "via",
+        "role",
         "rtt_ms",
         "ipv4",
         "joined_at",

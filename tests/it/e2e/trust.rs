@@ -51,11 +51,9 @@ fn setting_of_a_member_runs_nothing_here_until_the_owner_has_seen_that_value() {
     assert!(mark("second").exists());
     sandbox.raptor(["spawn", "--dry-run"]).success();
 
-    for (path, value) in [
-        ("ssh.options.ProxyCommand", "id"),
-        ("compute_types.docker.program", "/bin/id"),
-        ("default_compute_type", "docker"),
-    ] {
+    for (path, value) in
+        [("ssh.options.ProxyCommand", "id"), ("compute_types.docker.program", "/bin/id")]
+    {
         set_elsewhere(&sandbox, path, value);
         let section = path.split('.').next().unwrap();
         sandbox.raptor(["spawn", "--dry-run"]).run().status(1).stderr_contains(section);

@@ -261,8 +261,11 @@ impl Deployment {
         let mut grants = BTreeMap::new();
         for worker in self.networks.values().filter_map(|network| network.worker.as_ref()) {
             let grant = Grant::in_revisions(worker, &[&self.spec]);
-            let mut items: Vec<String> =
-                grant.services.iter().map(|it| format!("tasks of {it}")).collect();
+            let mut items: Vec<String> = grant
+                .services
+                .iter()
+                .map(|it| format!("tasks of {it} with their variables and files"))
+                .collect();
             items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
             items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
             let secrets = grant.secrets.iter().filter(|name| self.secrets.contains(*name));

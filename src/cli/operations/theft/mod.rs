@@ -28,7 +28,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::agrees;
 use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::secrets;
-use crate::cli::operations::theft::review::{Review, Undo};
+use crate::cli::operations::theft::review::{Review, Undo, reviewed};
 use crate::cli::output::format_duration;
 use crate::cli::trust;
 
@@ -50,6 +50,7 @@ pub struct Lockout<'g> {
 pub struct LockedOut {
     pub evicted: String,
     pub undone: Vec<String>,
+    /// What was not undone.
     pub kept: Vec<String>,
     pub replaced: Vec<String>,
     /// The new one, if it was replaced.
@@ -60,17 +61,28 @@ pub struct LockedOut {
     pub had_root: bool,
 }
 
-fn admissions(document: &Value) -> BTreeMap<NodeId, MemberRecord> {
-    let all = document[MEMBERS].as_object().into_iter().flatten();
-    all.filter_map(|(node, it)| {
-        Some((node.parse().ok()?, serde_json::from_value(it.clone()).ok()?))
-    })
-    .collect()
+/// Also those whose record is damaged or gone: a thief can do that to hide a key, which then counts as full.
+fn admissions(document: &Value, authorship: &Authorship) -> BTreeMap<NodeId, MemberRecord> {
+    let recorded =
+        document[MEMBERS].as_object().into_iter().flatten().filter_map(|it| it.0.parse().ok());
+    let nodes: BTreeSet<NodeId> =
+        recorded.chain(authorship.changes.iter().map(|it| it.author)).collect();
+    let read = |node: NodeId| {
+        let record = &document[MEMBERS][node.to_string()];
+        let name = Name::from_hostname(record["name"].as_str().unwrap_or(&node.short()));
+        let stand_in = json!({"name": name, "added_at": wall_clock()});
+        let record =
+            serde_json::from_value(record.clone()).or_else(|_| serde_json::from_value(stand_in));
+        Some((node, record.ok()?))
+    };
+    nodes.into_iter().filter_map(read).collect()
 }
 
 /// A member that is evicted already can be named, too. Else the latest of that name counts.
-fn find(document: &Value, word: &str) -> Result<(NodeId, MemberRecord), CliError> {
-    let all = admissions(document);
+fn find(
+    all: &BTreeMap<NodeId, MemberRecord>,
+    word: &str,
+) -> Result<(NodeId, MemberRecord), CliError> {
     let named = all.iter().filter(|(_, member)| member.name.as_str() == word);
     let by_id: Vec<_> = all.iter().filter(|(node, _)| node.to_string().starts_with(word)).collect();
     let found = named.clone().max_by_key(|(_, member)| (!member.evicted, member.added_at));
@@ -91,6 +103,10 @@ fn find(document: &Value, word: &str) -> Result<(NodeId, MemberRecord), CliError
     found.map(|(node, member)| (*node, member.clone())).ok_or_else(unknown)
 }
 
+async fn read(Connection { client, .. }: &Connection) -> Result<(Value, Authorship), CliError> {
+    Ok((client.document().await?, client.call(&GetAuthorship).await?))
+}
+
 fn set(keys: &[&str], value: Value) -> DocumentChange {
     DocumentChange::Set { path: path(keys), value }
 }
@@ -106,15 +122,15 @@ impl<'g> Lockout<'g> {
         since: Option<Duration>,
     ) -> Result<Self, CliError> {
         let mut connection = agent::open(globals).await?;
-        let (node, member) = find(&connection.client.document().await?, word)?;
+        let (document, authorship) = read(&connection).await?;
+        let (node, member) = find(&admissions(&document, &authorship), word)?;
         if node == connection.status.node {
             connection = agent::prefer_another(globals, &connection).await.ok_or_else(|| {
                 CliError::user(format!("only {} answers, which is the stolen member", member.name))
                     .with_hint("run this on another full member, or name one with --connect")
             })?;
         }
-        let (document, authorship) =
-            (connection.client.document().await?, connection.client.call(&GetAuthorship).await?);
+        let (document, authorship) = read(&connection).await?;
         let ago = |time: Duration| {
             wall_clock()
                 .as_millis()
@@ -139,15 +155,25 @@ impl<'g> Lockout<'g> {
 
     fn review(&self) -> Review<'_> {
         let Self { document, authorship, stolen, since, .. } = self;
-        Review { document, authorship, stolen, since: since.unwrap_or_default() }
+        let me = self.connection.status.node;
+        let reviewed =
+            stolen.iter().flat_map(|node| reviewed(document, authorship, *node, me)).collect();
+        Review { document, authorship, stolen, since: since.unwrap_or_default(), reviewed }
     }
 
-    /// Without the eviction of the member that answers.
+    /// The member that answers is not evicted.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = self.review().findings();
-        findings.retain(
-            |it| !matches!(it.action, Undo::Evict(node) if node == self.connection.status.node),
-        );
+        for finding in &mut findings {
+            let Connection { status, .. } = &self.connection;
+            if matches!(finding.action, Undo::Evict(node) if node == status.node) {
+                finding.undo = format!(
+                    "check {} yourself: it admitted this member, which answers",
+                    status.name
+                );
+                finding.action = Undo::Nothing;
+            }
+        }
         let untrusted = trust::untrusted(self.globals, &self.document[CONFIG]).unwrap_or_default();
         for finding in &mut findings {
             let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
@@ -181,13 +207,20 @@ impl<'g> Lockout<'g> {
                 break;
             };
             asked.insert(finding.path.clone());
-            let is_left = self.globals.yes && self.has_built_cluster() && !finding.is_way_in;
-            if is_left || !agrees(self.globals, &finding.describe()).await? {
+            let is_left = !matches!(finding.action, Undo::Nothing)
+                && self.globals.yes
+                && self.has_built_cluster()
+                && !finding.is_way_in;
+            if matches!(finding.action, Undo::Nothing)
+                || is_left
+                || !agrees(self.globals, &finding.describe()).await?
+            {
                 unreviewed.extend(finding.writes.into_iter().filter(|_| is_left));
-                done.kept.push(finding.path);
+                done.kept.push(finding.undo);
                 continue;
             }
             match finding.action {
+                Undo::Nothing => {}
                 Undo::Evict(node) => is_new |= self.evict(node).await?,
                 Undo::Write(changes) => {
                     self.write(&format!("undo {}", finding.path), changes).await?;
@@ -195,38 +228,41 @@ impl<'g> Lockout<'g> {
             }
             done.undone.push(finding.undo);
         }
-        let members = admissions(&self.document);
+        let members = admissions(&self.document, &self.authorship);
         done.had_root =
             self.stolen.iter().any(|node| members.get(node).is_some_and(|it| !it.role.is_worker()));
         done.members = members.into_values().filter(|it| !it.evicted).map(|it| it.name).collect();
         self.take_back(is_new, &mut done).await?;
-        let mut reviewed = Vec::new();
+        let mut marks = Vec::new();
         for node in &self.stolen {
             let own = self.authorship.changes.iter().filter(|change| change.author == *node);
             let ids: BTreeSet<_> =
                 own.map(|change| &change.id).filter(|id| !unreviewed.contains(*id)).collect();
-            reviewed.push(set(&[MEMBERS, &node.to_string(), "reviewed"], json!(ids)));
+            marks.push(set(&[MEMBERS, &node.to_string(), "reviewed"], json!(ids)));
         }
-        self.write(&format!("review what {} wrote", self.member.name), reviewed).await?;
+        self.write(&format!("review what {} wrote", self.member.name), marks).await?;
         Ok(done)
     }
 
     /// Returns true for a full member whose theft was not known.
     async fn evict(&mut self, node: NodeId) -> Result<bool, CliError> {
         self.stolen.insert(node);
-        let Some(member) = admissions(&self.document).remove(&node).filter(|it| !it.stolen) else {
+        agent::forget_stolen(self.globals, &self.connection.status.cluster, node);
+        let Some(member) =
+            admissions(&self.document, &self.authorship).remove(&node).filter(|it| !it.stolen)
+        else {
             return Ok(false);
         };
-        let marks =
-            ["evicted", "stolen"].map(|key| set(&[MEMBERS, &node.to_string(), key], json!(true)));
+        let record =
+            MemberRecord { evicted: true, stolen: true, reviewed: [].into(), ..member.clone() };
+        let marks = [set(&[MEMBERS, &node.to_string()], json!(record))];
         let (name, client) = (member.name.as_str(), &self.connection.client);
         let request =
             WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
         let event = AuditEvent::new(EventKind::Machine, name, &format!("evicted {name} as stolen"));
         journal::write_document(client, &request, Some(event)).await?;
         // It may have written more while the person was reading.
-        (self.document, self.authorship) =
-            (client.document().await?, client.call(&GetAuthorship).await?);
+        (self.document, self.authorship) = read(&self.connection).await?;
         Ok(!member.role.is_worker())
     }
 
@@ -240,7 +276,9 @@ impl<'g> Lockout<'g> {
     }
 
     fn secrets(&self) -> SecretRecords {
-        let stolen = admissions(&self.document).into_iter().filter(|(_, member)| member.stolen);
+        let stolen = admissions(&self.document, &self.authorship)
+            .into_iter()
+            .filter(|(_, member)| member.stolen);
         let mut records = secrets::records(&self.document);
         mark_stolen(&mut records, &stolen.map(|(node, member)| (node, member.name)).collect());
         records

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::DocumentChange;
 use raptor_api::deploy::records;
+use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
     APPS, AuthoredChange, Authorship, CONFIG, HistoryEntry, MACHINES, MEMBERS, RECOVERY, SECRETS,
@@ -14,6 +15,9 @@ use serde_json::Value;
 
 use crate::cli::operations::secrets;
 use crate::cli::operations::volumes::leave_app_data;
+
+/// The fields of a machine's record that make the members destroy it.
+const ENDINGS: [&str; 4] = ["expires_at", "removal", "evicted_for", "stopped_at"];
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Finding {
@@ -26,7 +30,7 @@ pub struct Finding {
     pub note: String,
     #[serde(skip)]
     pub action: Undo,
-    /// Whether it could let a thief back in, and is quick to do again.
+    /// Whether it could let a thief back in or destroy a machine, and is quick to do again.
     #[serde(skip)]
     pub is_way_in: bool,
     #[serde(skip)]
@@ -35,6 +39,7 @@ pub struct Finding {
 
 #[derive(Debug, Clone)]
 pub enum Undo {
+    Nothing,
     Evict(NodeId),
     Write(Vec<DocumentChange>),
 }
@@ -45,13 +50,29 @@ pub struct Review<'r> {
     pub stolen: &'r BTreeSet<NodeId>,
     /// Earlier writes are the owner's.
     pub since: Timestamp,
+    /// From [`reviewed`].
+    pub reviewed: BTreeSet<String>,
+}
+
+/// The writes of `stolen` that a person has reviewed before. The thief, and whom the thief has admitted, can
+/// write such a list too; only that of `me`, the member that the person has chosen, counts in any case.
+pub fn reviewed(
+    document: &Value,
+    authorship: &Authorship,
+    stolen: NodeId,
+    me: NodeId,
+) -> BTreeSet<String> {
+    let (id, suspects) = (stolen.to_string(), authorship.descendants(stolen));
+    let path = [MEMBERS, &id, "reviewed"];
+    let written = authorship.changes.iter().find(|change| change.path == path);
+    let counts = written.is_some_and(|it| it.author == me || !suspects.contains(&it.author));
+    let ids = serde_json::from_value(document[MEMBERS][path[1]]["reviewed"].clone());
+    ids.ok().filter(|_| counts).unwrap_or_default()
 }
 
 impl Review<'_> {
     fn is_suspect(&self, author: NodeId, id: &str, time: Timestamp) -> bool {
-        let mut reviewed =
-            self.document[MEMBERS][author.to_string()]["reviewed"].as_array().into_iter().flatten();
-        self.stolen.contains(&author) && time >= self.since && !reviewed.any(|known| known == id)
+        self.stolen.contains(&author) && time >= self.since && !self.reviewed.contains(id)
     }
 
     pub fn changes(&self) -> impl Iterator<Item = &AuthoredChange> {
@@ -69,16 +90,20 @@ impl Review<'_> {
         by_record.iter().filter_map(|(record, changes)| self.finding(record, changes)).collect()
     }
 
-    /// A person's secret is never deleted: it may be the only copy. `status` asks for a new value.
     fn record_of(&self, path: &[String]) -> Option<Vec<String>> {
         let depth = match path.first()?.as_str() {
             TICKETS | SSH_KEYS | RECOVERY => return None,
             SECRETS if path.len() > 1 => {
-                let secrets = secrets::records(self.document);
-                let app = secrets.get(&path[1].parse().ok()?)?.app()?;
-                return Some(vec![APPS.to_owned(), app.to_owned()]);
+                let note = self.document[SECRETS][&path[1]]["note"].as_str().unwrap_or_default();
+                if OWN_KEYS.contains(&path[1].as_str()) || note.ends_with(MANAGED_NOTE) {
+                    return None;
+                }
+                match note.strip_prefix(APP_NOTE) {
+                    Some(app) => return Some(vec![APPS.to_owned(), app.to_owned()]),
+                    None => 2,
+                }
             }
-            CONFIG => 3,
+            CONFIG | MACHINES => 3,
             THROWAWAY => 1,
             _ => 2,
         };
@@ -90,23 +115,45 @@ impl Review<'_> {
         let (undo, action, is_way_in) = match record {
             [section, node] if section == MEMBERS => self.admission(node.parse().ok()?, changes)?,
             [section, app] if section == APPS => self.app(app, changes)?,
+            // It may be the only copy. The thief knows every earlier value, too.
+            [section, name] if section == SECRETS && path.find(self.document).is_some() => (
+                format!("check the secret {name} yourself: it has set its value"),
+                Undo::Nothing,
+                false,
+            ),
             _ => {
-                let mut undo = self.undo(changes);
-                if record[0] == MACHINES {
-                    // Without its record nobody could destroy a machine. Only a changed one is put back.
-                    undo.retain(|change| matches!(change, FieldChange::Set { .. }));
-                }
+                let undo = self.undo(changes);
+                let machine = path.parent().join("name");
+                let machine = machine.find(self.document).filter(|_| record[0] == MACHINES);
+                let of = machine.map(|name| format!(" of {name}")).unwrap_or_default();
                 let shown = |document| path.find(document).map_or("nothing".to_owned(), brief);
                 let after = self.after(&undo);
                 if path.find(&after) == path.find(self.document) {
                     return None;
                 }
-                let text = format!(
-                    "change {path} from {} back to {}",
-                    shown(self.document),
-                    shown(&after)
-                );
-                (text, write(undo), false)
+                let ends_machine = record[0] == MACHINES
+                    && record.last().is_some_and(|it| ENDINGS.contains(&it.as_str()));
+                if record[0] == MACHINES
+                    && !ends_machine
+                    && !self.may_undo_in_machine(&path, &after)
+                {
+                    return None;
+                }
+                let text = if record[0] == SECRETS {
+                    format!("bring {path} back, which it has removed")
+                } else if changes.iter().all(|change| self.authorship.has_before(change)) {
+                    format!(
+                        "change {path}{of} from {} back to {}",
+                        shown(self.document),
+                        shown(&after)
+                    )
+                } else {
+                    let (now, then) = (shown(self.document), shown(&after));
+                    format!(
+                        "change {path}{of} from {now} to {then}; the history lacks what it was before"
+                    )
+                };
+                (text, write(undo), ends_machine)
             }
         };
         let last = changes.last()?;
@@ -122,6 +169,14 @@ impl Review<'_> {
         })
     }
 
+    /// Without its record nobody could destroy a machine, so the fields that made one stay.
+    fn may_undo_in_machine(&self, field: &FieldPath, after: &Value) -> bool {
+        let created = field.parent().join("created_at");
+        let is_needed = field.keys().last().is_some_and(|key| key == "access");
+        field.find(after).is_some()
+            || !(is_needed || self.changes().any(|it| it.path == created.keys()))
+    }
+
     fn admission(&self, node: NodeId, changes: &[&AuthoredChange]) -> Option<(String, Undo, bool)> {
         let member = &self.document[MEMBERS][node.to_string()];
         let is_admission =
@@ -129,11 +184,19 @@ impl Review<'_> {
         // One that has left since may have admitted others.
         let has_written = self.authorship.changes.iter().any(|change| change.author == node);
         let counts = member["evicted"] != true || (is_admission && has_written);
-        let name = member["name"].as_str().filter(|_| counts && !self.stolen.contains(&node))?;
+        if !counts || self.stolen.contains(&node) {
+            return None;
+        }
+        let name = format!("{} ({})", member["name"].as_str().unwrap_or("a member"), node.short());
+        let verb = if member["evicted"] == true { "treat the former member" } else { "evict" };
         let mut machines =
             self.document[MACHINES].as_object().into_iter().flat_map(|all| all.values());
         let has_ticket = !machines.any(|machine| machine["node"] == node.to_string());
-        Some((format!("evict {name}, which it admitted, as stolen"), Undo::Evict(node), has_ticket))
+        Some((
+            format!("{verb} {name}, which it admitted, as stolen"),
+            Undo::Evict(node),
+            has_ticket,
+        ))
     }
 
     fn app(&self, app: &str, changes: &[&AuthoredChange]) -> Option<(String, Undo, bool)> {
@@ -159,7 +222,7 @@ impl Review<'_> {
                 if known.is_some_and(|it| {
                     back.as_ref().is_some_and(|app| !app.revisions.contains_key(it))
                 }) {
-                    undo.push(FieldChange::Unset { path: key });
+                    undo.push(FieldChange::Set { path: key, value: revision.as_str().into() });
                 }
             }
             return Some((
@@ -170,8 +233,16 @@ impl Review<'_> {
         }
         now?;
         let mut removal = leave_app_data(self.document, app);
+        let own = secrets::only_of_app(self.document, app).into_iter();
+        removal.extend(own.map(|path| DocumentChange::Unset { path: path.to_string() }));
         removal.push(DocumentChange::Unset { path: path.to_string() });
-        Some((format!("remove the app {app}; its volumes stay"), Undo::Write(removal), false))
+        Some((
+            format!(
+                "remove the app {app}, of which no untouched revision is known; its volumes stay"
+            ),
+            Undo::Write(removal),
+            false,
+        ))
     }
 
     fn undo(&self, changes: &[&AuthoredChange]) -> Vec<FieldChange> {

@@ -121,6 +121,18 @@ pub struct AcceptConfig {
     pub tasks: bool,
 }
 
+impl AcceptConfig {
+    /// What both accept.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self {
+            commands: self.commands && other.commands,
+            hooks: self.hooks && other.hooks,
+            tasks: self.tasks && other.tasks,
+        }
+    }
+}
+
 impl Default for AcceptConfig {
     fn default() -> Self {
         Self { commands: true, hooks: true, tasks: true }

@@ -70,7 +70,7 @@ pub(crate) fn can_execute(member: &str, image: &str) -> bool {
     member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
 
-const WORKERS_ADVICE: &str = "; `x-raptor: {workers: true}` lets workers run it";
+const WORKERS_ADVICE: &str = "; workers run only services that ask for them";
 
 /// Members that may run a task, while conditions are checked one after the other.
 type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
@@ -93,13 +93,19 @@ pub(super) fn able_members<'a>(
 ) -> Result<Candidates<'a>, String> {
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
     keep(&mut able, |_, member| member.is_alive, || "no member answers".to_owned())?;
+    let refuser =
+        able.iter().find(|(_, member)| member.refuses_tasks).map(|(_, member)| &member.name);
     keep(
         &mut able,
         |_, member| !member.refuses_tasks,
         || "every member refuses tasks: `accept.tasks` is false in its own file".to_owned(),
     )?;
     let has_workers = able.iter().any(|(_, member)| member.role.is_worker());
-    let advice = if has_workers { WORKERS_ADVICE } else { "" };
+    let advice = match refuser {
+        Some(name) => format!("; {name} refuses tasks: `accept.tasks` is false in its own file"),
+        None if has_workers => WORKERS_ADVICE.to_owned(),
+        None => String::new(),
+    };
     if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
         let who = match able.as_slice() {
             [(_, only)] => format!("{} has no", only.name),

@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use crate::e2e::removal::ask;
 use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer};
@@ -71,6 +72,25 @@ fn plant(shop: &Shop, more: &str) {
     );
     as_thief(sandbox, &["deploy"]).arg(sandbox.path().join("shop/door.yaml")).success();
     as_thief(sandbox, &["secret", "recovery", "--new"]).success();
+    as_thief(sandbox, &["secret", "rm", "gone"]).success();
+    // The thief marks these writes as reviewed.
+    let log = as_thief(sandbox, &["config", "log", "-o", "json"]).success().stdout_json();
+    let ids: Vec<&Value> = log.as_array().unwrap().iter().map(|line| &line["id"]).collect();
+    let thief = text(&as_thief(sandbox, &["status", "-o", "json"]).run().stdout_json()["node"]);
+    let mark = json!({"change": "set", "path": format!("members.{thief}.reviewed"), "value": ids});
+    let document: Value =
+        serde_json::from_str(&ask(sandbox, "local-2", "GET", "").unwrap()).unwrap();
+    let mut machines = document["machines"].as_object().unwrap().iter();
+    let (machine, _) = machines.find(|(_, record)| record["name"] == "local-1").unwrap();
+    let [end, label] = [("expires_at", "2999-01-01T00:00:00Z"), ("labels.zone", "planted")]
+        .map(|(field, value)| json!({"change": "set", "path": format!("machines.{machine}.{field}"), "value": value}));
+    ask(
+        sandbox,
+        "local-2",
+        "POST",
+        &json!({"note": "", "changes": [mark, end, label]}).to_string(),
+    )
+    .unwrap();
     as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
     sandbox.wait_for_value("local-1", "user.last", &json!(1));
 }
@@ -86,6 +106,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     owner(&["config", "set", "user.word", "own"]).success();
     owner(&["secret", "rotate", "cluster-ssh"]).success();
     owner(&["secret", "set", "token", "--select", "local-1"]).stdin("first").success();
+    owner(&["secret", "set", "gone"]).stdin("first").success();
     let (file, more) =
         (sandbox.path().join("shop/compose.yaml"), "    x-ports: ['shop.test:8000/https']\n");
     let file = file.to_str().unwrap();
@@ -105,6 +126,10 @@ fn thief_loses_every_way_back_in_that_was_planted() {
         .success()
         .stderr_contains("only reinstalling");
 
+    let document: Value =
+        serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
+    let machines = document["machines"].to_string();
+    assert!(!machines.contains("2999-") && !machines.contains("planted"), "{machines}");
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["local-1"]);
     let settings = owner(&["config", "show", "--layer", "document"]).success().stdout_json();
@@ -125,7 +150,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     wait_for_thefts(
         sandbox,
         "local-1",
-        &["the secret token", "variables and commands of shop/web"],
+        &["the secret token", "the secret gone", "variables and commands of shop/web"],
     );
     for (old, new) in old_keys.iter().zip(own_keys(sandbox)) {
         assert_ne!(*old, new);
@@ -141,7 +166,9 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     );
     sandbox.raptor(["secret", "get", "token"]).success().stdout_is("first\n");
 
-    owner(&["secret", "rotate", "token"]).stdin("second").success();
+    for name in ["token", "gone"] {
+        owner(&["secret", "rotate", name]).stdin("second").success();
+    }
     shop.write_web("changed", 1, more);
     owner(&["deploy", file]).success();
     wait_for_thefts(sandbox, "local-1", &[]);
@@ -184,4 +211,19 @@ fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_i
         .stdout_contains("undone: change config.user.late");
     wait_for_thefts(&sandbox, "local-1", &[]);
     sandbox.wait_for_value("local-1", "user.late", &Value::Null);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn thief_cannot_hide_behind_a_damaged_record() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let thief = text(&as_thief(&sandbox, &["status", "-o", "json"]).run().stdout_json()["node"]);
+    let changes = ["config.user.planted".to_owned(), format!("members.{thief}.role")]
+        .map(|path| json!({"change": "set", "path": path, "value": 7}));
+    ask(&sandbox, "local-2", "POST", &json!({"note": "", "changes": changes}).to_string()).unwrap();
+    wait_for_thefts(&sandbox, "local-1", &["is damaged"]);
+    sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
+    wait_for_thefts(&sandbox, "local-1", &[]);
+    sandbox.wait_for_value("local-1", "user.planted", &Value::Null);
 }

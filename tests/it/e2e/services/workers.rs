@@ -113,3 +113,26 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
     let marks = wait_until(LIMIT, "the hook of the first member", || fs::read_to_string(&marks));
     assert!(marks.contains("local-1") && !marks.contains("laptop"), "{marks}");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn local_members_refuse_what_the_file_of_their_computer_refuses() {
+    let sandbox = Shop::new(2).sandbox;
+    fs::write(sandbox.home().join("mutable_config.json"), r#"{"accept": {"commands": false}}"#)
+        .unwrap();
+    sandbox
+        .raptor_at("local-1", ["status"])
+        .run()
+        .status(1)
+        .stdout_contains("local-1 still accepts");
+    for verb in ["stop", "start"] {
+        sandbox.raptor(["agent", verb, "--home"]).arg(sandbox.machine("local-1")).success();
+    }
+    wait_until(LIMIT, "the refusal", || {
+        let run = format!(
+            "{:?}",
+            sandbox.raptor_at("local-2", ["exec", "--on", "local-1", "--", "id"]).run()
+        );
+        if run.contains("accept.commands") { Ok(()) } else { Err(run) }
+    });
+}
