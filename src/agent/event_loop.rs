@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raptor_mesh::AddressWatch;
 use raptor_model::Moment;
-use raptor_sys::clock::Clock;
+use raptor_sys::clock::{Clock, ClockWatch};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -33,6 +33,7 @@ pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<
     let mut interrupt = signal(SignalKind::interrupt())?;
     let watch = AddressWatch::open();
     core.watch_addresses(watch.is_open());
+    let mut wall_clock = ClockWatch::open()?;
     let mut ports = core.published_ports();
     let mut commands = Vec::with_capacity(COMMAND_BATCH);
     loop {
@@ -67,6 +68,10 @@ pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<
             Some(report) = sources.mapped.recv() => core.port_mapped(report),
             Ok(()) = ports.changed() => core.refresh_soon(),
             () = watch.changed() => core.addresses_changed(),
+            jump = wall_clock.jumped() => {
+                tracing::info!(?jump, "the clock has jumped; taking new session keys");
+                core.renew_keys();
+            }
             () = ended(&mut terminate, &mut interrupt) => core.end(),
         }
     }

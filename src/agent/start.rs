@@ -133,7 +133,8 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
     let (moved, mapping, mapped) = map_port(settings.maps_port, &socket);
     let (cluster, random) = (genesis.cluster_id(), clock::random()?);
-    let mesh = Mesh::new(key.clone(), cluster, settings.mesh, random, clock.now(), started_at);
+    let mesh = Mesh::new(key.clone(), cluster, settings.mesh, random, clock.now(), started_at)
+        .with_entropy(|| clock::random().ok());
     let interface = interface(&settings.interface, &file, &mesh, &mut socket, clock);
     let is_external = settings.network.is_some();
     let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);

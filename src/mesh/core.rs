@@ -44,6 +44,8 @@ pub struct Mesh {
     pub(super) cluster: ClusterId,
     pub(super) settings: MeshSettings,
     pub(super) random: StdRng,
+    /// See [`Mesh::with_entropy`].
+    entropy: fn() -> Option<[u8; 32]>,
     pub(super) boot: u64,
     pub(super) clock: HandshakeClock,
     /// None only if the crypto library does not support the Noise pattern. Then there are no links.
@@ -117,9 +119,16 @@ impl Mesh {
             outputs: VecDeque::new(),
             cluster,
             random,
+            entropy: || None,
             settings,
             key,
         }
+    }
+
+    /// Mixes new bytes from `entropy` into the keys of each handshake. Otherwise a copy of the memory
+    /// predicts them, and a machine that resumes from a snapshot repeats them.
+    pub fn with_entropy(self, entropy: fn() -> Option<[u8; 32]>) -> Self {
+        Self { entropy, ..self }
     }
 
     /// Sets the machines that the document names. If a machine is missing from the list, its link is closed
@@ -210,6 +219,9 @@ impl Mesh {
     pub(super) fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0u8; 32];
         self.random.fill_bytes(&mut seed);
+        for (byte, new) in seed.iter_mut().zip((self.entropy)().unwrap_or_default()) {
+            *byte ^= new;
+        }
         seed
     }
 

@@ -23,6 +23,7 @@ pub(crate) mod reconnect;
 pub(crate) mod scale;
 pub(crate) mod session_hijacking;
 mod sessions;
+mod snapshots;
 mod topologies;
 
 fn is_down(output: &MeshOutput) -> bool {

@@ -437,15 +437,20 @@ impl Core {
             let text = "this machine was put back to an earlier state; it took the missing changes from the \
                         other members and new session keys";
             self.notice(text.to_owned());
-            // The same keys with the same counters would reveal what is sent.
-            match clock::random() {
-                Ok(seed) => {
-                    let now = self.now();
-                    self.parts.mesh.renew_keys(now, seed);
-                    self.refresh_soon();
-                }
-                Err(error) => tracing::error!(%error, "no new session keys"),
+            self.renew_keys();
+        }
+    }
+
+    /// For a machine that may have gone back in time: the same keys with the same counters would reveal what
+    /// is sent.
+    pub fn renew_keys(&mut self) {
+        match clock::random() {
+            Ok(seed) => {
+                let now = self.now();
+                self.parts.mesh.renew_keys(now, seed);
+                self.refresh_soon();
             }
+            Err(error) => tracing::error!(%error, "no new session keys"),
         }
     }
 

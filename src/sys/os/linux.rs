@@ -13,6 +13,10 @@ use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, capabilities, move_into_link_name_space,
     set_capabilities,
 };
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
 
 pub use rustix::fs::syncfs;
 pub use rustix::net::sockopt::set_tcp_user_timeout;
@@ -70,6 +74,17 @@ pub fn is_mount_point(path: &Path) -> bool {
 
 pub fn pidfd_open(pid: Pid) -> Result<OwnedFd> {
     rustix::process::pidfd_open(pid, PidfdFlags::NONBLOCK)
+}
+
+/// Becomes readable each time that the wall clock is set, and after the machine has slept.
+pub fn clock_change_timer() -> Result<OwnedFd> {
+    let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
+    let timer = timerfd_create(TimerfdClockId::Realtime, flags)?;
+    let [it_interval, it_value] =
+        [0, i32::MAX].map(|seconds| Timespec { tv_sec: seconds.into(), tv_nsec: 0 });
+    let flags = TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET;
+    timerfd_settime(&timer, flags, &Itimerspec { it_interval, it_value })?;
+    Ok(timer)
 }
 
 /// Moves only the calling thread.

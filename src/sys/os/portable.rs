@@ -56,6 +56,10 @@ pub fn pidfd_open(_pid: Pid) -> Result<OwnedFd> {
     Err(Errno::NOSYS)
 }
 
+pub fn clock_change_timer() -> Result<OwnedFd> {
+    Err(Errno::NOSYS)
+}
+
 pub fn enter_network_namespace(_namespace: &File) -> Result<()> {
     Err(Errno::NOSYS)
 }

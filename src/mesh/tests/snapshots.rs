@@ -1,0 +1,72 @@
+//! A machine that resumes from a snapshot with its memory, while somebody listens on the wire.
+
+use super::*;
+use crate::Mesh;
+
+const KNOWN: &[u8] = b"a text that all can know";
+const PASSWORD: &[u8] = b"correct horse battery 42";
+
+/// The simulation is deterministic, so each call restores the same memory.
+fn resume() -> NetworkSimulation {
+    let mut sim = NetworkSimulation::running(2, 7);
+    sim.run(seconds(1));
+    assert!(delivers(&mut sim, 0, 1));
+    sim
+}
+
+/// What is on the wire while the first machine sends `text`, which must arrive.
+fn listen(mut sim: NetworkSimulation, text: &[u8]) -> Vec<Vec<u8>> {
+    sim.capture = Some(Vec::new());
+    let (now, to) = (sim.now, sim.machines[1].id);
+    for _ in 0..40 {
+        sim.with(0, |mesh| mesh.send(now, to, AgentProtocol::Stream, text)).unwrap();
+    }
+    sim.run(seconds(1));
+    let is_text =
+        |it: &MeshOutput| matches!(it, MeshOutput::Deliver { payload, .. } if payload == text);
+    assert_eq!(sim.count(1, is_text), 40);
+    sim.capture.unwrap().into_iter().map(|sent| sent.datagram).collect()
+}
+
+/// Two texts under one key and nonce differ on the wire as they do in the clear.
+fn reveals_password(resume: impl Fn(bool) -> NetworkSimulation) -> bool {
+    let xor = |one: &[u8], other: &[u8]| -> Vec<u8> {
+        one.iter().zip(other).map(|(one, other)| one ^ other).collect()
+    };
+    let (first, second) = (listen(resume(false), KNOWN), listen(resume(true), PASSWORD));
+    let difference = xor(KNOWN, PASSWORD);
+    let mut pairs = first.iter().flat_map(|one| second.iter().map(|other| xor(one, other)));
+    pairs.any(|pair| pair.windows(difference.len()).any(|part| part == difference))
+}
+
+#[test]
+fn resumed_snapshot_reveals_nothing_once_its_keys_are_renewed() {
+    assert!(reveals_password(|_| resume()), "the experiment finds repeated nonces");
+    assert!(!reveals_password(|is_second| {
+        let mut sim = resume();
+        if is_second {
+            let now = sim.now;
+            sim.with(0, |mesh| mesh.renew_keys(now, [1; 32]));
+            sim.set_peers(0, sim.peers(|_| true));
+            sim.run(seconds(1));
+            assert!(delivers(&mut sim, 0, 1) && delivers(&mut sim, 1, 0));
+        }
+        sim
+    }));
+}
+
+#[test]
+fn handshakes_of_a_resumed_snapshot_have_new_keys() {
+    let after_handshakes = |entropy: fn() -> Option<[u8; 32]>| {
+        let mut sim = resume();
+        let mesh = &mut sim.machines[0].mesh;
+        *mesh = mesh.take().map(|mesh| Mesh::with_entropy(mesh, entropy));
+        sim.run(sim.settings.reject_after * 2);
+        assert!(delivers(&mut sim, 0, 1));
+        sim
+    };
+    assert!(reveals_password(|_| after_handshakes(|| None)), "the memory alone repeats them");
+    assert!(!reveals_password(|is_second| {
+        after_handshakes(if is_second { || Some([2; 32]) } else { || Some([1; 32]) })
+    }));
+}
