@@ -7,6 +7,7 @@ pub mod system_resolver;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -29,6 +30,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const REWRITES_MAX: usize = 5;
 
 const REWRITES_WINDOW: Duration = Duration::from_secs(600);
+
+/// Where queries are redirected to. IANA has assigned none of them. They are below 1024, or any user could
+/// take the port while the agent restarts, and answer all of the machine's queries.
+const REDIRECT_PORTS: RangeInclusive<u16> = 954..=988;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DnsSettings {
@@ -264,9 +269,8 @@ async fn serve(
     if let IpAddr::V4(address) = listen.ip()
         && address.is_loopback()
         && listen.port() == DNS_PORT
+        && let Some(mut server) = serve_at_redirect_port(zone, upstreams).await
     {
-        let own = (Ipv4Addr::LOCALHOST, 0).into();
-        let mut server = DnsServer::start(own, Arc::clone(zone), upstreams.clone()).await?;
         match dns_redirect::lead(address, server.local.port()) {
             Ok(()) => {
                 let keeper =
@@ -278,6 +282,19 @@ async fn serve(
         }
     }
     Ok((DnsServer::start(listen, Arc::clone(zone), upstreams.clone()).await?, None))
+}
+
+async fn serve_at_redirect_port(
+    zone: &Arc<SharedZone>,
+    upstreams: &Upstreams,
+) -> Option<DnsServer> {
+    for port in REDIRECT_PORTS {
+        let own = (Ipv4Addr::LOCALHOST, port).into();
+        if let Ok(server) = DnsServer::start(own, Arc::clone(zone), upstreams.clone()).await {
+            return Some(server);
+        }
+    }
+    None
 }
 
 /// A firewall that reloads its rules flushes raptor's, too. Without them the machine resolves no name.

@@ -80,9 +80,9 @@ fn system_resolver_uses_the_agent_only_while_it_runs() {
 
     // It loads rules that were saved while an earlier agent ran.
     let saved = host.nft("list table ip raptor_names");
-    host.sh("systemctl restart raptor.service");
-    wait_for_name(&host, &address);
-    host.nft(&format!("delete table ip raptor_names\n{saved}"));
+    // Only root can take this port while the agent restarts.
+    assert!(saved.contains("redirect to :954"), "{saved}");
+    host.nft(&format!("delete table ip raptor_names\n{}", saved.replace("954", "955")));
     wait_for_name(&host, &address);
     host.sh("systemctl stop raptor.service");
     assert_eq!(host.sh("cat /etc/resolv.conf"), ORIGINAL);
