@@ -1,7 +1,9 @@
 //! `volumes`, `volumes_from`, `tmpfs` and the files of processes.
 
+use std::path::Path;
+
 use raptor_model::ServiceSpec;
-use raptor_model::service::{Mount, MountSource, Runtime};
+use raptor_model::service::{Mount, MountSource, Runtime, paths_overlap};
 
 use crate::fields::{Notes, parse_bytes};
 use crate::load::join;
@@ -9,7 +11,9 @@ use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
 use crate::{project_paths, resources};
 
-const SOCKET: &str = "/var/run/docker.sock";
+const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+/// Where an agent that runs as root has its files.
+const HOME: &str = "/var/lib/raptor";
 /// With Compose's labels, `docker compose down` would remove raptor's containers.
 const SOCKET_ADVICE: &str = "They lack their `container_name` and the labels `com.docker.compose.*`: find \
                              them by `raptor.app` and `raptor.service`";
@@ -228,7 +232,8 @@ fn bind(reader: &mut Reader<'_>, written: &Written, place: Place) -> MountSource
     if !project_paths::is_absolute(&written.source) {
         return project_paths::source(reader, &path, !written.read_only);
     }
-    if path == SOCKET || path == "/run/docker.sock" {
+    warn_of_rights(&path, written, place, &mut reader.notes);
+    if SOCKETS.contains(&path.as_str()) {
         let reason = "the Docker socket shows only the containers of its own machine";
         reader.notes.warn(place, reason, SOCKET_ADVICE);
     }
@@ -237,6 +242,29 @@ fn bind(reader: &mut Reader<'_>, written: &Written, place: Place) -> MountSource
         reader.notes.warn(place, reason, "Write a relative path for files of this computer");
     }
     MountSource::HostPath { path }
+}
+
+/// What follows the cause in a warning of a service that is as good as root on its machine.
+pub(super) const COMMANDS_ALL: &str =
+    "lets the service become root on its member, and so command all members";
+
+fn warn_of_rights(path: &str, written: &Written, place: Place, notes: &mut Notes) {
+    let is_above = |inner: &str| Path::new(inner).starts_with(path);
+    let is_shared = written.options.iter().any(|it| it == "shared" || it == "rshared");
+    let is_home_hidden = is_above(HOME) && path != HOME && !is_shared;
+    if is_home_hidden {
+        notes.warn(place, format!("{HOME} looks empty in a container's mount of {path}"), "");
+    }
+    // `/var/run` is a link, which leads nowhere in a mount of `/var`.
+    let cause = if SOCKETS.into_iter().any(is_above) && path != "/var" {
+        "the Docker socket"
+    } else if paths_overlap(path, &format!("{HOME}/agent")) && !is_home_hidden {
+        "the agent's socket"
+    } else {
+        return;
+    };
+    let reason = format!("{cause} at {path} {COMMANDS_ALL}");
+    notes.warn(place, reason, "`:ro` does not prevent that");
 }
 
 /// `files: [server.py, ./public:www]` of a process: copies in its working folder.

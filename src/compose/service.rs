@@ -83,6 +83,13 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     if spec.runtime == Runtime::Process {
         drop_engine_options(&mut spec, node.place, &mut reader.notes);
     }
+    let commands = spec.pre_start.iter().chain(&spec.post_start).chain(&spec.pre_stop);
+    let mut flags = commands.flat_map(|it| &it.engine_options).chain(&spec.engine_options);
+    if flags.any(|flag| flag == "--privileged") {
+        let place = map.get("privileged").unwrap_or(node).place;
+        let advice = "`cap_add` and `devices` give single rights";
+        reader.notes.warn(place, format!("`privileged` {}", mounts::COMMANDS_ALL), advice);
+    }
     leave_own_ports(node, &mut spec, &mut reader.notes);
     if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
         let reason = format!("two tasks of {name} write the same data during an update");

@@ -47,6 +47,13 @@ pub fn create_folder(path: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
+/// The home of the user for that of a `local` machine, which is in its `machines/CLUSTER/NAME`. Otherwise
+/// `home` itself.
+pub fn outermost_home(home: &Path) -> &Path {
+    let is_machines = |path: &&Path| path.file_name().is_some_and(|name| name == "machines");
+    home.ancestors().nth(2).filter(is_machines).and_then(Path::parent).unwrap_or(home)
+}
+
 /// Gives a new file or folder that root created to the owner of its parent folder, who could not use it
 /// otherwise. If that fails, it stays root's.
 pub fn give_to_owner(path: &Path) {

@@ -14,6 +14,7 @@ mod firewall;
 mod foreign_containers;
 mod gateway;
 mod handle;
+mod hidden_home;
 mod hooks;
 mod hosts_file;
 mod jobs;

@@ -11,11 +11,12 @@ use raptor_api::error::chain;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
-use raptor_sys::files::{FileError, create_folder};
+use raptor_sys::files::{FileError, create_folder, outermost_home};
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
+use crate::services::hidden_home;
 use crate::services::known_task::KnownTask;
 use crate::services::project_folder::ProjectFolders;
 
@@ -32,7 +33,9 @@ impl TaskPreparer {
     /// Writes the task's secrets and returns what its runtime needs, but for its hosts and its files. Blocks.
     /// The error is for people.
     pub(super) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
-        let service = app.services.get(task.id.service()).cloned().unwrap_or_default();
+        let mut service = app.services.get(task.id.service()).cloned().unwrap_or_default();
+        let home = outermost_home(self.folder.parent().unwrap_or(&self.folder));
+        hidden_home::hide(home, app, &mut service);
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,

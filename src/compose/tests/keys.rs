@@ -83,3 +83,25 @@ networks: {a: {driver: bridge, enable_ipv6: false, external: false}, b: {driver:
 ";
     assert_eq!(accept(text).warnings, []);
 }
+
+#[test]
+fn what_commands_all_members_gets_a_warning() {
+    for (settings, expected) in [
+        ("privileged: true", 1),
+        ("pre_stop: [{command: a, privileged: true}]", 1),
+        ("volumes: ['/:/host:ro']", 1),
+        ("volumes: ['/var/run/:/run']", 1),
+        ("volumes: ['/var/lib/raptor:/a']", 1),
+        ("volumes: ['/var/lib:/a:rshared']", 1),
+        (
+            "privileged: false, volumes: ['/var:/a', '/var/lib/raptor/volumes:/b', '/run/udev:/c']",
+            0,
+        ),
+    ] {
+        let (_, warnings) = web(settings);
+        let found = warnings.iter().filter(|it| it.ends_with("command all members"));
+        assert_eq!(found.count(), expected, "{settings}: {warnings:?}");
+    }
+    let hidden = "/var/lib/raptor looks empty in a container's mount of /var";
+    assert_eq!(web("volumes: ['/var:/a']").1, [hidden]);
+}

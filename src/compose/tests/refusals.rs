@@ -151,6 +151,8 @@ services:
             "compose.yaml:4: no proxy reads the labels `traefik.*` here. The same: x-ports: \
              [\"a.org:PORT/https\"]",
             "compose.yaml:6: `network_mode: host`: its ports are the machine's",
+            "compose.yaml:7: the Docker socket at /var/run/docker.sock lets the service become root on its \
+             member, and so command all members. `:ro` does not prevent that",
             "compose.yaml:7: the Docker socket shows only the containers of its own machine. They lack \
              their `container_name` and the labels `com.docker.compose.*`: find them by `raptor.app` and \
              `raptor.service`",

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Name, RequestId};
+use raptor_sys::files::outermost_home;
 
 /// A home folder of a user or a machine. Machines of the compute type `local` have homes of their own inside
 /// the user's: `machines/<cluster>/<name>/`.
@@ -85,9 +86,7 @@ impl Home {
 
     /// Files of the computer's gateway, which `local` machines share with the home that contains them.
     pub fn gateway_folder(&self) -> PathBuf {
-        let is_machines = |path: &&Path| path.file_name().is_some_and(|name| name == "machines");
-        let outer = self.root.ancestors().nth(2).filter(is_machines).and_then(Path::parent);
-        outer.unwrap_or(&self.root).join("gateway")
+        outermost_home(&self.root).join("gateway")
     }
 
     pub fn agent_folder(&self) -> PathBuf {

@@ -30,7 +30,11 @@ const APP: &str = "
     networks: {back: {aliases: [behind]}, default: {}}
     x-machines: [two]
   near: {<<: *base, environment: {WORD: near}, networks: [default, front], x-machines: [one]}
-  apart: {<<: *base, networks: [back], x-machines: [one]}
+  apart:
+    <<: *base
+    networks: [back]
+    volumes: ['./net.pl:/net.pl:ro', '/:/host:ro']
+    x-machines: [one]
 networks: {back: {internal: true}, front: {name: front}}
 ";
 
@@ -181,6 +185,9 @@ fn containers_see_their_clients_and_reach_each_other_over_streams() {
     let (one, two) = (host(&site, "one"), host(&site, "two"));
     deploy_and_check(&site, &one, &two);
     check_forged_container_address(&site, &one, &two);
+    let list =
+        "print for glob '/host/var/lib/raptor /host/var/lib/raptor/*'; -d '/host/etc' or die";
+    assert_eq!(perl(&site, "net/apart", &["-e", list]), "/host/var/lib/raptor");
     // As when the bridges are made again.
     one.sh("cd /sys/class/net; for it in rp-*; do ip link set $it nomaster; done");
     wait_until(CONVERGENCE_LIMIT, "an answer after the repair", || {
