@@ -286,6 +286,10 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
             let reason = format!("{name} has the network of {other}, and so its ports");
             reader.notes.refuse(place, reason, &format!("Move `ports` to {other}"));
         }
+        if service.cloud_metadata {
+            let reason = format!("{name} has the network of {other}, and reaches what that does");
+            reader.notes.refuse(place, reason, &format!("Move `cloud_metadata` to {other}"));
+        }
         service.expose.clear();
         // A new task of the other service has a new network.
         service.depends_on.entry(other.clone()).or_default().restart = true;

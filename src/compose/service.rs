@@ -514,11 +514,13 @@ pub(super) fn read_x_raptor(service: &Map, spec: &mut ServiceSpec, notes: &mut N
             notes.warn(node.place, format!("`{key}` is ignored"), advice);
         }
     }
-    let known = ["balance", "exclusive", "hash_key", "health", "schedule", "timezone"];
+    let known =
+        ["balance", "cloud_metadata", "exclusive", "hash_key", "health", "schedule", "timezone"];
     let Some(map) = service.get("x-raptor").and_then(|node| notes.section(node, &known)) else {
         return;
     };
-    spec.exclusive = map.get("exclusive").and_then(|node| notes.flag(node)).unwrap_or(false);
+    let mut flag = |key: &str| map.get(key).and_then(|node| notes.flag(node)).unwrap_or(false);
+    (spec.exclusive, spec.cloud_metadata) = (flag("exclusive"), flag("cloud_metadata"));
     spec.hash_key = hash_key(map, spec, notes);
     spec.schedule = schedule(map, notes);
     if let Some(node) = map.get("health") {

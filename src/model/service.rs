@@ -86,6 +86,9 @@ pub struct ServiceSpec {
     /// By the key of a network, the names that lead to it only there.
     #[serde(skip_serializing_if = "is_default")]
     pub network_aliases: BTreeMap<String, BTreeSet<String>>,
+    /// Whether its networks reach the cloud's metadata service on the members where it runs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cloud_metadata: bool,
 
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,

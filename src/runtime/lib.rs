@@ -10,7 +10,7 @@ mod health;
 pub mod process;
 mod restart;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,6 +133,11 @@ pub trait TaskRuntime: Send + Sync {
         _key: &str,
     ) -> Result<Option<ContainerNetwork>, TaskError> {
         Ok(None)
+    }
+
+    /// The bridges of the apps' networks in which no task asks for the cloud's metadata.
+    async fn bridges_without_metadata(&self) -> Result<BTreeSet<String>, TaskError> {
+        Ok(BTreeSet::new())
     }
 
     /// The file of this machine that is a task's `/etc/hosts`.

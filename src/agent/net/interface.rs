@@ -12,7 +12,7 @@ use raptor_machines::config::Home;
 use raptor_machines::initialise;
 use raptor_mesh::tun::address_protection::{self, ContainerPorts};
 use raptor_mesh::tun::packet::unreachable;
-use raptor_mesh::tun::{dns_redirect, gateway_rules};
+use raptor_mesh::tun::{dns_redirect, gateway_rules, metadata_filter};
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
     MeshSocket, PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
@@ -371,6 +371,7 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
 pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     // A killed agent leaves the address translation behind. It may also be absent.
     let _ = dns_redirect::release();
+    metadata_filter::release();
     let (key, file) = initialise::load(home)?;
     let own = key.node_id().address();
     let known = members(home, file.peers.iter().map(|peer| peer.id.address()));

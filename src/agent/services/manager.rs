@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::core::send_if_changed;
 use crate::services::app::{KnownApp, KnownApps};
+use crate::services::cloud_metadata::MetadataGuard;
 use crate::services::data_guard::DataGuard;
 use crate::services::firewall::Firewall;
 use crate::services::gateway::{GatewayLink, Table};
@@ -136,6 +137,10 @@ impl TaskManager {
         let context = RunnerContext {
             preparer,
             guard,
+            metadata: MetadataGuard::new(
+                Arc::clone(&local.runtimes.docker),
+                apps.machine.subscribe(),
+            ),
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
             records: Arc::clone(&apps.records),
@@ -201,12 +206,20 @@ impl TaskManager {
     }
 
     fn spawn_watchers(&self) -> JoinSet<()> {
-        let RunnerContext { preparer, gateway, wake, .. } = &*self.context;
+        let RunnerContext { preparer, gateway, metadata, wake, .. } = &*self.context;
         let mut watchers = JoinSet::new();
         for (kind, runtime) in &self.runtimes {
             let file = preparer.folder.join(format!("listing-{kind:?}.json").to_lowercase());
             watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)));
             watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)));
+            if *kind == RuntimeKind::Docker {
+                let watch = runtime.watch.clone();
+                let has_containers = move || match &*watch.listing() {
+                    Listing::Listed { tasks, .. } => !tasks.is_empty(),
+                    _ => false,
+                };
+                watchers.spawn(metadata.clone().keep(has_containers));
+            }
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)));
         watchers.spawn(gateway.clone().ping(Arc::clone(wake)));

@@ -6,6 +6,7 @@
 
 mod app;
 mod boot_marker;
+mod cloud_metadata;
 mod coordinator;
 pub(crate) mod data_guard;
 mod data_records;

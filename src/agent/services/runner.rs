@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
-use raptor_model::service::{LifecycleCommand, RestartCondition, UpdateOrder};
+use raptor_model::service::{LifecycleCommand, RestartCondition, Runtime, UpdateOrder};
 use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
 use raptor_runtime::{STOP_GRACE, TaskError};
@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::exec::process;
 use crate::services::boot_marker;
+use crate::services::cloud_metadata::MetadataGuard;
 use crate::services::data_guard::DataGuard;
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
@@ -54,6 +55,7 @@ const COMMAND_OUTPUT_MAX: usize = 4096;
 pub(super) struct RunnerContext {
     pub(super) preparer: TaskPreparer,
     pub(super) guard: DataGuard,
+    pub(super) metadata: MetadataGuard,
     pub(super) previous_logs: PreviousLogs,
     pub(super) gateway: GatewayLink,
     pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
@@ -182,6 +184,9 @@ impl TaskRunner {
 
     async fn create_with_data(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create(spec).await?;
+        if spec.service.runtime != Runtime::Process {
+            self.unless_stopped(self.context.metadata.update()).await??;
+        }
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let noted = self.context.guard.note_task(runtime, &record, spec);
         self.unless_stopped(noted).await?.map_err(StepAbort::Failed)

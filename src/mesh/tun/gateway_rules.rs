@@ -8,11 +8,11 @@ use rustix::io::Errno;
 
 use crate::socket::os::force_buffer_sizes;
 use crate::tun::netfilter::{
-    APPEND, DELETE_TABLE, NETWORK, NEW_CHAIN, NEW_RULE, NEW_TABLE, PROTOCOL, TRANSPORT, Verdict,
-    batch, decide, differs, equals, expression, immediate, load, mask, meta, number, numbers,
-    rules_in_force, set_mark,
+    DELETE_TABLE, NETWORK, PROTOCOL, TRANSPORT, Verdict, batch, decide, differs, equals,
+    expression, immediate, load, mask, meta, number, numbers, replace_filter, rules_in_force,
+    set_mark,
 };
-use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, nest, values};
+use crate::tun::netlink::{CREATE, EXCLUSIVE, Netlink, NetlinkRequest, attribute, values};
 use crate::tun::packet::{TCP, UDP};
 
 /// The addresses that stand for a host without one (RFC 7600, RFC 9780). No default rule trusts them.
@@ -221,18 +221,8 @@ fn change(kind: u16, is_removal: bool, header: &[u8]) -> NetlinkRequest {
     NetlinkRequest::new(kind + u16::from(is_removal), flags, header)
 }
 
-fn replace_table((hook, priority): (u32, i32), rules: &[Vec<Vec<u8>>]) -> io::Result<()> {
-    let request = |kind, flags| NetlinkRequest::new(kind, flags, &IPV4).with(1, TABLE);
-    let place = [attribute(1, &number(hook)), attribute(2, &priority.to_be_bytes())];
-    let chain =
-        request(NEW_CHAIN, CREATE).with(3, CHAIN).and(&nest(4, &place)).with(7, b"filter\0");
-    // Create the table first: deleting a missing one is an error.
-    let mut messages =
-        vec![request(NEW_TABLE, CREATE), delete(), request(NEW_TABLE, CREATE), chain];
-    let rule =
-        |rule: &Vec<_>| request(NEW_RULE, CREATE | APPEND).with(2, CHAIN).and(&nest(4, rule));
-    messages.extend(rules.iter().map(rule));
-    Netlink::open_filter()?.exchange(&batch(messages)).map(drop)
+fn replace_table(hook: (u32, i32), rules: &[Vec<Vec<u8>>]) -> io::Result<()> {
+    replace_filter((TABLE, CHAIN), hook, rules)
 }
 
 fn delete() -> NetlinkRequest {

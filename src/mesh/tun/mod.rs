@@ -10,6 +10,7 @@ pub mod ban_filter;
 pub mod device;
 pub mod dns_redirect;
 pub mod gateway_rules;
+pub mod metadata_filter;
 mod offload;
 pub mod packet;
 pub mod packet_transport;

@@ -54,7 +54,7 @@ const PRIORITY: i32 = -300;
 const PUBLISHED_MARK: u32 = 0x7a;
 
 /// `NFT_META_IIFNAME`, `NFT_META_OIFNAME` and `NFT_META_L4PROTO`.
-const IN_INTERFACE: u32 = 6;
+pub(super) const IN_INTERFACE: u32 = 6;
 const OUT_INTERFACE: u32 = 7;
 pub(super) const PROTOCOL: u32 = 16;
 
@@ -288,6 +288,25 @@ impl Table {
     }
 }
 
+/// Replaces a table of IPv4 by one with a single chain of filters. `hook` is with its priority.
+pub(super) fn replace_filter(
+    (table, chain): (&[u8], &[u8]),
+    (hook, priority): (u32, i32),
+    rules: &[Vec<Vec<u8>>],
+) -> io::Result<()> {
+    let request = |kind, flags| NetlinkRequest::new(kind, flags, &[INET, 0, 0, 0]).with(1, table);
+    let place = [attribute(1, &number(hook)), attribute(2, &priority.to_be_bytes())];
+    let new_chain =
+        request(NEW_CHAIN, CREATE).with(3, chain).and(&nest(4, &place)).with(7, b"filter\0");
+    // Create the table first: deleting a missing one is an error.
+    let new = request(NEW_TABLE, CREATE);
+    let mut messages = vec![new.clone(), request(DELETE_TABLE, 0), new, new_chain];
+    let rule =
+        |rule: &Vec<_>| request(NEW_RULE, CREATE | APPEND).with(2, chain).and(&nest(4, rule));
+    messages.extend(rules.iter().map(rule));
+    Netlink::open_filter()?.exchange(&batch(messages)).map(drop)
+}
+
 pub(super) fn batch(messages: Vec<NetlinkRequest>) -> Vec<NetlinkRequest> {
     let [high, low] = NFTABLES.to_be_bytes();
     let edge = |kind| NetlinkRequest::new(kind, 0, &[0, 0, high, low]).unanswered();
@@ -324,7 +343,7 @@ fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
     expression(b"cmp\0", &[attribute(1, &number(1)), attribute(2, &number(operator)), value])
 }
 
-fn padded(interface: &str) -> [u8; 16] {
+pub(super) fn padded(interface: &str) -> [u8; 16] {
     let mut padded = [0u8; 16];
     // The kernel has already refused longer names.
     for (place, byte) in padded.iter_mut().zip(interface.bytes()) {

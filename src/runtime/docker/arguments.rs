@@ -9,8 +9,8 @@ use raptor_model::service::{
 use raptor_model::{ClusterId, NodeId, TaskSpec};
 
 use crate::docker::status::{
-    FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL, Readiness, TASK_LABEL,
-    UNNAMED_VOLUMES_LABEL,
+    CLOUD_METADATA_LABEL, FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL,
+    Readiness, TASK_LABEL, UNNAMED_VOLUMES_LABEL,
 };
 use crate::process::{missing, targets};
 use crate::{TaskCause, network_name, volume_name};
@@ -104,6 +104,10 @@ pub(super) fn container(
         "--env-file=/dev/stdin".to_owned(),
     ];
     arguments.extend(labels(spec, node, readiness));
+    if service.cloud_metadata {
+        let names: Vec<String> = networks(spec).into_iter().map(|network| network.name).collect();
+        arguments.push(format!("--label={CLOUD_METADATA_LABEL}={}", names.join(" ")));
+    }
     arguments.extend(network_arguments(spec));
     arguments.extend(targets(service).iter().map(|port| format!("--expose={port}")));
     let hosts = spec.hosts.iter().filter(|_| service.network_of.is_none());

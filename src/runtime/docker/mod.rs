@@ -14,6 +14,7 @@ mod networks;
 mod seccomp;
 mod status;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -383,6 +384,11 @@ impl TaskRuntime for DockerRuntime {
         let network = arguments::app_network(cluster, &app.name, &app.networks, key);
         let found = self.find_network((cluster, &app.name), &network).await;
         found.map_err(TaskError::new(None, "create the app's networks"))
+    }
+
+    async fn bridges_without_metadata(&self) -> Result<BTreeSet<String>, TaskError> {
+        let found = self.find_bridges_without_metadata().await;
+        found.map_err(TaskError::new(None, "list the networks of apps"))
     }
 
     async fn hosts_file(&self, id: &TaskId) -> Result<Option<std::path::PathBuf>, TaskError> {

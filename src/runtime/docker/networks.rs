@@ -1,6 +1,6 @@
 //! The networks of an app. Half of the addresses belongs to the gateway, which answers there for services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use hyper::{Method, StatusCode};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::docker::DockerRuntime;
 use crate::docker::arguments::AppNetwork;
-use crate::docker::status::or_default;
+use crate::docker::status::{CLOUD_METADATA_LABEL, or_default};
 
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
@@ -32,6 +32,8 @@ const SHARE_ATTEMPTS: usize = 5;
 #[serde(rename_all = "PascalCase")]
 struct Network {
     id: String,
+    #[serde(default)]
+    name: String,
     #[serde(default, deserialize_with = "or_default")]
     options: BTreeMap<String, String>,
     #[serde(default, rename = "IPAM")]
@@ -56,10 +58,14 @@ struct Subnet {
 }
 
 impl Network {
+    fn bridge(&self) -> String {
+        let own = || format!("br-{}", self.id.chars().take(BRIDGE_ID_LENGTH).collect::<String>());
+        self.options.get(BRIDGE_OPTION).cloned().unwrap_or_else(own)
+    }
+
     /// The first subnet that can be shared.
     fn shareable(&self) -> Option<(ContainerNetwork, &Subnet)> {
-        let own = || format!("br-{}", self.id.chars().take(BRIDGE_ID_LENGTH).collect::<String>());
-        let bridge = self.options.get(BRIDGE_OPTION).cloned().unwrap_or_else(own);
+        let bridge = self.bridge();
         let mut subnets = self.addresses.config.iter();
         subnets.find_map(|subnet| Some((ContainerNetwork::new(&bridge, &subnet.subnet)?, subnet)))
     }
@@ -82,6 +88,22 @@ impl DockerRuntime {
         let path = format!("/networks/{}", encode(&network.name));
         let found: Option<Network> = self.engine().await?.get(&path).await?;
         Ok(found.and_then(|found| found.shared()))
+    }
+
+    /// Of all members that use this engine, so that they agree.
+    pub(super) async fn find_bridges_without_metadata(
+        &self,
+    ) -> Result<BTreeSet<String>, DockerError> {
+        let engine = self.engine().await?;
+        let with =
+            |label: &str| format!("filters={}", encode(&json!({"label": [label]}).to_string()));
+        let path = format!("/containers/json?all=1&{}", with(CLOUD_METADATA_LABEL));
+        let asking: Vec<Value> = engine.get(&path).await?.unwrap_or_default();
+        let labels = asking.iter().filter_map(|it| it["Labels"][CLOUD_METADATA_LABEL].as_str());
+        let open: BTreeSet<&str> = labels.flat_map(|names| names.split(' ')).collect();
+        let path = format!("/networks?{}", with("raptor.app"));
+        let all: Vec<Network> = engine.get(&path).await?.unwrap_or_default();
+        Ok(all.iter().filter(|it| !open.contains(it.name.as_str())).map(Network::bridge).collect())
     }
 
     /// None if the container is gone, or has a file of its own mounted there.

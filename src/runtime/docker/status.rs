@@ -18,6 +18,8 @@ pub(super) const FINGERPRINT_LABEL: &str = "raptor.fingerprint";
 pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 /// [`TaskStatus::unnamed_volumes`] as JSON.
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
+/// The names of the networks that may reach the cloud's metadata for this task, with spaces between them.
+pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 
 pub(super) const OUT_OF_MEMORY: &str = "it ran out of memory";
 

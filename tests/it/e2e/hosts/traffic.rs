@@ -21,6 +21,7 @@ const APP: &str = "
   far:
     <<: *base
     hostname: distant
+    x-raptor: {cloud_metadata: true}
     environment: {WORD: far}
     ports:
       - 8080:8000
@@ -142,6 +143,29 @@ fn check_forged_container_address(site: &Site, one: &Container, stranger: &Conta
     assert!(!ports.contains(":1111 "), "{ports}");
 }
 
+/// `one` is the cloud of `two`. Only `far` asks for the metadata, and `wiki` runs beside it.
+fn check_cloud_metadata(site: &Site, one: &Container, two: &Container) {
+    const METADATA: &str = "169.254.169.254";
+    let ask = |service: &str, port: &str| perl(site, service, &["/net.pl", "ask", METADATA, port]);
+    // `direct` listens in the network of `one`.
+    one.sh(&format!("ip address add {METADATA}/32 dev lo"));
+    two.sh(&format!("ip route add {METADATA} via {}", one.address(&site.network)));
+    assert_eq!(ask("net/far", "8000"), "port 8000");
+    assert_eq!(ask("later/wiki", "8000"), "no answer");
+    one.sh(&format!(
+        "cat >/tmp/net.pl <<'END'\n{NET}END\nperl /tmp/net.pl serve 53 >/dev/null 2>&1 &"
+    ));
+    wait_until(CONVERGENCE_LIMIT, "the cloud's name server", || {
+        let answer = ask("later/wiki", "53");
+        if answer == "port 53" { Ok(()) } else { Err(answer) }
+    });
+    two.nft("delete table ip raptor_metadata");
+    wait_until(CONVERGENCE_LIMIT, "the rules after a flush", || {
+        let answer = ask("later/wiki", "8000");
+        if answer == "no answer" { Ok(()) } else { Err(answer) }
+    });
+}
+
 /// What holds with and without `raptor0`.
 fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
     add(site, &[one, two]);
@@ -185,6 +209,7 @@ fn containers_see_their_clients_and_reach_each_other_over_streams() {
     let (one, two) = (host(&site, "one"), host(&site, "two"));
     deploy_and_check(&site, &one, &two);
     check_forged_container_address(&site, &one, &two);
+    check_cloud_metadata(&site, &one, &two);
     let list =
         "print for glob '/host/var/lib/raptor /host/var/lib/raptor/*'; -d '/host/etc' or die";
     assert_eq!(perl(&site, "net/apart", &["-e", list]), "/host/var/lib/raptor");

@@ -1,0 +1,61 @@
+//! Keeps the networks of apps closed to the cloud's metadata service, unless a task in them asks for it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_mesh::tun::metadata_filter;
+use raptor_model::gateway::GatewayMachine;
+use raptor_runtime::{TaskError, TaskRuntime};
+use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
+
+/// How often to look for tasks that have gone, and for rules that a firewall has flushed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Clones share everything.
+#[derive(Clone)]
+pub(super) struct MetadataGuard {
+    docker: Arc<dyn TaskRuntime>,
+    machine: watch::Receiver<GatewayMachine>,
+    /// The bridges of the last update. The lock keeps an older list from replacing a newer one.
+    closed: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl MetadataGuard {
+    pub(super) fn new(
+        docker: Arc<dyn TaskRuntime>,
+        machine: watch::Receiver<GatewayMachine>,
+    ) -> Self {
+        Self { docker, machine, closed: Arc::default() }
+    }
+
+    /// Call it between the creation of a container and its start.
+    pub(super) async fn update(&self) -> Result<(), TaskError> {
+        if !self.machine.borrow().may_change_network {
+            return Ok(());
+        }
+        let mut closed = self.closed.lock().await;
+        let bridges = self.docker.bridges_without_metadata().await?;
+        let is_new = bridges != *closed;
+        if (is_new || !metadata_filter::is_intact(&bridges))
+            && let Err(error) = metadata_filter::close(&bridges)
+            && is_new
+        {
+            tracing::warn!(%error, "containers reach the cloud's metadata: nftables does not work");
+        }
+        *closed = bridges;
+        Ok(())
+    }
+
+    /// Updates for ever. A machine without containers is left alone: it may have no engine.
+    pub(super) async fn keep(self, has_containers: impl Fn() -> bool) {
+        loop {
+            if has_containers() || !self.closed.lock().await.is_empty() {
+                // Others report an engine that does not answer.
+                let _ = self.update().await;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
