@@ -165,10 +165,12 @@ services:
   web:
     provider: {{type: process, options: {{command: {} $$PORT}}}}
     environment: {{{WORD}: {word}}}
+    user: '{}'
     ports: ['{port}:8000']
     deploy: {{replicas: {replicas}}}
 ",
-        program.display()
+        program.display(),
+        rustix::process::geteuid().as_raw()
     );
     fs::write(&file, text).unwrap();
     run(&mut user.raptor(&["deploy", file.to_str().unwrap()]));

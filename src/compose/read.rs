@@ -328,7 +328,9 @@ pub(super) fn read_seed(reader: &mut Reader<'_>) {
             spec.command = arguments.and_then(|node| notes.command(node));
         }
         Some("process" | "bash") => {
-            spec.runtime = Runtime::Process;
+            (spec.runtime, spec.drops_root) = (Runtime::Process, true);
+            let user = param("user").and_then(|node| notes.text(node));
+            spec.engine_options.extend(user.map(|user| format!("--user={user}")));
             spec.command = shell_command(&param, notes);
             if spec.command.is_none() {
                 notes.refuse(place, "the process has no command", "Add it to `params`");

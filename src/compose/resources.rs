@@ -1,6 +1,6 @@
 //! What services share: volumes, networks, configs and secrets.
 
-use raptor_model::service::{Mount, MountSource, NetworkSpec, SecretMount, VolumeSpec};
+use raptor_model::service::{Mount, MountSource, NetworkSpec, Runtime, SecretMount, VolumeSpec};
 use raptor_model::{Name, ServiceSpec};
 use zeroize::Zeroizing;
 
@@ -227,8 +227,10 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
         if !is_external {
             let Some(file) = secret_value(reader, &grant) else { continue };
             mount.secret = secret_name(&format!("{}-{}", reader.reading.app.name, grant.key));
-            // Compose mounts the person's file itself. Who names a mode expects the task's user as the owner.
-            let (uid, gid) = file.owner.filter(|_| grant.mode.is_none()).unzip();
+            // Compose mounts the person's file itself. Who names a mode expects the task's user as the owner,
+            // and a process has no other user that could read it.
+            let keeps_owner = grant.mode.is_none() && spec.runtime != Runtime::Process;
+            let (uid, gid) = file.owner.filter(|_| keeps_owner).unzip();
             (mount.uid, mount.gid) = (grant.uid.or(uid), grant.gid.or(gid));
             mount.mode = grant.mode.unwrap_or(file.mode);
             let text = std::str::from_utf8(&file.content);

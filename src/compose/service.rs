@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::exposure::Scope;
 use raptor_model::service::{
-    Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, NetworkMode,
-    PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
+    Dependency, DependencyCondition, HealthTest, Healthcheck, LifecycleCommand, Mount, MountSource,
+    NetworkMode, PortProtocol, PublishedPort, PullPolicy, Runtime, SECRET_REFERENCE, UpdateOrder,
 };
 use raptor_model::{HashKey, Schedule, ServiceSpec};
 
@@ -82,14 +82,9 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     read_x_raptor(map, &mut spec, &mut reader.notes);
     if spec.runtime == Runtime::Process {
         drop_engine_options(&mut spec, node.place, &mut reader.notes);
+        warn_of_default_user(&spec, node.place, &mut reader.notes);
     }
-    let commands = spec.pre_start.iter().chain(&spec.post_start).chain(&spec.pre_stop);
-    let mut flags = commands.flat_map(|it| &it.engine_options).chain(&spec.engine_options);
-    if flags.any(|flag| flag == "--privileged") {
-        let place = map.get("privileged").unwrap_or(node).place;
-        let advice = "`cap_add` and `devices` give single rights";
-        reader.notes.warn(place, format!("`privileged` {}", mounts::COMMANDS_ALL), advice);
-    }
+    warn_of_privileges(node, &spec, &mut reader.notes);
     leave_own_ports(node, &mut spec, &mut reader.notes);
     if spec.has_local_data() && spec.update_order() == UpdateOrder::StartFirst {
         let reason = format!("two tasks of {name} write the same data during an update");
@@ -98,13 +93,37 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     spec
 }
 
+fn warn_of_privileges(service: &Node, spec: &ServiceSpec, notes: &mut Notes) {
+    let commands = spec.pre_start.iter().chain(&spec.post_start).chain(&spec.pre_stop);
+    let mut flags = commands.flat_map(|it| &it.engine_options).chain(&spec.engine_options);
+    if flags.any(|flag| flag == "--privileged") {
+        let place = service.get("privileged").unwrap_or(service).place;
+        let advice = "`cap_add` and `devices` give single rights";
+        notes.warn(place, format!("`privileged` {}", mounts::COMMANDS_ALL), advice);
+    }
+}
+
 fn drop_engine_options(spec: &mut ServiceSpec, place: Place, notes: &mut Notes) {
-    let mut flags = std::mem::take(&mut spec.engine_options);
+    let mut flags: Vec<String> =
+        spec.engine_options.extract_if(.., |flag| !flag.starts_with("--user=")).collect();
     for command in spec.pre_start.iter_mut().chain(&mut spec.post_start).chain(&mut spec.pre_stop) {
         flags.append(&mut command.engine_options);
     }
     if !flags.is_empty() {
         notes.warn(place, format!("a process ignores {}", flags.join(" ")), "");
+    }
+}
+
+/// Volumes are given to the user of a process. Paths of the machine and of the project keep their owners.
+fn warn_of_default_user(spec: &ServiceSpec, place: Place, notes: &mut Notes) {
+    let is_path = |mount: &&Mount| !matches!(mount.source, MountSource::Volume { .. });
+    let written = spec.mounts.iter().filter(is_path).find(|mount| mount.is_local_data());
+    if let (Some(mount), None) = (written, spec.user()) {
+        let reason = format!(
+            "where the agent is root, the process runs as nobody, who may be unable to write {}",
+            mount.target
+        );
+        notes.warn(place, reason, "Name its owner in `user`, or use a named volume");
     }
 }
 
@@ -148,7 +167,7 @@ fn pull_policy(node: &Node, notes: &mut Notes) -> Option<PullPolicy> {
 
 /// `provider: {type: process, options: {command, env, files}}`.
 fn process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
-    spec.runtime = Runtime::Process;
+    (spec.runtime, spec.drops_root) = (Runtime::Process, true);
     let kind = node.get("type").and_then(Node::text).unwrap_or_default();
     if kind != "process" {
         let advice = "The only provider is `type: process`; containers need `image`";

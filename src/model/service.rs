@@ -49,6 +49,10 @@ pub struct ServiceSpec {
     /// In a fixed order.
     #[serde(skip_serializing_if = "is_default")]
     pub engine_options: Vec<String>,
+    /// Whether a process without a [`Self::user`] runs as `nobody` where its agent is root. Older revisions
+    /// lack it, and stay root.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drops_root: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 
@@ -295,6 +299,12 @@ impl ServiceSpec {
     /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
+    }
+
+    /// `USER` or `USER:GROUP`, by name or number, if the file says so.
+    pub fn user(&self) -> Option<&str> {
+        let mut options = self.engine_options.iter().rev();
+        options.find_map(|option| option.strip_prefix("--user=")).filter(|user| !user.is_empty())
     }
 
     pub fn http_routes(&self) -> impl Iterator<Item = &HttpRoute> {

@@ -85,6 +85,7 @@ services:
     provider:
       type: process
       options: {command: "python3 -m http.server \$\$PORT --directory $work"}
+    user: "$(id -u)"
     ports: ["8080:80"]
     x-machines: [pi]
 END

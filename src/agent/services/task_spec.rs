@@ -95,7 +95,7 @@ impl TaskPreparer {
             return Ok(None);
         }
         let folder = self.secrets_folder(id);
-        self.new_folder(&folder)?;
+        Self::new_folder(&folder)?;
         for (name, mount) in service.secret_files() {
             let mut content = self.secret(&mount.secret)?.into_bytes();
             if mount.is_base64 {
@@ -119,7 +119,7 @@ impl TaskPreparer {
         let Runtime::Docker { image, .. } = &service.runtime else { return Ok(None) };
         let Some(login) = RegistryLogin::of(&self.vault, image) else { return Ok(None) };
         let folder = self.logins_folder(id);
-        self.new_folder(&folder)?;
+        Self::new_folder(&folder)?;
         let path = folder.join("config.json");
         let written = fs::write(&path, login.client_config().as_bytes())
             .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o600)));
@@ -128,15 +128,9 @@ impl TaskPreparer {
     }
 
     /// An empty folder that only this user can open.
-    fn new_folder(&self, folder: &Path) -> Result<(), String> {
+    fn new_folder(folder: &Path) -> Result<(), String> {
         let _ = fs::remove_dir_all(folder);
-        let parent = folder.parent().unwrap_or(&self.folder);
-        for folder in [parent, folder] {
-            create_folder(folder).map_err(|error| chain(&error))?;
-            let closed = fs::set_permissions(folder, Permissions::from_mode(0o700));
-            closed.map_err(|error| format!("{}: {error}", folder.display()))?;
-        }
-        Ok(())
+        create_folder(folder).map_err(|error| chain(&error))
     }
 }
 
@@ -176,9 +170,8 @@ pub(super) fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), F
 
 /// The numbers in `--user=UID:GID`, if the service says so.
 fn user_of(service: &ServiceSpec) -> (Option<u32>, Option<u32>) {
-    let options = service.engine_options.iter();
-    let user = options.filter_map(|option| option.strip_prefix("--user=")).next_back();
-    let (user, group) = user.map_or(("", ""), |user| user.split_once(':').unwrap_or((user, "")));
+    let user = service.user().unwrap_or_default();
+    let (user, group) = user.split_once(':').unwrap_or((user, ""));
     (user.parse().ok(), group.parse().ok())
 }
 

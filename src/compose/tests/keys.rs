@@ -105,3 +105,12 @@ fn what_commands_all_members_gets_a_warning() {
     let hidden = "/var/lib/raptor looks empty in a container's mount of /var";
     assert_eq!(web("volumes: ['/var:/a']").1, [hidden]);
 }
+
+#[test]
+fn process_keeps_its_user_and_hears_of_paths_that_nobody_may_not_write() {
+    let process = "provider: {type: process, options: {command: a}}, volumes: ['/srv/a:a']";
+    let (service, warnings) = web(&format!("{process}, user: 'ann:staff'"));
+    assert_eq!((service.user(), warnings.len()), (Some("ann:staff"), 1), "{warnings:?}");
+    let (service, warnings) = web(process);
+    assert!(service.drops_root && warnings.concat().contains("runs as nobody"), "{warnings:?}");
+}

@@ -14,7 +14,9 @@ child=
 trap '[ -z "$child" ] || kill "$child"; exit 143' HUP INT TERM PIPE
 has() { command -v "$1" >/dev/null 2>&1; }
 mkdir -p "$home" "$home/steps" "$(dirname "$log")" && : >>"$log" || { say fail 73; exit 1; }
-chmod 700 "$home" "$(dirname "$log")"
+# 710 is the mask of an access list, by which the users of process tasks reach their files.
+[ "$(stat -c %a "$home" 2>/dev/null)" = 710 ] || chmod 700 "$home"
+chmod 700 "$(dirname "$log")"
 exec 8>>"$home/provision.lock"
 if has flock && ! flock -n 8; then say busy; exit 1; fi
 # Ends the run with the status and the last lines of the current step.

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports, until_ready};
 use crate::process::folder::TaskFolder;
 use crate::process::program;
+use crate::process::user::{User, run_as, sees};
 
 pub(super) enum Change {
     Health(Health),
@@ -30,6 +31,7 @@ pub(super) struct Checks {
     pub(super) spec: TaskSpec,
     pub(super) ports: BTreeMap<u16, u16>,
     pub(super) group: i32,
+    pub(super) user: Option<User>,
     pub(super) notify: mpsc::UnboundedSender<Change>,
 }
 
@@ -58,7 +60,9 @@ impl Checks {
     }
 
     async fn find_address(&self, target: u16) -> bool {
-        let Some(address) = find(self.group, target, self.given_port(target)).await else {
+        let Some(address) =
+            find(self.group, self.user.as_ref(), target, self.given_port(target)).await
+        else {
             return false;
         };
         self.notify(Change::Address(target, address));
@@ -72,7 +76,7 @@ impl Checks {
         };
         let is_listening = || {
             let mut ports = targets.iter().flat_map(|target| [self.given_port(*target), *target]);
-            ready(ports.any(|port| listens(self.group, port)))
+            ready(ports.any(|port| listens(self.group, self.user.as_ref(), port)))
         };
         monitor_ports(is_accepting, is_listening, |health| self.notify(Change::Health(health)))
             .await;
@@ -101,11 +105,15 @@ impl Checks {
     }
 
     async fn succeeds(&self, argv: &[String]) -> bool {
-        let command = program::command(&self.folder, &self.spec, &self.ports, argv);
+        // Not `self.user`: a check must never run as root because its user has gone.
+        let Ok(user) = User::of(&self.spec.service) else { return false };
+        let command = program::command(&self.folder, &self.spec, &self.ports, user.as_ref(), argv);
         let Ok(command) = command else { return false };
         let mut command = Command::from(command);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.kill_on_drop(true).status().await.is_ok_and(|status| status.success())
+        let started = run_as(user.as_ref(), || command.kill_on_drop(true).spawn());
+        let Ok(mut child) = started else { return false };
+        child.wait().await.is_ok_and(|status| status.success())
     }
 
     async fn answers(&self, path: &str) -> bool {
@@ -113,7 +121,7 @@ impl Checks {
         let Some((target, given)) = main.and_then(|main| self.ports.get_key_value(&main)) else {
             return false;
         };
-        match find(self.group, *target, *given).await {
+        match find(self.group, self.user.as_ref(), *target, *given).await {
             Some(address) => answers_http(address, path).await,
             None => false,
         }
@@ -154,12 +162,17 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 
 /// Where a program of the process group `group` accepts connections for `target`: at the port `given`, or at
 /// `target` itself if it ignores that.
-pub(super) async fn find(group: i32, target: u16, given: u16) -> Option<SocketAddr> {
+pub(super) async fn find(
+    group: i32,
+    user: Option<&User>,
+    target: u16,
+    given: u16,
+) -> Option<SocketAddr> {
     for port in [given, target] {
         for ip in LOOPBACK {
             let address = SocketAddr::new(ip, port);
             // Something else may listen at a well-known port: only the sockets tell whose it is.
-            if accepts(address).await && listens(group, port) {
+            if accepts(address).await && listens(group, user, port) {
                 // The port may have opened between the two tries. More clients can reach it over IPv4.
                 let ipv4 = SocketAddr::new(LOOPBACK[0], port);
                 return Some(if address != ipv4 && accepts(ipv4).await { ipv4 } else { address });
@@ -169,9 +182,10 @@ pub(super) async fn find(group: i32, target: u16, given: u16) -> Option<SocketAd
     None
 }
 
-fn listens(group: i32, port: u16) -> bool {
+fn listens(group: i32, user: Option<&User>, port: u16) -> bool {
     let inodes = sockets::tcp_listeners_at(port);
-    group_members(group).iter().any(|process| process.has_socket(&inodes))
+    let members = group_members(group);
+    sees(user, || members.iter().any(|process| process.has_socket(&inodes)))
 }
 
 #[cfg(test)]
@@ -199,12 +213,12 @@ mod tests {
     async fn only_a_port_of_the_own_process_group_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let found = find(own_group(), 1, address.port()).await;
+        let found = find(own_group(), None, 1, address.port()).await;
         assert_eq!(found, Some(address));
         // A program that ignores the given port.
-        assert_eq!(find(own_group(), address.port(), 1).await, Some(address));
-        assert_eq!(find(1, address.port(), 1).await, None, "another group's port");
+        assert_eq!(find(own_group(), None, address.port(), 1).await, Some(address));
+        assert_eq!(find(1, None, address.port(), 1).await, None, "another group's port");
         drop(listener);
-        assert_eq!(find(own_group(), 1, address.port()).await, None);
+        assert_eq!(find(own_group(), None, 1, address.port()).await, None);
     }
 }

@@ -8,8 +8,10 @@ mod folder;
 mod logs;
 mod program;
 mod supervisor;
+mod user;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::TaskError;
 use crate::process::folder::listen_for_changes;
 use crate::process::logs::send_lines;
+use crate::process::user::{User, run_as};
 use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
 pub use logs::read_log;
@@ -209,22 +212,22 @@ fn unit(folder: &TaskFolder) -> io::Result<SystemdRun> {
         .property("User=root"))
 }
 
-/// Replaces this process by `argv`, run as a part of the task in `folder`: with its environment and working
-/// folder. Returns only if that fails.
+/// Replaces this process by `argv`, run as a part of the task in `folder`: with its user, environment and
+/// working folder. Returns only if that fails.
 pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
     let folder = TaskFolder::new(folder);
-    let command = folder
-        .spec()
-        .and_then(|spec| program::command(&folder, &spec, &folder.state().ports, argv));
-    match command {
-        Ok(mut command) => {
-            if let Some(term) = std::env::var_os("TERM") {
-                command.env("TERM", term);
-            }
-            command.exec()
-        }
-        Err(error) => error,
-    }
+    let run = || -> io::Result<Infallible> {
+        let spec = folder.spec()?;
+        let user = User::of(&spec.service)?;
+        // The supervisor of a one-off task may not have come that far.
+        user.iter().try_for_each(|user| user.admit(&folder, &spec))?;
+        let ports = folder.state().ports;
+        let mut command = program::command(&folder, &spec, &ports, user.as_ref(), argv)?;
+        command.envs(std::env::var_os("TERM").map(|term| ("TERM", term)));
+        run_as(user.as_ref(), || Err(command.exec()))
+    };
+    let Err(error) = run();
+    error
 }
 
 #[async_trait]

@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::process::folder::{ProgramRecord, TaskFolder};
+use crate::process::user::{User, run_as, sees};
 
 /// Names the task's folder in the environment of its program, so that a new supervisor finds the program.
 const FOLDER_VARIABLE: &str = "RAPTOR_TASK";
@@ -80,11 +81,13 @@ fn with_ports(text: &str, spec: &TaskSpec, ports: &BTreeMap<u16, u16>) -> String
     }
 }
 
-/// A command that runs `argv` as a part of the task: in its folder, with its environment.
+/// A command that runs `argv` as a part of the task: in its folder, with its environment. The caller
+/// starts it as `user`.
 pub(super) fn command(
     folder: &TaskFolder,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
+    user: Option<&User>,
     argv: &[String],
 ) -> io::Result<std::process::Command> {
     let argv: Vec<String> = argv.iter().map(|word| with_ports(word, spec, ports)).collect();
@@ -94,6 +97,10 @@ pub(super) fn command(
     let mut command = std::process::Command::new(program);
     let inherited = INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     command.args(arguments).env_clear().envs(inherited);
+    if let Some(User { name, home, .. }) = user {
+        let home = if home.is_dir() { home.clone() } else { folder.work() };
+        command.env("HOME", home).env("USER", name).env("LOGNAME", name).env_remove("TMPDIR");
+    }
     command.envs(environment(folder, spec, ports)).current_dir(folder.work());
     Ok(command)
 }
@@ -104,12 +111,14 @@ impl Program {
         spec: &TaskSpec,
         ports: &BTreeMap<u16, u16>,
     ) -> io::Result<Self> {
+        let user = User::of(&spec.service)?;
+        user.iter().try_for_each(|user| user.admit(folder, spec))?;
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);
         let argv: Vec<String> = words.flatten().cloned().collect();
-        let mut command = Command::from(command(folder, spec, ports, &argv)?);
+        let mut command = Command::from(command(folder, spec, ports, user.as_ref(), &argv)?);
         command.stdin(Stdio::null());
         command.stdout(output(folder, "stdout")?).stderr(output(folder, "stderr")?);
-        let child = command.process_group(0).spawn()?;
+        let child = run_as(user.as_ref(), || command.process_group(0).spawn())?;
         let pid = child.id().and_then(|id| i32::try_from(id).ok()).unwrap_or_default();
         let start_ticks = ProcessStat::read(pid).map_or(0, |process| process.start_ticks);
         Ok(Self { record: ProgramRecord { pid, start_ticks }, child: Some(child) })
@@ -117,7 +126,12 @@ impl Program {
 
     /// The program that an earlier supervisor started, if it runs. `record` is its process, if that
     /// supervisor lived long enough to write it down.
-    pub(super) fn adopt(folder: &TaskFolder, record: Option<ProgramRecord>) -> Option<Self> {
+    pub(super) fn adopt(
+        folder: &TaskFolder,
+        user: Option<&User>,
+        record: Option<ProgramRecord>,
+    ) -> Option<Self> {
+        let has_folder = |pid, folder| sees(user, || has_folder(pid, folder));
         let pid = match record {
             Some(record) => Some(record.pid).filter(|pid| {
                 ProcessStat::read(*pid).is_some_and(|found| found.start_ticks == record.start_ticks)
@@ -243,7 +257,7 @@ mod tests {
         let ports = BTreeMap::from([(80, 40_001), (8080, 40_002)]);
         let folder = TaskFolder::new("/tasks/x");
         let argv = spec.service.command.clone().unwrap();
-        let command = command(&folder, &spec, &ports, &argv).unwrap();
+        let command = command(&folder, &spec, &ports, None, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(arguments, ["--listen=:40002,:40002,:40001"]);
         let variables = environment(&folder, &spec, &ports);

@@ -19,6 +19,7 @@ use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
 use crate::process::program::{Program, parse_signal};
+use crate::process::user::User;
 use crate::restart::RestartCounter;
 
 /// How often to check whether the task's folder is gone: then its machine was destroyed.
@@ -111,6 +112,11 @@ impl Supervisor {
         }
     }
 
+    /// The start of the program has reported an error.
+    fn user(&self) -> Option<User> {
+        User::of(&self.spec.service).ok().flatten()
+    }
+
     fn must_stop(&self) -> bool {
         self.folder.stop_request().is_some() || !self.folder.exists()
     }
@@ -130,7 +136,8 @@ impl Supervisor {
     fn program(&mut self) -> Result<Program, Ended> {
         let exit = |reason| TaskExit { reason, at: Some(now()), ..TaskExit::default() };
         if mem::take(&mut self.may_run)
-            && let Some(program) = Program::adopt(&self.folder, self.state.program)
+            && let Some(program) =
+                Program::adopt(&self.folder, self.user().as_ref(), self.state.program)
         {
             self.state.program = Some(program.record);
             return Ok(program);
@@ -183,6 +190,7 @@ impl Supervisor {
             spec: self.spec.clone(),
             ports: self.state.ports.clone(),
             group: program.record.pid,
+            user: self.user(),
             notify,
         };
         let mut checks = pin!(checks.run());

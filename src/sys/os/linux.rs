@@ -1,17 +1,21 @@
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, MemfdFlags, Mode, OFlags, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{
+    AtFlags, CWD, MemfdFlags, Mode, OFlags, StatxAttributes, StatxFlags, XattrFlags, fgetxattr,
+    fsetxattr, statx,
+};
 use rustix::io::Result;
 use rustix::net::{RecvFlags, SendFlags};
 use rustix::pipe::SpliceFlags;
-use rustix::process::{Gid, Pid, PidfdFlags, Uid};
+use rustix::process::{Gid, Pid, PidfdFlags, Uid, dumpable_behavior, set_dumpable_behavior};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, capabilities, move_into_link_name_space,
-    set_capabilities,
+    set_capabilities, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
@@ -90,6 +94,49 @@ pub fn clock_change_timer() -> Result<OwnedFd> {
 /// Moves only the calling thread.
 pub fn enter_network_namespace(namespace: &File) -> Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+}
+
+/// Makes the calling thread, and the programs that it starts, this user's. Root stays its saved user, so that
+/// the user cannot trace the process.
+pub fn set_thread_user(user: Uid, group: Gid, groups: &[Gid]) -> Result<()> {
+    let is_dumpable = dumpable_behavior()?;
+    set_thread_groups(groups)?;
+    set_thread_res_gid(group, group, Gid::ROOT)?;
+    set_thread_res_uid(user, user, Uid::ROOT)?;
+    // The change has hidden the whole process from root in a container.
+    let _ = set_dumpable_behavior(is_dumpable);
+    Ok(())
+}
+
+/// Lets `user` pass through a folder without listing it, by an entry in its access list (acl(5)). The caller
+/// keeps others from changing the list meanwhile.
+pub fn allow_search(folder: &File, user: Uid) -> io::Result<()> {
+    const NAME: &str = "system.posix_acl_access";
+    // Tags, in the order that the kernel demands (`include/uapi/linux/posix_acl.h`).
+    let [owner, named, group, mask, others] = [1u16, 2, 4, 0x10, 0x20];
+    let mode = folder.metadata()?.mode();
+    let bits = |shift: u32| u16::from((mode >> shift & 7).to_le_bytes()[0]);
+    let mut entries: BTreeMap<(u16, u32), u16> = [(owner, 6), (group, 3), (mask, 3), (others, 0)]
+        .map(|(tag, shift)| ((tag, u32::MAX), bits(shift)))
+        .into();
+    let mut list = vec![0; 64 * 1024];
+    let length = match fgetxattr(folder, NAME, &mut list[..]) {
+        Err(rustix::io::Errno::NODATA) => 0,
+        length => length?,
+    };
+    for &[a, b, c, d, e, f, g, h] in list.get(4..length).unwrap_or_default().as_chunks().0 {
+        let key = (u16::from_le_bytes([a, b]), u32::from_le_bytes([e, f, g, h]));
+        entries.insert(key, u16::from_le_bytes([c, d]));
+    }
+    for key in [(named, user.as_raw()), (mask, u32::MAX)] {
+        *entries.entry(key).or_default() |= 1;
+    }
+    // The version of the format.
+    let mut list = 2u32.to_le_bytes().to_vec();
+    for ((tag, id), rights) in entries {
+        list.extend([&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+    }
+    Ok(fsetxattr(folder, NAME, &list, XattrFlags::empty())?)
 }
 
 /// Leaves the calling thread the rights to write any file and to change its root folder.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use rustix::net::{RecvFlags, SendFlags};
-use rustix::process::Pid;
+use rustix::process::{Gid, Pid, Uid};
 
 pub use rustix::fs::fchown;
 
@@ -62,6 +62,14 @@ pub fn clock_change_timer() -> Result<OwnedFd> {
 
 pub fn enter_network_namespace(_namespace: &File) -> Result<()> {
     Err(Errno::NOSYS)
+}
+
+pub fn set_thread_user(_user: Uid, _group: Gid, _groups: &[Gid]) -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
+pub fn allow_search(_folder: &File, _user: Uid) -> io::Result<()> {
+    Err(Errno::NOSYS.into())
 }
 
 pub fn keep_only_file_capabilities() -> Result<()> {

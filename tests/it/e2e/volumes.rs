@@ -174,6 +174,7 @@ fn commands_run_before_and_after_the_start_and_before_the_stop() {
   web:
     provider: {{type: process, options: {{command: 'sh -c \"echo run >> {path}; exec sleep 1000\"'}}}}
     environment: [RAPTOR_TEST_SANDBOX]
+    user: '${{RAPTOR_TEST_UID}}'
     pre_start:
       - command: ['sh', '-c', 'echo pre_start 1 >> {path}']
       - command: ['sh', '-c', 'echo pre_start 2 >> {path}']

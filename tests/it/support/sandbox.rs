@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rustix::process::geteuid;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -63,6 +64,7 @@ impl Sandbox {
         for (key, value) in [("LC_ALL", "C.UTF-8"), ("TERM", "dumb"), ("USER", "tester")] {
             environment.push((key.into(), value.into()));
         }
+        environment.push(("RAPTOR_TEST_UID".into(), geteuid().as_raw().to_string().into()));
         environment.push((process::MARK.into(), folder.path().into()));
         Self { folder, environment, destroys: AtomicBool::new(false) }
     }

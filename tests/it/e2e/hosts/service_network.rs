@@ -86,7 +86,7 @@ const DATABASE: &str = "  db:
   api:
     provider: {type: process, options: {command: sleep 1000}}
     environment: {WORD: 'WORD'}
-    healthcheck: {test: [CMD, perl, /root/check.pl], interval: 500ms, timeout: 2s, retries: 3}
+    healthcheck: {test: [CMD, perl, /srv/check.pl], interval: 500ms, timeout: 2s, retries: 3}
 volumes: {db: {}}
 ";
 
@@ -100,7 +100,7 @@ exit(<$db> =~ m{^HTTP/1.1 200} ? 0 : 1);
 
 /// Deploys `web` with a service that needs its database.
 fn deploy_with_database(host: &Container, word: &str, options: &str) {
-    write(host, CHECK, "/root/check.pl");
+    write(host, CHECK, "/srv/check.pl");
     write_app(host, word, 2, &DATABASE.replace("'WORD'", word));
     host.sh(&format!("raptor deploy {options} /root/shop/compose.yaml"));
 }
@@ -189,7 +189,7 @@ fn both_halves_of_a_split_network_serve_and_the_later_deploy_holds() {
     let (left, right) = (site.host("left"), site.host("right"));
     site.slave(&[&site.destination(&left), &site.destination(&right)]).success();
     wait_for_agreement(&[&left, &right], 2);
-    write(&right, CHECK, "/root/check.pl");
+    write(&right, CHECK, "/srv/check.pl");
     deploy_with_database(&left, "old", "");
     wait_for_ready(&left, 2);
     start_client(&left);

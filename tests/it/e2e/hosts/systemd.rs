@@ -66,6 +66,7 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
     assert!(!journal.contains("no-such-secret") && !journal.contains("raptor-probe"), "{journal}");
 
     files_of_services_are_not_limited_by_the_sandbox(&site, &host);
+    check_users_of_processes(&site, &host);
 }
 
 /// Its program leaves files of another user in its volume and in its working folder.
@@ -75,6 +76,7 @@ const SHOP: &str = "services:
       type: process
       options:
         command: [sh, -c, 'install -d -o 77 -m 700 own/a own db/a && echo x >db/a/b; exec sleep 1000']
+    user: root
     healthcheck: {test: [CMD, test, -f, db/a/b], interval: 200ms, retries: 50}
     volumes: ['./data:data', './site:site:ro', 'db:db', '/home/ann/photos:photos', '/home/ann/new:new']
     secrets: [{source: key, uid: '70', gid: '71', mode: 0440}]
@@ -120,6 +122,74 @@ fn files_of_services_are_not_limited_by_the_sandbox(site: &Site, host: &Containe
     wait_until(Duration::from_secs(20), "all files of the app are gone", || {
         let left = host
             .sh("cd /var/lib/raptor && find volumes services/files services/tasks -name '*shop*'");
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    });
+}
+
+/// `USER` is replaced. `web` is ready when it listens, and `tool` by a command.
+const USERS: &str = "services:
+  web:
+    provider: {type: process, options: {command: 'sh run.sh $$PORT', files: [run.sh]}}
+    USER
+    ports: ['8080:8000']
+    volumes: ['db:db']
+    secrets: [key]
+  tool:
+    provider: {type: process, options: {command: sleep 1000}}
+    user: ann
+    healthcheck: {test: [CMD-SHELL, 'test $$(id -un) = ann'], interval: 200ms}
+    volumes: ['./data:data']
+volumes: {db: {}}
+secrets: {key: {file: key}}
+";
+
+const RUN: &str = r#"set -e
+id -un >>db/log; cat "$CREDENTIALS_DIRECTORY"/* >"$HOME/key"; echo started >/dev/stdout
+exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(Listen => 9, LocalPort => shift);
+    1 while $s->accept' "$1"
+"#;
+
+fn check_users_of_processes(site: &Site, host: &Container) {
+    host.input(&["sh", "-c", "mkdir -p /users/data && cat >/users/run.sh"], RUN.as_bytes());
+    host.sh("useradd -M -G video ann; cd /users; chown ann data; echo k >key; chmod 600 key");
+    for user in ["user: root", ""] {
+        let file = USERS.replace("USER", user);
+        host.input(&["sh", "-c", "cat >/users/compose.yaml"], file.as_bytes());
+        host.sh("raptor deploy --yes /users/compose.yaml");
+    }
+    // This sets the mode of the home.
+    site.slave(&["--server-type", "headless", &site.destination(host)]).success();
+    let run = |service: &str, script: &str| {
+        host.sh(&format!("raptor service exec users/{service} -- sh -c '{script}'"))
+    };
+    let script = "cat db/log key; grep CapPrm /proc/self/status; id -G";
+    assert_eq!(run("web", script), "root\nnobody\nk\nCapPrm:\t0000000000000000\n65534\n");
+    assert_eq!(run("tool", "touch data/made && id -Gn"), "ann video\n");
+    let key = host.sh("echo /var/lib/raptor/services/secrets/users.web.*/*");
+    let closed = format!(
+        "cd /var/lib/raptor; for it in . steps agent/agent.sock agent/identity.key volumes/users_db {}; do
+         if test -r $it; then echo $it; fi; done",
+        key.trim()
+    );
+    assert_eq!(run("tool", &closed), "");
+    host.sh("! setpriv --reuid 77 --regid 77 --clear-groups test -x /var/lib/raptor");
+
+    // A new supervisor finds the program of the old one.
+    let program = "pgrep -u nobody perl";
+    let before = host.sh(program);
+    let supervisor = "pgrep -f 'task supervis[e].*users.web'";
+    let old = host.sh(supervisor);
+    host.sh(&format!("kill -9 {old}"));
+    wait_until(CONVERGENCE_LIMIT, "a new supervisor", || {
+        let new = host.sh(&format!("{supervisor} || true"));
+        if new.is_empty() || new == old { Err(new) } else { Ok(()) }
+    });
+    host.sh("raptor deploy --yes /users/compose.yaml");
+    assert_eq!(host.sh(program), before);
+    host.sh("raptor service rm users --volumes --yes");
+    assert_eq!(host.sh(&format!("{program} || true")), "");
+    wait_until(CONVERGENCE_LIMIT, "all files of the app are gone", || {
+        let left = host.sh("cd /var/lib/raptor/services && find secrets tasks -name '*users*'");
         if left.is_empty() { Ok(()) } else { Err(left) }
     });
 }

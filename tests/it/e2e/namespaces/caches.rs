@@ -108,6 +108,7 @@ services:
   cache:
     provider: {{type: process, options: {{command: sh cache.sh $$PORT, files: [cache.sh]}}}}
     environment: {{FOLDER: '{}', {MARK}: '${{{MARK}}}'}}
+    user: '${{RAPTOR_TEST_UID}}'
     x-ports: ['site.test:8000/http']
     x-machines: {machines}
     x-raptor: {x_raptor}

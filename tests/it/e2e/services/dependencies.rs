@@ -19,6 +19,7 @@ fn service_starts_after_its_database_on_another_member() {
       options: {{command: 'sh -c \"echo {name} >>{folder}/events; {script} exec sleep 1000\"'}}
     environment: [RAPTOR_TEST_SANDBOX]
     x-machines: [{member}]
+    user: '${{RAPTOR_TEST_UID}}'
 {more}"
         )
     };

@@ -17,6 +17,7 @@ fn process(shop: &Shop, name: &str, script: &str, more: &str) -> String {
       options: {{command: 'sh -c \"cd {folder}; echo {name} >>runs; {script}\"'}}
     environment: [RAPTOR_TEST_SANDBOX, 'V=${{V}}']
     stop_grace_period: 1s
+    user: '${{RAPTOR_TEST_UID}}'
 {more}"
     )
 }

@@ -30,7 +30,8 @@ fn old_ports_work_until_a_renamed_service_is_accepted() {
 #[ignore = "end to end: run by ./runtests.sh"]
 fn first_exit_of_a_service_with_data_rolls_back_and_names_the_outage() {
     let shop = Shop::new(1);
-    shop.write_web("one", 1, "    volumes: ['data:data']\nvolumes: {data: }\n");
+    let more = "    user: '${RAPTOR_TEST_UID}'\n    volumes: ['data:data']\nvolumes: {data: }\n";
+    shop.write_web("one", 1, more);
     shop.deploy(&[]).success();
     let starts = shop.sandbox.path().join("starts");
     let script = format!(

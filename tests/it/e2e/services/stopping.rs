@@ -15,6 +15,7 @@ fn task_runs_its_pre_stop_after_other_deploys_and_when_its_app_is_removed() {
             "  db:
     provider: {{type: process, options: {{command: sleep 1000}}}}
     environment: [RAPTOR_TEST_SANDBOX]
+    user: '${{RAPTOR_TEST_UID}}'
     pre_stop: [{{command: [sh, -c, 'echo {version} >>{}']}}]
 ",
             log.display()
