@@ -1,6 +1,7 @@
 set -eu
 manager=$(package_manager)
 has curl || packages_add "$manager" curl ca-certificates
+has nft || packages_add "$manager" nftables
 
 # Debian 11 is the last release with a consul package (1.8.7). Its archive is signed with keys that later
 # releases have, too, and only this package is installed from it.

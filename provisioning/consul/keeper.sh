@@ -14,6 +14,7 @@ leaderless=0
 registered=0
 kept=0
 kept_index=
+loaded=
 umask 022
 mkdir -p "$data/state"
 chown consul "$data/state"
@@ -42,6 +43,36 @@ look() {
 is_alive() { awk -v it="$1" '$2 == it && $3 == "alive" { found = 1 } END { exit !found }' "$members"; }
 # Removes brackets and port from `[ADDRESS]:PORT`.
 bare() { printf %s "$1" | sed 's/^\[//; s/\]:[0-9]*$//'; }
+
+# Consul asks nobody who they are, neither on its API nor between servers. So only trusted users may connect,
+# and only from servers. The rules are loaded again when the servers change, and after a firewall's flush.
+protect() {
+    list=$(awk -v type="$server_type" '$4 == type { printf ", %s", $2 }' "$members")
+    rules="table inet raptor_consul
+delete table inet raptor_consul
+table inet raptor_consul {
+    set servers { type ipv6_addr; elements = { $address$list }; }
+    chain output {
+        type filter hook output priority 0;
+        ip daddr 127.0.0.1 tcp dport 8500 jump users
+        ip6 daddr @servers tcp dport 8300-8302 jump users
+        ip6 daddr @servers udp dport 8300-8302 jump users
+    }
+    chain users {
+        meta skuid != { 0, $(id -u consul)${trusted_users:+, $trusted_users} } drop
+    }
+    chain input {
+        type filter hook input priority 0;
+        ip6 daddr $address ip6 saddr != @servers tcp dport 8300-8302 drop
+        ip6 daddr $address ip6 saddr != @servers udp dport 8300-8302 drop
+    }
+}"
+    if [ "$rules" = "$loaded" ] && nft list chain inet raptor_consul users 2>/dev/null | grep -q skuid; then
+        return
+    fi
+    printf '%s\n' "$rules" | nft -f - || { say "cannot protect Consul from other users"; return 1; }
+    loaded=$rules
+}
 
 start() {
     cat >"$data/config.json" <<CONFIG
@@ -219,7 +250,10 @@ until address=$(own_address) && [ -n "$address" ] && look &&
 done
 say "this is $name at $address"
 while :; do
-    if [ -z "$child" ] || ! kill -0 "$child" 2>/dev/null; then start; fi
+    if [ -z "$child" ] || ! kill -0 "$child" 2>/dev/null; then protect && start; fi
     rest 2
-    if look; then tend; fi
+    look
+    is_known=$?
+    protect
+    [ "$is_known" != 0 ] || tend
 done

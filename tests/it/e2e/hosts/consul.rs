@@ -6,14 +6,39 @@ use serde_json::json;
 
 use crate::e2e::hosts::{Site, configure};
 use crate::support::container::Container;
+use crate::support::docker::image_with;
 use crate::support::wait::wait_until;
 
 /// Longest time for Consul to elect a leader.
 const AGREED: Duration = Duration::from_secs(90);
 
+const NFTABLES: &str =
+    "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends nftables \\
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
+";
+
 fn host(site: &Site, name: &str) -> Container {
     let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
-    Container::start_with(name, &site.network, &site.key, &rights)
+    Container::start_from(&image_with(NFTABLES), name, &site.network, &site.key, &rights)
+}
+
+/// Consul's API and its ports for servers are only for root and the trusted users of servers.
+fn check_other_users(server: &Container, other: &Container, plain: &Container) {
+    let own = other.sh("consul members | grep -F \"$(hostname) \" | grep -o '\\[.*\\]'");
+    let rpc = format!("{}:8300", own.trim());
+    let connects = |host: &Container, user: u32, address: &str| {
+        let perl = format!("exit !IO::Socket::IP->new(PeerAddr => q({address}), Timeout => 2)");
+        let script = format!("setpriv --reuid {user} perl -MIO::Socket::IP -e '{perl}'");
+        host.try_input(&["sh", "-c", &script], b"").status.success()
+    };
+    for address in ["127.0.0.1:8500", &rpc] {
+        assert_eq!([0, 77, 78].map(|user| connects(server, user, address)), [true, true, false]);
+    }
+    assert!(!connects(plain, 78, &rpc));
+    server.sh("nft delete table inet raptor_consul");
+    wait_until(AGREED, "the rules after a flush", || {
+        if connects(server, 78, "127.0.0.1:8500") { Err("it connects") } else { Ok(()) }
+    });
 }
 
 fn output_of(host: &Container, command: &str) -> String {
@@ -34,7 +59,9 @@ fn wait_for_servers(host: &Container, count: usize) {
 #[ignore = "end to end: run by ./runtests.sh"]
 fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     let site = Site::new();
-    let variables = json!({"raft_multiplier": 1, "recover_after_s": 5, "snapshot_s": 2});
+    let variables = json!({
+        "raft_multiplier": 1, "recover_after_s": 5, "snapshot_s": 2, "trusted_users": ["77"],
+    });
     configure(&site.sandbox, &json!({"provision": {"variables": {"consul": variables}}}));
     let servers = ["one", "two", "three"].map(|name| host(&site, name));
     let (plain, spare) = (host(&site, "plain"), host(&site, "spare"));
@@ -59,6 +86,7 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     let run = one.sh("consul exec -wait=10s cat /etc/os-release");
     assert_eq!(run.matches("PRETTY_NAME=").count(), 3, "{run}");
     assert!(run.contains("3 / 3 node(s) completed / acknowledged"), "{run}");
+    check_other_users(one, three, &plain);
     one.sh("consul kv put motto 'one for all'");
     wait_until(AGREED, "the member without Consul in the catalog", || {
         let nodes = output_of(one, "consul catalog nodes -service raptor");
