@@ -1,5 +1,6 @@
 //! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
 
+use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, NodeId, Revision};
 use raptor_planner::services::survey::DataPlan;
@@ -7,7 +8,7 @@ use raptor_store::document::APPS;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{AppState, AppStatus, DocumentChange};
+use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort};
 
 /// The apps in `document`. Leaves out those that cannot be read.
 pub fn records(document: &Value) -> AppRecords {
@@ -206,12 +207,15 @@ impl DeployOutcome {
         Some(Self { result, status: Some(status.clone()), error: status.error.clone() })
     }
 
-    /// Turns a success into a failure if a port is open on no member.
+    /// Turns a success into a failure if a port is open on no member, or if a program has it that need not be
+    /// root's: any user of that member could answer the app's visitors.
     pub fn checking_ports(self) -> Self {
         let mut services = self.status.iter().flat_map(|status| &status.services);
-        match services
-            .find(|service| service.published.is_empty() && !service.unpublished.is_empty())
-        {
+        let is_foreign =
+            |it: &UnpublishedPort| matches!(it.cause, ListenerError::Taken { port: 1024.., .. });
+        match services.find(|service| {
+            service.unpublished.iter().any(|port| service.published.is_empty() || is_foreign(port))
+        }) {
             Some(closed) if self.error.is_none() => {
                 let causes: Vec<&str> = closed.unpublished.iter().map(|it| &*it.message).collect();
                 let error = Some(format!("{}: {}", closed.service, causes.join("; ")));
@@ -279,6 +283,23 @@ mod tests {
             let outcome = DeployOutcome::of(Some(&status), &"b".into());
             let result = outcome.map(|outcome| outcome.checking_ports().result);
             assert_eq!(result, expected, "{awaits} {desired}");
+        }
+    }
+
+    #[test]
+    fn deploy_fails_if_any_user_of_one_member_may_have_its_port() {
+        for (port, expected) in [(80, DeployResult::Deployed), (1024, DeployResult::PortTaken)] {
+            let service = json!({
+                "service": "web", "ready": 1, "replicas": 1, "kind": "free", "published": ["a"], "note": "",
+                "unpublished": [{"message": "", "cause": {"taken": {"port": port}}}], "tasks": [],
+            });
+            let status = json!({
+                "app": "shop", "revision": "b", "desired": "b", "state": "ready", "nodes": [],
+                "log": [], "services": [service],
+            });
+            let status = serde_json::from_value(status).unwrap();
+            let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
+            assert_eq!(outcome.checking_ports().result, expected);
         }
     }
 

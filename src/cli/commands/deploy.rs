@@ -306,7 +306,8 @@ fn remedy(deployed: &Deployed, kind: FailureKind) -> Option<String> {
             Some(format!("raptor keeps trying: {more}, `raptor service rm {app}` removes it"))
         }
         DeployResult::PortTaken => Some(
-            "the tasks are ready, but nobody reaches them there: free the port, or change `ports`"
+            "the tasks are ready, but nobody reaches them there: free the port, or change `ports`; \
+             `x-machines` at a port leaves members out"
                 .to_owned(),
         ),
         _ => None,

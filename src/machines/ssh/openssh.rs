@@ -433,7 +433,12 @@ fn folder_for(runtime: Option<PathBuf>) -> PathBuf {
             let runtime = folder.parent().and_then(|runtime| fs::metadata(runtime).ok());
             runtime.is_some_and(|runtime| runtime.is_dir() && runtime.uid() == user)
         })
-        .unwrap_or_else(|| PathBuf::from(format!("/tmp/raptor-{user}")))
+        .unwrap_or_else(|| {
+            // In `/tmp`, another user can take the name first. The agent's sandbox has a `/tmp` of its own.
+            let may_write_run =
+                user == 0 && rustix::fs::access("/run", rustix::fs::Access::WRITE_OK).is_ok();
+            PathBuf::from(format!("/{}/raptor-{user}", if may_write_run { "run" } else { "tmp" }))
+        })
 }
 
 /// Creates the folder, or checks that the existing one is private to this user.
@@ -488,6 +493,12 @@ mod tests {
         prepare(&own).unwrap();
         assert_eq!(fs::metadata(&own).unwrap().mode() & 0o777, 0o700);
         prepare(&own).unwrap();
+    }
+
+    #[test]
+    fn other_users_cannot_take_the_control_folder_of_root() {
+        let is_root = rustix::process::geteuid().is_root();
+        assert_eq!(folder_for(None).starts_with("/run"), is_root && cfg!(target_os = "linux"));
     }
 
     #[test]

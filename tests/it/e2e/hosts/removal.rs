@@ -5,7 +5,7 @@ use crate::support::container::Container;
 
 /// Files and processes that [`traces`] does not find.
 fn remains(host: &Container) -> String {
-    host.sh("for place in /var/log/raptor /tmp/raptor-0; do
+    host.sh("for place in /var/log/raptor /tmp/raptor-0 /run/raptor-0; do
          if [ -e \"$place\" ]; then echo \"$place\"; fi
          done")
 }
