@@ -76,6 +76,11 @@ const QUIET_TIME: Duration = Duration::from_secs(30);
 /// For so long, connections wait for a task to become ready. Then they go to one that only runs.
 const UNREADY_TIME: Duration = Duration::from_secs(2);
 
+/// How often the document learns that a service is ready again, at most, and in which time. A task that
+/// opens and closes its port would otherwise push everything else out of the document's history.
+const RECOVERIES_MAX: usize = 6;
+const RECOVERIES_WINDOW: Duration = Duration::from_secs(3600);
+
 const NEWS_QUEUE: usize = 256;
 
 /// Each agent has one. It sleeps unless its member is chosen.
@@ -99,9 +104,25 @@ struct Term {
     prefetches: BTreeMap<String, Prefetch>,
     /// By app, when its last plan had steps.
     busy_at: BTreeMap<String, Moment>,
+    recoveries: Recoveries,
     futures: JoinSet<()>,
     news: mpsc::Sender<News>,
     news_queue: mpsc::Receiver<News>,
+}
+
+/// When services were recorded as ready again, by app, service and attempt: a deploy begins anew.
+#[derive(Default)]
+struct Recoveries(Vec<(Moment, (String, String, Attempt))>);
+
+impl Recoveries {
+    /// Counts one, unless there were too many.
+    fn admit(&mut self, now: Moment, (app, service, attempt): (&str, &str, &Attempt)) -> bool {
+        self.0.retain(|(at, _)| now.since(*at) < RECOVERIES_WINDOW);
+        let key = (app.to_owned(), service.to_owned(), attempt.clone());
+        let has_room = self.0.iter().filter(|(_, other)| *other == key).count() < RECOVERIES_MAX;
+        self.0.extend(has_room.then_some((now, key)));
+        has_room
+    }
 }
 
 struct WatchedMember {
@@ -283,7 +304,9 @@ impl Coordinator {
         let known = &term.known[app];
         let mut placed = placed(app, &known.record, &plan.volumes, &nodes(view));
         placed.extend(changed_slots(known, view));
-        placed.extend(changed_unready(&known.record, view));
+        let (now, attempt) = (self.apps.clock.now(), &known.record.desired);
+        let may_recover = |service: &str| term.recoveries.admit(now, (app, service, attempt));
+        placed.extend(changed_unready(&known.record, view, may_recover));
         placed.extend(changed_data(app, known, reports));
         decisions.add(format!("place {app}"), placed);
         decisions.add(format!("jobs of {app}"), jobs::changes(known, view, plan, wall_clock()));
@@ -413,6 +436,7 @@ impl Term {
             failure_logs: BTreeMap::new(),
             prefetches: BTreeMap::new(),
             busy_at: BTreeMap::new(),
+            recoveries: Recoveries::default(),
             futures: JoinSet::new(),
             news,
             news_queue,
@@ -660,7 +684,11 @@ pub(super) fn placed(
 }
 
 /// The changes for services whose tasks run while none is ready.
-fn changed_unready(record: &AppRecord, view: &AppView) -> Vec<DocumentChange> {
+fn changed_unready(
+    record: &AppRecord,
+    view: &AppView,
+    mut may_recover: impl FnMut(&str) -> bool,
+) -> Vec<DocumentChange> {
     let is_late = |task: &&TaskView| {
         matches!(task.state, TaskState::Unready { lasted, .. } if lasted >= UNREADY_TIME)
             && task.program == ProgramState::Running
@@ -670,7 +698,7 @@ fn changed_unready(record: &AppRecord, view: &AppView) -> Vec<DocumentChange> {
     for task in view.tasks.iter().filter(|task| task.is_serving()) {
         unready.remove(&task.service);
     }
-    let over = record.unready.keys().filter(|service| !unready.contains(service));
+    let over = record.unready.keys().filter(|it| !unready.contains(it) && may_recover(it));
     let new = unready.iter().filter(|service| !record.unready.contains_key(**service));
     over.map(|service| DocumentChange::Unset { path: app_path(&view.name, &["unready", service]) })
         .chain(new.map(|service| set(&view.name, &["unready", service], json!(true))))
@@ -741,4 +769,23 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
 
 pub(super) fn failed(app: &str, attempt: &Attempt, reason: &str) -> Vec<DocumentChange> {
     vec![set(app, &["failed", attempt], json!(reason))]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_that_flaps_causes_few_writes() {
+        let record =
+            AppRecord { unready: [("web".to_owned(), true)].into(), ..AppRecord::default() };
+        let mut recoveries = Recoveries::default();
+        let mut writes = |seconds: u64, attempt: &str| {
+            let (now, attempt) = (Moment::at(Duration::from_secs(seconds)), attempt.into());
+            let may_recover = |service: &str| recoveries.admit(now, ("shop", service, &attempt));
+            changed_unready(&record, &AppView::default(), may_recover).len()
+        };
+        assert_eq!((0..7200).map(|second| writes(second, "a")).sum::<usize>(), 2 * RECOVERIES_MAX);
+        assert_eq!(writes(7199, "b"), 1);
+    }
 }
