@@ -11,11 +11,14 @@ use std::{fs, io};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::create_folder;
+use raptor_sys::files::{create_folder, shorten_log};
 use raptor_sys::log_files::{LogWriter, file_numbers, file_path};
 use raptor_sys::sync::lock;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
+
+use crate::LOG_NAME;
+use crate::helper::Step;
 
 const FOLDER_NAME: &str = "access";
 
@@ -40,8 +43,19 @@ pub fn folder(gateway: &Path, owner: &str, service: &str) -> PathBuf {
     gateway.join(FOLDER_NAME).join(format!("{owner}.{service}").replace('/', "."))
 }
 
-/// Deletes the logs that have not grown for long, such as those of removed services.
-pub(crate) fn remove_old(gateway: &Path) {
+pub(crate) fn append(gateway: &Path, name: &str, lines: &str) -> io::Result<()> {
+    // The gateway ends when its folder is gone, and must not make it again.
+    fs::metadata(gateway)?;
+    let folder = gateway.join(FOLDER_NAME).join(name);
+    create_folder(&folder.join("log")).map_err(|error| error.source)?;
+    LogWriter::open(&folder, FILE_SIZE_MAX)?.write(lines.as_bytes())
+}
+
+/// Shortens the gateway's own log. Deletes the access logs that have not grown for long, such as those of
+/// removed services.
+pub(crate) fn limit_logs(gateway: &Path) {
+    // There is nowhere to report this.
+    let _ = shorten_log(&gateway.join(LOG_NAME));
     for entry in fs::read_dir(gateway.join(FOLDER_NAME)).into_iter().flatten().flatten() {
         let folder = entry.path();
         let last = file_numbers(&folder).pop().map(|number| file_path(&folder, number));
@@ -152,10 +166,9 @@ impl AccessLog {
             let _ =
                 writeln!(lines, "{} err {dropped} lines came too fast to be kept", wall_clock());
         }
-        // The gateway ends when its folder is gone, and must not make it again.
-        self.folder.ancestors().nth(2).map(fs::metadata).transpose()?;
-        create_folder(&self.folder.join("log")).map_err(|error| error.source)?;
-        LogWriter::open(&self.folder, FILE_SIZE_MAX)?.write(lines.as_bytes())
+        let folder = self.folder.ancestors().nth(2).unwrap_or(&self.folder).to_owned();
+        let name = self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        Step::AppendAccessLog { folder, name, lines }.run_blocking().map(drop)
     }
 }
 

@@ -4,18 +4,17 @@
 //! Only queries for the names of services come here. All others stay with Docker, and need no part of raptor.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use raptor_mesh::tun::gateway_rules::{DOCKER_RESOLVER, divert_queries};
 use raptor_model::gateway::ContainerNames;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-use crate::container_network::inside;
+use crate::helper::Step;
 
 /// Seconds for which an answer may be kept, as in Docker's. The address of a service does not change.
 const TTL: u32 = 600;
@@ -55,11 +54,9 @@ impl ContainerDns {
             };
             self.servers.insert(namespace.clone(), server);
         }
-        for namespace in before.keys() {
+        for namespace in before.into_keys() {
             // Usually the container is gone, and its rules with it.
-            if let Ok(file) = File::open(namespace) {
-                let _ = inside(&Arc::new(file), || divert_queries(&[], 0)).await;
-            }
+            let _ = Step::DivertQueries { namespace, names: Vec::new() }.run().await;
         }
     }
 }
@@ -79,15 +76,17 @@ impl Server {
 }
 
 async fn bind(namespace: &Path, names: Vec<Vec<u8>>) -> io::Result<UdpSocket> {
-    let namespace = Arc::new(File::open(namespace)?);
-    let socket = inside(&namespace, move || {
-        // Port 53 must stay free for a name server in the container.
-        let socket = std::net::UdpSocket::bind((DOCKER_RESOLVER, 0))?;
-        socket.set_nonblocking(true)?;
-        divert_queries(&names, socket.local_addr()?.port())?;
-        Ok(socket)
-    });
-    UdpSocket::from_std(socket.await?)
+    let step = Step::DivertQueries { namespace: namespace.to_owned(), names };
+    UdpSocket::from_std(step.run().await?.take_socket()?.into())
+}
+
+/// In the namespace of the calling thread, leads the queries for `names` to a new socket.
+pub(crate) fn divert(names: &[Vec<u8>]) -> io::Result<[OwnedFd; 1]> {
+    // Port 53 must stay free for a name server in the container.
+    let socket = std::net::UdpSocket::bind((DOCKER_RESOLVER, 0))?;
+    socket.set_nonblocking(true)?;
+    divert_queries(names, socket.local_addr()?.port())?;
+    Ok([socket.into()])
 }
 
 async fn serve(socket: UdpSocket, zone: Zone) {

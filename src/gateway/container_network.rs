@@ -10,29 +10,28 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ffi::OsStr;
-use std::fs::File;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{io, thread};
 
 use raptor_mesh::tun::gateway_rules::{divert_new_flows, diverted_packet};
 use raptor_model::gateway::{ContainerNetwork, EVERY_PORT};
-use raptor_sys::os::enter_network_namespace;
 use raptor_sys::sync::lock;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::oneshot;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::client_address::Client;
 use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::diverted_packet::DivertedPacket;
-use crate::listener::{accept, bind};
+use crate::helper::{Step, inside};
+use crate::listener::accept;
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::tcp::{self, with_buffer};
@@ -66,7 +65,7 @@ pub(crate) struct NetworkListener {
 
 #[derive(Debug)]
 struct Shared {
-    namespace: Arc<File>,
+    network: ContainerNetwork,
     sender: Socket,
     connections: Arc<Connections>,
     routes: Mutex<BTreeMap<PortKey, Arc<Routes>>>,
@@ -89,16 +88,12 @@ impl NetworkListener {
         network: ContainerNetwork,
         connections: &Arc<Connections>,
     ) -> io::Result<Self> {
-        // `ip` runs up to nine times, and the gateway has only one thread for all requests.
-        let prepare = move || io::Result::Ok((Arc::new(connect(&network)?), router(&network)?));
-        let (namespace, router) = spawn_blocking(prepare).await??;
-        let (receiver, sender) = inside(&namespace, move || {
-            Ok((divert_new_flows(router)?, Socket::new(Domain::IPV4, Type::RAW, Some(RAW.into()))?))
-        })
-        .await?;
+        let mut joined = Step::JoinNetwork(network.clone()).run().await?;
+        let (sender, receiver) =
+            (Socket::from(joined.take_socket()?), joined.take_socket()?.into());
         sender.set_nonblocking(true)?;
         let shared = Arc::new(Shared {
-            namespace,
+            network,
             sender,
             connections: Arc::clone(connections),
             routes: Mutex::default(),
@@ -202,7 +197,8 @@ impl Shared {
         }
         let (address, is_udp) = key;
         self.find(key).ok_or(io::ErrorKind::NotFound)?;
-        let socket: OwnedFd = inside(&self.namespace, move || bind(address, is_udp, false)).await?;
+        let bind = Step::BindInNetwork { network: self.network.clone(), address, is_udp };
+        let socket = bind.run().await?.take_socket()?;
         // The table may have changed meanwhile.
         let routes = self.find(key).ok_or(io::ErrorKind::NotFound)?;
         let mut serving = JoinSet::new();
@@ -227,28 +223,22 @@ impl Shared {
     }
 }
 
-/// Sockets stay in the namespace in which they were made.
-pub(crate) async fn inside<T: Send + 'static>(
-    namespace: &Arc<File>,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let (namespace, (sender, done)) = (Arc::clone(namespace), oneshot::channel());
-    // Only this thread moves, and it ends here.
-    thread::Builder::new().spawn(move || {
-        let entered = enter_network_namespace(&namespace).map_err(io::Error::from);
-        let _ = sender.send(entered.and_then(|()| work()));
-    })?;
-    done.await.map_err(io::Error::other)?
+pub(crate) fn place(network: &ContainerNetwork) -> PathBuf {
+    Path::new(NAMESPACES).join(namespace(network))
 }
 
-/// Opens the namespace, and creates it if it is not on the bridge.
-fn connect(network: &ContainerNetwork) -> io::Result<File> {
-    let place = Path::new(NAMESPACES).join(namespace(network));
-    if !is_connected(network) || !place.exists() {
+/// Creates the namespace if it is not on the bridge, and opens the receiver and the sender in it. Blocks:
+/// `ip` runs up to nine times.
+pub(crate) fn join(network: &ContainerNetwork) -> io::Result<[OwnedFd; 2]> {
+    if !is_connected(network) || !place(network).exists() {
         remove_blocking(network);
         create(network).inspect_err(|_| remove_blocking(network))?;
     }
-    File::open(place)
+    let router = router(network)?;
+    inside(&place(network), || {
+        let receiver = divert_new_flows(router)?;
+        Ok([receiver.into(), Socket::new(Domain::IPV4, Type::RAW, Some(RAW.into()))?.into()])
+    })
 }
 
 /// False after somebody has removed the bridge or the `veth` pair, or has taken that down.
@@ -280,7 +270,7 @@ fn device(network: &ContainerNetwork) -> String {
 /// Removes the namespace, if there is one. It ends with its last socket.
 pub(crate) async fn remove(network: ContainerNetwork) {
     // It only fails when the gateway ends.
-    let _ = spawn_blocking(move || remove_blocking(&network)).await;
+    let _ = Step::LeaveNetwork(network).run().await;
 }
 
 fn create(network: &ContainerNetwork) -> io::Result<()> {
@@ -300,7 +290,7 @@ fn create(network: &ContainerNetwork) -> io::Result<()> {
     ip(["-n", &name, "route", "add", "local", &network.gateway(), "dev", "lo"])
 }
 
-fn remove_blocking(network: &ContainerNetwork) {
+pub(crate) fn remove_blocking(network: &ContainerNetwork) {
     // Often there is none.
     let _ = ip(["link", "delete", &device(network)]);
     let _ = ip(["netns", "delete", &namespace(network)]);

@@ -232,7 +232,7 @@ impl GatewayConnection {
     }
 }
 
-fn receive_one(stream: &UnixStream) -> io::Result<OwnedFd> {
+pub(crate) fn receive_one(stream: impl AsFd) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
@@ -254,7 +254,7 @@ async fn send_sockets(stream: &UnixStream, sockets: &[InheritedSocket]) -> io::R
     Ok(())
 }
 
-fn send_one(stream: &UnixStream, socket: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn send_one(stream: impl AsFd, socket: BorrowedFd<'_>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let sockets = [socket];

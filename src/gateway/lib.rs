@@ -15,6 +15,7 @@ mod container_network;
 mod control;
 mod diverted_packet;
 mod hashing;
+mod helper;
 mod http;
 mod listener;
 mod peer;
@@ -33,6 +34,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,8 +46,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::SOCKET_NAME;
 use crate::control::{Inherited, TakeoverError};
-use crate::running::{Gateway, TABLE_NAME};
+use crate::helper::Step;
+use crate::running::{Gateway, TABLE_NAME, TABLE_SIZE_MAX};
 
+pub use helper::serve_helper;
 pub use tls::check_certificate;
 
 /// The file in its folder that gets its standard error, unless systemd runs it.
@@ -74,8 +78,8 @@ pub enum GatewayError {
 }
 
 /// Runs the gateway of a folder until nobody needs it any more. If one runs already, takes over from it if
-/// it is older or `replace` is set, and ends otherwise.
-pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
+/// it is older or `replace` is set, and ends otherwise. `gives_up_root` changes the whole process.
+pub async fn run(folder: &Path, replace: bool, gives_up_root: bool) -> Result<(), GatewayError> {
     files::create_folder(folder)?;
     raise_descriptor_limit();
     // Two gateways may start at the same moment.
@@ -85,8 +89,13 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
         tracing::info!("a gateway runs already");
         return Ok(());
     };
-    let gateway = Gateway::load(folder.join(TABLE_NAME), inherited.sockets, inherited.tls).await?;
+    let table = folder.join(TABLE_NAME);
+    let table = table.exists().then(|| files::read_bounded(&table, TABLE_SIZE_MAX)).transpose()?;
     let control = control::listen(&socket)?;
+    if gives_up_root && let Err(error) = helper::give_up_root(folder) {
+        tracing::warn!(%error, "the gateway cannot give up root");
+    }
+    let gateway = Gateway::load(folder, table, inherited.sockets, inherited.tls).await;
     if let Some(predecessor) = inherited.predecessor {
         gateway.follow(predecessor).await;
     }
@@ -99,7 +108,7 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
     };
     if !has_successor {
         // It may be gone already.
-        let _ = std::fs::remove_file(&socket);
+        let _ = Step::RemoveSocket(folder.to_owned()).run().await;
         gateway.release().await;
     }
     Ok(())
@@ -108,17 +117,13 @@ pub async fn run(folder: &Path, replace: bool) -> Result<(), GatewayError> {
 /// Keeps the logs small, for ever.
 async fn limit_logs(folder: &Path) {
     loop {
-        let folder = folder.to_owned();
-        tokio::task::spawn_blocking(move || {
-            access_log::remove_old(&folder);
-            // There is nowhere to report this.
-            let _ = files::shorten_log(&folder.join(LOG_NAME));
-        });
+        // There is nowhere to report a failure.
+        let _ = Step::LimitLogs(folder.to_owned()).run().await;
         sleep(LOG_INTERVAL).await;
     }
 }
 
-/// Whether a newer gateway has taken over.
+/// Whether a newer gateway has taken over, or will: agents replace one that ends for lack of its helper.
 async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
     let mut needed_at = Instant::now();
     loop {
@@ -127,10 +132,15 @@ async fn wait_until_unneeded(gateway: &Gateway, folder: &Path) -> bool {
             if gateway.open_connections() == 0 {
                 return true;
             }
-        } else if !folder.exists() {
+            continue;
+        }
+        match Step::FindFolder(folder.to_owned()).run().await {
             // raptor was removed from this computer.
-            return false;
-        } else if gateway.retry().await || gateway.open_connections() > 0 {
+            Ok(found) if found.text.is_empty() => return false,
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return true,
+            _ => {}
+        }
+        if gateway.retry().await || gateway.open_connections() > 0 {
             needed_at = Instant::now();
         } else if needed_at.elapsed() >= EMPTY_TIMEOUT {
             return false;

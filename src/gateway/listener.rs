@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
+use crate::helper::Step;
 use crate::http::{self, HttpConnection, Visitor};
 use crate::route::Routes;
 use crate::stream::Stream;
@@ -220,7 +221,7 @@ async fn serve_http(
 }
 
 /// The name and process id of who listens on the port, if this user may know it.
-fn port_owner(port: u16, is_udp: bool) -> Option<String> {
+pub(crate) fn port_owner(port: u16, is_udp: bool) -> Option<String> {
     let inodes =
         if is_udp { sockets::udp_sockets_at(port) } else { sockets::tcp_listeners_at(port) };
     let owner = process::all().find(|process| process.has_socket(&inodes))?;
@@ -235,7 +236,8 @@ pub(crate) async fn name_port_owners(reports: Vec<ListenerReport>) -> Vec<Listen
 
 fn name_port_owner(mut report: ListenerReport) -> ListenerReport {
     if let Some(ListenerError::Taken { port, by }) = &mut report.error {
-        *by = port_owner(*port, false).or_else(|| port_owner(*port, true));
+        let found = Step::FindPortOwner(*port).run_blocking();
+        *by = found.ok().map(|found| found.text).filter(|text| !text.is_empty());
     }
     report
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +15,6 @@ use raptor_model::gateway::{
     ListenerError, ListenerReport, MemberPort, Protocol, Replica, RouteTotals,
 };
 use raptor_model::identity::NodeId;
-use raptor_sys::files::{self, FileError};
 use raptor_sys::process::boot_id;
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
@@ -29,6 +28,7 @@ use crate::container_dns::ContainerDns;
 use crate::container_network::{self, NetworkListener};
 use crate::control::Predecessor;
 use crate::hashing::hash;
+use crate::helper::Step;
 use crate::listener::{Listening, bind, name_port_owners};
 use crate::peer::client::PeerLink;
 use crate::peer::server::PeerServer;
@@ -41,7 +41,7 @@ use crate::tls::{self, TlsParts, WebPorts};
 pub(crate) const TABLE_NAME: &str = "table.json";
 
 /// Largest table that is read, in bytes.
-const TABLE_SIZE_MAX: u64 = 64 * 1024 * 1024;
+pub(crate) const TABLE_SIZE_MAX: u64 = 64 * 1024 * 1024;
 
 pub(crate) type InheritedSocket = (HandedSocket, OwnedFd);
 
@@ -52,7 +52,7 @@ type PeerServers = Arc<std::sync::Mutex<BTreeMap<String, Arc<PeerServer>>>>;
 
 #[derive(Debug)]
 pub(crate) struct Gateway {
-    table_file: PathBuf,
+    folder: PathBuf,
     connections: Arc<Connections>,
     has_left: AtomicBool,
     peer_servers: PeerServers,
@@ -94,14 +94,14 @@ struct SavedTable {
 
 impl Gateway {
     pub(crate) async fn load(
-        table_file: PathBuf,
+        folder: &Path,
+        table: Option<Vec<u8>>,
         inherited: Vec<InheritedSocket>,
         tls: TlsParts,
-    ) -> Result<Arc<Self>, FileError> {
-        let access_logs = AccessLogs::new(table_file.parent().unwrap_or(&table_file));
+    ) -> Arc<Self> {
+        let access_logs = AccessLogs::new(folder);
         let mut state = State { inherited, access_logs, ..State::default() };
-        if table_file.exists() {
-            let text = files::read_bounded(&table_file, TABLE_SIZE_MAX)?;
+        if let Some(text) = table {
             match serde_json::from_slice::<SavedTable>(&text) {
                 Ok(saved) => state.restore(saved),
                 // The members hand in their parts again.
@@ -116,13 +116,13 @@ impl Gateway {
         state.apply(&connections, true).await;
         state.inherited.clear();
         let (has_left, peer_servers) = (AtomicBool::new(false), Arc::clone(&state.peer_servers));
-        Ok(Arc::new(Self {
-            table_file,
+        Arc::new(Self {
+            folder: folder.to_owned(),
             connections,
             has_left,
             peer_servers,
             state: Mutex::new(state),
-        }))
+        })
     }
 
     /// None: that member has no tasks for others.
@@ -185,11 +185,9 @@ impl Gateway {
             ports: state.ports.iter().map(|(key, port)| (key.clone(), *port)).collect(),
             tls: tls::without_keys(&state.tls),
         };
-        let path = self.table_file.clone();
-        let written = spawn_blocking(move || -> Result<(), FileError> {
-            let text = serde_json::to_vec(&saved)
-                .map_err(|error| FileError::new("write", &path)(error.into()))?;
-            files::write_atomic(&path, &text)
+        let folder = self.folder.clone();
+        let written = spawn_blocking(move || {
+            Step::WriteTable(folder, serde_json::to_string(&saved)?).run_blocking()
         });
         if let Ok(Err(error)) = written.await {
             tracing::error!(%error, "the gateway's table is not on disk");

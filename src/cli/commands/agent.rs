@@ -245,7 +245,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(Outcome::ENDED)
         }
         AgentCommand::Gateway(GatewayArguments { replace }) => {
-            let ended = Box::pin(raptor_gateway::run(&home.gateway_folder(), replace)).await;
+            let (folder, is_root) = (home.gateway_folder(), rustix::process::geteuid().is_root());
+            let ended = Box::pin(raptor_gateway::run(&folder, replace, is_root)).await;
             ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
@@ -421,6 +422,8 @@ pub enum TaskCommand {
     Exec(ExecArguments),
     /// Work on files for an agent whose sandbox forbids that; reads and prints JSON
     Files,
+    /// Do for the gateway that has started this what it needs root for
+    GatewayHelper,
     /// Print a file or folder as an archive, for `raptor cp`
     Send {
         /// The file or folder
@@ -462,6 +465,11 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
         TaskCommand::Files => {
             let answer = clone3_fallback::enable().and_then(|()| serve_file_work());
             print(&answer.map_err(|error| CliError::caused(ErrorKind::User, &error))?)?;
+            Ok(ExitStatus::DONE)
+        }
+        TaskCommand::GatewayHelper => {
+            let ended = clone3_fallback::enable().and_then(|()| raptor_gateway::serve_helper());
+            ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             Ok(ExitStatus::DONE)
         }
         TaskCommand::Send { path } => {

@@ -1,7 +1,8 @@
 //! The way to the gateway of one other member, and how long it takes.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write as _};
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,11 +10,13 @@ use std::time::Duration;
 use raptor_model::NodeId;
 use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::helper::Step;
 use crate::peer::{Greeting, Hello, PeerAnswer, PeerRequest, Token, receive, send};
 use crate::stream::Stream;
 use crate::tcp;
@@ -203,13 +206,8 @@ impl PeerLink {
 
     async fn ask_by_stream(&self, request: PeerRequest) -> io::Result<(Stream, Greeting)> {
         let started = Instant::now();
-        let mut stream = UnixStream::connect(SocketPath::new(&self.agent)?.as_path()).await?;
-        let upgrade = format!(
-            "GET /v1/gateways/{} HTTP/1.1\r\nhost: raptor\r\n\
-             connection: upgrade\r\nupgrade: raptor-stream\r\n\r\n",
-            self.node
-        );
-        stream.write_all(upgrade.as_bytes()).await?;
+        let open = Step::OpenStream { agent: self.agent.clone(), node: self.node };
+        let mut stream = UnixStream::from_std(open.run().await?.take_socket()?.into())?;
         // Nothing follows the head before the hello.
         let mut head = Vec::with_capacity(HEAD_SIZE_MAX);
         while !head.ends_with(b"\r\n\r\n") {
@@ -247,6 +245,20 @@ impl PeerLink {
         *last_probe = Some((Instant::now(), does_answer));
         does_answer
     }
+}
+
+/// Connects to an agent and asks for a stream, without waiting. If the agent refuses, `close` keeps it from
+/// reading further requests: whoever gets the connection cannot command it.
+pub(crate) fn request_stream(agent: &std::path::Path, node: NodeId) -> io::Result<OwnedFd> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    socket.connect(&SockAddr::unix(SocketPath::new(agent)?.as_path())?)?;
+    let upgrade = format!(
+        "GET /v1/gateways/{node} HTTP/1.1\r\nhost: raptor\r\n\
+         connection: upgrade, close\r\nupgrade: raptor-stream\r\n\r\n"
+    );
+    (&socket).write_all(upgrade.as_bytes())?;
+    Ok(socket.into())
 }
 
 #[cfg(test)]

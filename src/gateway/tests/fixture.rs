@@ -40,7 +40,7 @@ impl Drop for Fixture {
 
 pub(super) fn run(folder: &Path) -> AbortHandle {
     let folder = folder.to_owned();
-    tokio::spawn(async move { crate::run(&folder, true).await.unwrap() }).abort_handle()
+    tokio::spawn(async move { crate::run(&folder, true, false).await.unwrap() }).abort_handle()
 }
 
 impl Fixture {

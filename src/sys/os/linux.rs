@@ -15,7 +15,8 @@ use rustix::pipe::SpliceFlags;
 use rustix::process::{Gid, Pid, PidfdFlags, Uid, dumpable_behavior, set_dumpable_behavior};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, capabilities, move_into_link_name_space,
-    set_capabilities, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+    set_capabilities, set_keep_capabilities, set_no_new_privs, set_thread_groups,
+    set_thread_res_gid, set_thread_res_uid,
 };
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
@@ -145,6 +146,21 @@ pub fn keep_only_file_capabilities() -> Result<()> {
         | CapabilitySet::DAC_OVERRIDE
         | CapabilitySet::FOWNER
         | CapabilitySet::SYS_CHROOT;
+    let inheritable = CapabilitySet::empty();
+    set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable })
+}
+
+/// Gives the calling thread this user and group for good. Of root's rights it keeps those for low ports and
+/// for changes to the network, and no program that it starts gets any.
+pub fn keep_only_network_capabilities(id: u32) -> Result<()> {
+    let wanted = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::NET_ADMIN;
+    let kept = capabilities(None)?.permitted & wanted;
+    let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
+    set_no_new_privs(true)?;
+    set_keep_capabilities(true)?;
+    set_thread_groups(&[])?;
+    set_thread_res_gid(group, group, group)?;
+    set_thread_res_uid(user, user, user)?;
     let inheritable = CapabilitySet::empty();
     set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable })
 }

@@ -76,6 +76,10 @@ pub fn keep_only_file_capabilities() -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+pub fn keep_only_network_capabilities(_id: u32) -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
 pub fn is_mount_point(_path: &Path) -> bool {
     false
 }

@@ -166,6 +166,34 @@ fn check_cloud_metadata(site: &Site, one: &Container, two: &Container) {
     });
 }
 
+/// After a refused request for a stream, the agent must not read the next one.
+const PIPELINE: &str = r#"use IO::Socket::UNIX; alarm 60;
+my $agent = IO::Socket::UNIX->new(Peer => '/var/lib/raptor/agent/agent.sock') or die $!;
+print $agent "GET /v1/gateways/none HTTP/1.1\r\nhost: raptor\r\nconnection: upgrade, close\r\n",
+    "upgrade: raptor-stream\r\n\r\nGET /v1/status HTTP/1.1\r\nhost: raptor\r\n\r\n";
+print scalar grep m{HTTP/1.1 \d}, <$agent>;
+"#;
+
+fn check_rights_of_the_gateway(site: &Site, one: &Container, two: &Container) {
+    let process = |words: &str| {
+        let found = one.sh(&format!("grep -la '{words}' /proc/[0-9]*/cmdline | cut -d/ -f3"));
+        found.trim().to_owned()
+    };
+    let gateway = process("agent.gatewa[y]");
+    let rights = one.sh(&format!(
+        "grep -hE '^(Uid|Gid|CapPrm|NoNewPrivs)' /proc/{gateway}/task/*/status | sort -u | tr -s '\\t' ' '"
+    ));
+    let id = "65529 65529 65529 65529";
+    assert_eq!(rights, format!("CapPrm: 0000000000001400\nGid: {id}\nNoNewPrivs: 1\nUid: {id}\n"));
+    assert_eq!(one.input(&["perl", "-"], PIPELINE.as_bytes()), "1");
+    one.sh(&format!("kill -9 {}", process("gateway-helpe[r]")));
+    wait_until(CONVERGENCE_LIMIT, "a gateway with a helper", || {
+        let found = process("agent.gatewa[y]");
+        if found.is_empty() || found.contains(&gateway) { Err(found) } else { Ok(()) }
+    });
+    check_client_addresses(site, [two, one]);
+}
+
 /// What holds with and without `raptor0`.
 fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
     add(site, &[one, two]);
@@ -210,6 +238,7 @@ fn containers_see_their_clients_and_reach_each_other_over_streams() {
     deploy_and_check(&site, &one, &two);
     check_forged_container_address(&site, &one, &two);
     check_cloud_metadata(&site, &one, &two);
+    check_rights_of_the_gateway(&site, &one, &two);
     let list =
         "print for glob '/host/var/lib/raptor /host/var/lib/raptor/*'; -d '/host/etc' or die";
     assert_eq!(perl(&site, "net/apart", &["-e", list]), "/host/var/lib/raptor");
